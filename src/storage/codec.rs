@@ -26,7 +26,8 @@ pub trait Record: Serialize + DeserializeOwned {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     #[error(
-        "the {kind} record has version {found}, this program reads version {supported}; use the release that wrote it"
+        "the {kind} record has version {found}, this program reads version {supported}; use the \
+         release that wrote it"
     )]
     Version {
         kind: &'static str,

@@ -15,6 +15,7 @@
 //! need it. Raft log files with overwritten entries are purged at the next start. A corrupt row is
 //! reported and skipped; it does not block the rotation.
 
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -225,25 +226,23 @@ fn reseal_rows(
     observe: Observer<'_>,
 ) -> Result<(), RotationError> {
     let mut scan = RowScan::new(ring, current_key_id(ring)?);
-    loop {
+    while !scan.ranges.is_empty() {
         let started = Instant::now();
         require_space(store, 0)?;
-        let more = reseal_step(store, &mut scan, progress)?;
+        reseal_step(store, &mut scan, progress)?;
         notify(progress, observe)?;
-        if !more {
-            return Ok(());
-        }
         std::thread::sleep(started.elapsed().max(STEP_DELAY_MIN));
     }
+    Ok(())
 }
 
 /// A resumable scan over all sealed data.
 struct RowScan<'a> {
     ring: &'a DekRing,
     key: KeyId,
-    ranges: Vec<SealedRange>,
-    /// The current range, and the last key scanned in it.
-    range_index: usize,
+    /// The remaining ranges.
+    ranges: VecDeque<SealedRange>,
+    /// The last key scanned in the first range.
     last_key: Vec<u8>,
 }
 
@@ -272,7 +271,6 @@ impl<'a> RowScan<'a> {
             ring,
             key,
             ranges: rows.chain(records).collect(),
-            range_index: 0,
             last_key: Vec::new(),
         }
     }
@@ -316,12 +314,12 @@ fn sst_bytes(store: &Store) -> Result<u64, StoreError> {
     Ok(files.iter().map(|file| file.bytes).sum())
 }
 
-/// Reseals the next few rows. Returns false when the scan is complete.
+/// Reseals the next few rows.
 fn reseal_step(
     store: &Store,
     scan: &mut RowScan<'_>,
     progress: &mut RotationProgress,
-) -> Result<bool, StoreError> {
+) -> Result<(), StoreError> {
     let _applier = store.inner.applier.lock();
     let db = store.db();
     if db.sealer().current_key_id() != scan.key {
@@ -331,27 +329,13 @@ fn reseal_step(
     }
     let mut step = Step::default();
     let mut changes = db.changes();
-    while let Some(range) = scan.ranges.get(scan.range_index) {
-        let done = reseal_range(
-            &db,
-            range,
-            &mut scan.last_key,
-            &mut step,
-            &mut changes,
-            progress,
-        )?;
-        if done {
-            scan.range_index += 1;
-            scan.last_key.clear();
-        }
-        if step.is_full() {
-            break;
-        }
+    while !step.is_full() && !scan.ranges.is_empty() {
+        reseal_range(&db, scan, &mut step, &mut changes, progress)?;
     }
     changes.commit()?;
     progress.rows_seen += step.rows as u64;
     progress.rows_resealed += step.resealed as u64;
-    Ok(scan.range_index < scan.ranges.len())
+    Ok(())
 }
 
 /// Moves the store's readers to a new RocksDB snapshot, so that compaction can drop old rows.
@@ -380,17 +364,17 @@ fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     Ok(changes.commit()?)
 }
 
-/// Reseals the rows after `last_key` until `step` is full. Returns true if the range is complete.
+/// Continues the scan's first range until `step` is full, and removes the range at its end.
 fn reseal_range(
     db: &Arc<Db>,
-    range: &SealedRange,
-    last_key: &mut Vec<u8>,
+    scan: &mut RowScan<'_>,
     step: &mut Step,
     changes: &mut Changes<'_>,
     progress: &mut RotationProgress,
-) -> Result<bool, StoreError> {
+) -> Result<(), StoreError> {
+    let (range, last_key) = (&scan.ranges[0], &mut scan.last_key);
     let view = db.view();
-    let mut rows = view.rows_with_prefix(range.family, &range.prefix)?;
+    let mut rows = view.rows_with_prefix(range.family, &range.prefix);
     if !last_key.is_empty() {
         let next = [last_key.as_slice(), &[0]].concat();
         rows.seek(&next);
@@ -409,10 +393,12 @@ fn reseal_range(
         step.rows += 1;
         key.clone_into(last_key);
         if step.is_full() {
-            return Ok(false);
+            return Ok(());
         }
     }
-    Ok(true)
+    last_key.clear();
+    scan.ranges.pop_front();
+    Ok(())
 }
 
 fn record_corruption(key: &[u8], error: &SealError, progress: &mut RotationProgress) {

@@ -11,10 +11,10 @@ pub type LatencyHistogram = LazyLock<Option<Histogram>>;
 
 /// Latency of transactions that wrote at least one change.
 pub static TRANSACTIONS: LatencyHistogram = LazyLock::new(|| {
-    registered(prometheus::register_histogram!(
+    histogram(
         "swarm_store_write_tx_latency_seconds",
-        "Time from the start of a transaction until it is committed and applied locally"
-    ))
+        "Time from the start of a transaction until it is committed and applied locally",
+    )
 });
 
 pub(super) static VIEWS: LatencyHistogram = LazyLock::new(|| {

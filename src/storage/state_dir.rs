@@ -62,7 +62,8 @@ const KNOWN_NAMES: [&str; 9] = [
 #[derive(Debug, thiserror::Error)]
 pub enum StateDirError {
     #[error(
-        "the state directory {path} is in use by {lock_holder}; stop that process first, or choose another directory"
+        "the state directory {path} is in use by {lock_holder}; stop that process first, or choose \
+         another directory"
     )]
     InUse { path: String, lock_holder: String },
     #[error("there is no state directory at {path}; check the path")]
@@ -165,14 +166,11 @@ impl StateDir {
         }
         let path = canonical(path)?;
         let lock_path = path.join("LOCK");
-        let lock = match File::open(&lock_path) {
-            Ok(mut lock) => {
-                take_lock(&path, &mut lock, FlockOperation::NonBlockingLockShared)?;
-                Some(lock)
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(StateDirError::io("open", &lock_path, error)),
-        };
+        let mut lock = files::if_exists(File::open(&lock_path))
+            .map_err(|error| StateDirError::io("open", &lock_path, error))?;
+        if let Some(lock) = &mut lock {
+            take_lock(&path, lock, FlockOperation::NonBlockingLockShared)?;
+        }
         Ok(StateDir {
             path,
             access: Access::Shared,
@@ -266,34 +264,28 @@ impl StateDir {
 
 /// Creates the state directory, or validates an existing one and sets its mode to 0700.
 fn prepare_root(path: &Path) -> Result<(), StateDirError> {
-    match fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            create_dir(path)?;
-            return Ok(());
-        }
-        Err(error) => return Err(StateDirError::io("stat", path, error)),
-        Ok(metadata) => {
-            let unsuitable = |reason: String| StateDirError::Unsuitable {
-                path: path.display().to_string(),
-                reason,
-            };
-            if !metadata.is_dir() {
-                return Err(unsuitable("is not a directory".into()));
-            }
-            if !path.join("LOCK").exists() {
-                reject_unrelated_contents(path)?;
-            }
-            if metadata.uid() != rustix::process::geteuid().as_raw() {
-                return Err(StateDirError::OtherOwner {
-                    path: path.display().to_string(),
-                    uid: metadata.uid(),
-                });
-            }
-            if metadata.mode() & 0o777 != DIR_MODE {
-                fs::set_permissions(path, fs::Permissions::from_mode(DIR_MODE))
-                    .map_err(|error| StateDirError::io("restrict the mode of", path, error))?;
-            }
-        }
+    let metadata = files::if_exists(fs::metadata(path));
+    let Some(metadata) = metadata.map_err(|error| StateDirError::io("stat", path, error))? else {
+        return create_dir(path);
+    };
+    if !metadata.is_dir() {
+        return Err(StateDirError::Unsuitable {
+            path: path.display().to_string(),
+            reason: "is not a directory".into(),
+        });
+    }
+    if !path.join("LOCK").exists() {
+        reject_unrelated_contents(path)?;
+    }
+    if metadata.uid() != rustix::process::geteuid().as_raw() {
+        return Err(StateDirError::OtherOwner {
+            path: path.display().to_string(),
+            uid: metadata.uid(),
+        });
+    }
+    if metadata.mode() & 0o777 != DIR_MODE {
+        fs::set_permissions(path, fs::Permissions::from_mode(DIR_MODE))
+            .map_err(|error| StateDirError::io("restrict the mode of", path, error))?;
     }
     Ok(())
 }

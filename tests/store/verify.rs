@@ -196,7 +196,7 @@ fn row_stored_under_another_key_is_reported() {
         let db = &member.stores.db;
         let mut rows = Vec::new();
         let view = db.view();
-        let mut stored = view.rows_with_prefix(ColumnFamily::Obj, &[]).expect("rows");
+        let mut stored = view.rows_with_prefix(ColumnFamily::Obj, &[]);
         while let Some((key, value)) = stored.next_row().expect("read row") {
             rows.push((key.to_vec(), value.to_vec()));
         }

@@ -57,7 +57,8 @@ plus three times the size of the data.
 Otherwise, reading needs a few KiB in $TMPDIR; if that disk is full, set TMPDIR=/dev/shm.";
 
 #[derive(Parser)]
-#[command(name = "swarm-db", version, about = "Inspect, back up and restore a stopped node's state", after_help = EXAMPLES)]
+#[command(name = "swarm-db", version, after_help = EXAMPLES)]
+#[command(about = "Inspect, back up and restore a stopped node's state")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -114,7 +115,7 @@ fn main() -> ExitCode {
         Command::Log(arguments) => log::run(&arguments),
         Command::Backup(arguments) => backup::run(&arguments),
         Command::Restore(arguments) => restore::run(&arguments),
-        Command::ImportDocker(arguments) => import::run(&arguments).map(Outcome::from_intact),
+        Command::ImportDocker(arguments) => import::run(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),
         Command::Rearm(arguments) => rearm::run(&arguments),
         Command::RenewCerts(arguments) => renew_certs::run(&arguments),

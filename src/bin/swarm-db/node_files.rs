@@ -54,7 +54,8 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     {
         ensure!(
             owner.node_id == subject.node_id && owner.cluster_id == subject.organization,
-            "the raft data belongs to node {} of cluster {}, the certificate to node {} of cluster {}",
+            "the raft data belongs to node {} of cluster {}, the certificate to node {} of cluster \
+             {}",
             owner.node_id,
             owner.cluster_id,
             subject.node_id,

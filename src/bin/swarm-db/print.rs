@@ -87,8 +87,12 @@ struct Level {
 }
 
 impl<W: Write> Document<W> {
-    /// Starts a document whose root is a list or a map. Any format but YAML produces JSON.
-    pub fn new(out: W, format: Format, is_list: bool) -> io::Result<Document<W>> {
+    /// Starts a document whose root is a map. Any format but YAML produces JSON.
+    pub fn map(out: W, format: Format) -> io::Result<Document<W>> {
+        Document::new(out, format, false)
+    }
+
+    fn new(out: W, format: Format, is_list: bool) -> io::Result<Document<W>> {
         let mut document = Document {
             out,
             is_yaml: format == Format::Yaml,

@@ -166,15 +166,11 @@ fn clear_partial(root: &Path) -> Result<PathBuf, StateDirError> {
 }
 
 fn list_indexes(root: &Path) -> Result<Vec<u64>, StateDirError> {
-    let entries = match fs::read_dir(root) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other.map_err(|error| StateDirError::read(root, error))?,
-    };
+    let read_error = |error| StateDirError::read(root, error);
+    let entries = files::if_exists(fs::read_dir(root)).map_err(read_error)?;
     let mut indexes = Vec::new();
-    for entry in entries {
-        let name = entry
-            .map_err(|error| StateDirError::read(root, error))?
-            .file_name();
+    for entry in entries.into_iter().flatten() {
+        let name = entry.map_err(read_error)?.file_name();
         indexes.extend(name.to_str().and_then(|name| name.parse::<u64>().ok()));
     }
     indexes.sort_unstable();

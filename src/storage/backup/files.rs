@@ -12,6 +12,7 @@ use rustix::fs::{Advice, fadvise};
 use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
 use super::manifest::FileEntry;
 use super::{BackupError, Observer, Progress, Step};
+use crate::storage::files::{free_bytes, if_exists};
 use crate::storage::state_dir::FILE_MODE;
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
@@ -27,8 +28,8 @@ pub enum Content<'a> {
 
 /// A byte counter that reports progress.
 pub struct ProgressMeter<'a> {
-    pub observe: Observer<'a>,
-    pub progress: Progress,
+    observe: Observer<'a>,
+    progress: Progress,
 }
 
 impl<'a> ProgressMeter<'a> {
@@ -69,12 +70,9 @@ impl Writer<'_> {
         meter: &mut ProgressMeter<'_>,
     ) -> Result<(), BackupError> {
         let target = self.root.join(path);
-        let linked = match (&content, self.cipher) {
-            (Content::Immutable(source), None) => fs::hard_link(source, &target).is_ok(),
-            _ => false,
-        };
         let (bytes, sha256) = match content {
             Content::Immutable(source) => {
+                let linked = self.cipher.is_none() && fs::hard_link(source, &target).is_ok();
                 let file = File::open(source).map_err(BackupError::io("read", source))?;
                 self.copy(path, source, BufReader::new(file), linked, meter)?
             }
@@ -112,7 +110,7 @@ impl Writer<'_> {
             hash.update(&chunk);
             bytes += chunk.len() as u64;
             meter.advance(chunk.len())?;
-            if let (Some(cipher), false) = (self.cipher, is_linked) {
+            if let Some(cipher) = self.cipher {
                 let position = ChunkPosition {
                     file: self.files.len() as u32 + 1,
                     name: path,
@@ -122,7 +120,11 @@ impl Writer<'_> {
                 cipher.seal(position, &mut chunk)?;
             }
             if !is_linked {
-                self.require_space(chunk.len() as u64)?;
+                // The backup may be on the manager's file system, and its checkpoint pins SST files
+                // that would otherwise be deleted.
+                if let Some(state_dir) = self.live_state_dir {
+                    require_reserve(state_dir, chunk.len() as u64)?;
+                }
                 file.write_all(&chunk)
                     .map_err(BackupError::io("write", target))?;
             }
@@ -133,39 +135,24 @@ impl Writer<'_> {
         sync(&file).map_err(BackupError::io("sync", target))?;
         Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
     }
-
-    /// Protects the manager's free space. The backup may be on the same file system, and its
-    /// checkpoint pins SST files that would otherwise be deleted.
-    fn require_space(&self, bytes: u64) -> Result<(), BackupError> {
-        match self.live_state_dir {
-            Some(state_dir) => require_reserve(state_dir, bytes),
-            None => Ok(()),
-        }
-    }
 }
 
 /// Fails unless the reserve plus `extra` bytes are free in a manager's state directory.
 pub fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), BackupError> {
-    let (free, needed) = (free_bytes(state_dir)?, RESERVE_BYTES.saturating_add(extra));
+    require_free(state_dir, RESERVE_BYTES.saturating_add(extra))
+}
+
+/// Fails unless `needed` bytes are available on the file system of `dir`.
+pub fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
+    let free = free_bytes(dir).map_err(BackupError::io("query the free space of", dir))?;
     if free < needed {
-        Err(no_space(state_dir, free, needed))
-    } else {
-        Ok(())
+        return Err(BackupError::NoSpace {
+            dir: dir.display().to_string(),
+            free_mib: free >> 20,
+            needed_mib: needed.div_ceil(1 << 20),
+        });
     }
-}
-
-pub fn no_space(dir: &Path, free: u64, needed: u64) -> BackupError {
-    BackupError::NoSpace {
-        dir: dir.display().to_string(),
-        free_mib: free >> 20,
-        needed_mib: needed.div_ceil(1 << 20),
-    }
-}
-
-/// Returns the bytes available on the file system of `path`.
-pub fn free_bytes(path: &Path) -> Result<u64, BackupError> {
-    crate::storage::files::free_bytes(path)
-        .map_err(BackupError::io("query the free space of", path))
+    Ok(())
 }
 
 /// Creates a file that must not exist yet.
@@ -209,12 +196,8 @@ pub fn read(
 ) -> Result<(), BackupError> {
     let corrupt = |reason: String| BackupError::corrupt(backup, &entry.path, reason);
     let path = backup.join(&entry.path);
-    let mut file = match File::open(&path).map(BufReader::new) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(corrupt("file is missing".into()));
-        }
-        other => other.map_err(BackupError::io("read", &path))?,
-    };
+    let file = if_exists(File::open(&path)).map_err(BackupError::io("read", &path))?;
+    let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
     let stored_chunk_bytes = match cipher {
         Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
         None => CHUNK_BYTES,

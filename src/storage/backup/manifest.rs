@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Component, Path};
 
 use data_encoding::{BASE64, HEXLOWER};
@@ -91,8 +91,9 @@ pub struct ManifestFile {
     pub header: BackupHeader,
     #[serde(skip_serializing_if = "Option::is_none")]
     sealing: Option<CipherParams>,
+    /// `None` in a sealed backup.
     #[serde(skip_serializing_if = "Option::is_none")]
-    manifest: Option<Manifest>,
+    pub manifest: Option<Manifest>,
     /// The manifest, sealed, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     sealed: Option<String>,
@@ -159,20 +160,16 @@ impl ManifestFile {
             return Err(incomplete("it was never finished"));
         }
         let path = backup.join(BACKUP_FILE);
-        let mut text = String::new();
-        let read = File::open(&path).and_then(|file| {
-            file.take(BYTES_MAX).read_to_string(&mut text)?;
-            Ok(())
-        });
-        match read {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+        let text = match File::open(&path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)))
+        {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(incomplete("it has no file BACKUP"));
             }
-            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 return Err(BackupError::corrupt(backup, BACKUP_FILE, "invalid UTF-8"));
             }
             other => other.map_err(BackupError::io("read", &path))?,
-        }
+        };
         ManifestFile::parse(backup, &text)
     }
 
@@ -200,16 +197,6 @@ impl ManifestFile {
             return Err(corrupt("checksum mismatch"));
         }
         serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))
-    }
-
-    #[cfg(test)]
-    pub fn is_sealed(&self) -> bool {
-        self.sealing.is_some()
-    }
-
-    /// Returns the manifest if it is not sealed.
-    pub fn plain_manifest(&self) -> Option<&Manifest> {
-        self.manifest.as_ref()
     }
 
     /// Returns the header, the validated manifest and, for a sealed backup, the cipher.
@@ -370,7 +357,7 @@ mod tests {
                 .contains("state.json")
         );
         let manifest_file = parse(&text).unwrap();
-        assert!(manifest_file.is_sealed() && manifest_file.plain_manifest().is_none());
+        assert!(manifest_file.sealing.is_some() && manifest_file.manifest.is_none());
         assert!(matches!(
             parse(&text).unwrap().open(path, None),
             Err(BackupError::NeedsPassphrase { .. })

@@ -42,15 +42,11 @@ use super::{OpenError, StoreError};
 pub(crate) use super::state_dir::BACKUP_FILE;
 pub(crate) use cipher::Passphrase;
 pub(crate) use files::require_reserve;
-pub use manifest::FileEntry;
-pub use manifest::{BackupHeader, Manifest};
-pub(crate) use name::{BackupName, PARTIAL_SUFFIX};
+pub use manifest::{BackupHeader, FileEntry, Manifest};
+pub(crate) use name::BackupName;
 pub use read::{Backup, list};
 pub(crate) use read::{BackupStatus, ListedBackup};
-pub use restore::Restored;
 pub use restore::restore;
-#[cfg(test)]
-pub(crate) use retention::Pruned;
 pub use retention::prune;
 pub(crate) use retention::{PartialLock, remove_partials};
 pub(super) use write::read_checkpoint_info;
@@ -60,7 +56,7 @@ pub use write::{Plan, SourceInfo, prepare_directory, write};
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("cannot {operation} {path}: {error}", path = path.display())]
+    #[error("cannot {operation} {path}: {error}")]
     Io {
         operation: &'static str,
         path: PathBuf,
@@ -75,15 +71,11 @@ pub enum BackupError {
         free_mib: u64,
         needed_mib: u64,
     },
-    #[error(
-        "{path} is not a complete backup ({reason}); choose another from `swarmctl backup ls`",
-        path = path.display()
-    )]
+    #[error("{path} is not a complete backup ({reason}); choose another from `swarmctl backup ls`")]
     Incomplete { path: PathBuf, reason: String },
     #[error(
         "the backup {path} is corrupt: {file}: {reason}; choose another from `swarmctl \
-         backup ls`",
-        path = path.display()
+         backup ls`"
     )]
     Corrupt {
         path: PathBuf,
@@ -91,9 +83,8 @@ pub enum BackupError {
         reason: String,
     },
     #[error(
-        "the backup {path} has format {found}{written_by}, this release reads format {supported}; restore it with the \
-         release that wrote it or a newer one",
-        path = path.display()
+        "the backup {path} has format {found}{written_by}, this release reads format {supported}; \
+         restore it with the release that wrote it or a newer one"
     )]
     UnsupportedFormat {
         path: PathBuf,
@@ -104,26 +95,22 @@ pub enum BackupError {
     },
     #[error(
         "the backup {path} was written by RocksDB {found}, but this release has {supported}; \
-         restore it with a newer release",
-        path = path.display()
+         restore it with a newer release"
     )]
     NewerRocksDb {
         path: PathBuf,
         found: String,
         supported: String,
     },
-    #[error("the backup {path} is sealed; give its passphrase", path = path.display())]
+    #[error("the backup {path} is sealed; give its passphrase")]
     NeedsPassphrase { path: PathBuf },
-    #[error("the passphrase does not open the backup {path}", path = path.display())]
+    #[error("the passphrase does not open the backup {path}")]
     WrongPassphrase { path: PathBuf },
     #[error("cannot {0}: the cryptographic library failed")]
     Crypto(&'static str),
-    #[error(
-        "{path} {reason}; the restore target must be empty or absent",
-        path = path.display()
-    )]
+    #[error("{path} {reason}; the restore target must be empty or absent")]
     InvalidRestoreTarget { path: PathBuf, reason: String },
-    #[error("the backup directory {path} {reason}; choose another one", path = path.display())]
+    #[error("the backup directory {path} {reason}; choose another one")]
     InvalidBackupDir { path: PathBuf, reason: &'static str },
     #[error("the backup was interrupted; its files were removed")]
     Cancelled,

@@ -10,7 +10,7 @@ use super::BackupError;
 
 const PREFIX: &str = "backup-";
 /// The name suffix of a backup in progress.
-pub const PARTIAL_SUFFIX: &str = ".partial";
+const PARTIAL_SUFFIX: &str = ".partial";
 /// UTC, to the millisecond; names sort by time.
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]T[hour][minute][second]-[subsecond digits:3]");

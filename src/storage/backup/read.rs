@@ -18,10 +18,10 @@ const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A backup with a validated manifest. Use [`Backup::verify`] to check its files.
 pub struct Backup {
-    path: PathBuf,
-    header: BackupHeader,
-    manifest: Manifest,
-    cipher: Option<Cipher>,
+    pub(super) path: PathBuf,
+    pub(super) header: BackupHeader,
+    pub(super) manifest: Manifest,
+    pub(super) cipher: Option<Cipher>,
 }
 
 impl Backup {
@@ -34,21 +34,12 @@ impl Backup {
             });
         }
         let (header, manifest, cipher) = ManifestFile::read(path)?.open(path, passphrase)?;
-        Ok(Backup::from_parts(path, header, manifest, cipher))
-    }
-
-    pub(super) fn from_parts(
-        path: &Path,
-        header: BackupHeader,
-        manifest: Manifest,
-        cipher: Option<Cipher>,
-    ) -> Backup {
-        Backup {
+        Ok(Backup {
             path: path.to_owned(),
             header,
             manifest,
             cipher,
-        }
+        })
     }
 
     pub fn path(&self) -> &Path {
@@ -175,7 +166,7 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
 fn read_status(path: &Path) -> BackupStatus {
     match ManifestFile::read(path) {
         Ok(manifest_file) => BackupStatus::Complete {
-            manifest: manifest_file.plain_manifest().cloned().map(Box::new),
+            manifest: manifest_file.manifest.map(Box::new),
             header: Box::new(manifest_file.header),
         },
         Err(error) => BackupStatus::Unusable(error.to_string()),

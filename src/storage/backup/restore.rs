@@ -5,17 +5,16 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
-use super::files::{ProgressMeter, create, free_bytes, no_space, sync};
+use super::files::{ProgressMeter, create, require_free, sync};
 use super::write::linked_rocksdb_version;
 use super::{Backup, BackupError, Observer, Step};
 use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
 use crate::storage::files;
-use crate::storage::log::{Disk, Identity, LogOptions, LogPosition, RaftLog};
+use crate::storage::log::{Identity, LogOptions, RaftLog};
 use crate::storage::state_dir::{self, StateDir};
 
 const STAGING: &str = ".restoring";
@@ -26,13 +25,6 @@ const OVERHEAD_BYTES: u64 = 32 << 20;
 /// The top-level entries of a restored directory.
 const TOP_LEVEL_NAMES: [&str; 3] = ["certificates", "state.json", "raft"];
 
-#[derive(Debug, Clone)]
-pub struct Restored {
-    pub dir: PathBuf,
-    /// The applied index.
-    pub applied: u64,
-}
-
 /// Verifies a backup and restores it to an absent or empty directory. `ring` must decrypt its
 /// database. The result starts only with `--force-new-cluster` or `--rejoin`. Cleans up on error.
 pub fn restore(
@@ -40,7 +32,7 @@ pub fn restore(
     target: &Path,
     ring: &DekRing,
     observe: Observer<'_>,
-) -> Result<Restored, BackupError> {
+) -> Result<(), BackupError> {
     check_rocksdb_version(backup, ring)?;
     check_target(target)?;
     backup.verify(observe)?;
@@ -52,10 +44,7 @@ pub fn restore(
     // restores and nodes.
     let result = check_empty(target, &[LOST_AND_FOUND, STAGING])
         .and_then(|()| fill_staging(backup, &staging, ring, observe))
-        .and_then(|applied| {
-            move_into_place(&staging, target)?;
-            Ok(applied)
-        });
+        .and_then(|()| move_into_place(&staging, target));
     if result.is_err() {
         // Report the original error. If `.restoring` remains, nodes refuse to start here.
         let _ = files::remove_directory(&staging);
@@ -63,22 +52,14 @@ pub fn restore(
             let _ = fs::remove_dir(target);
         }
     }
-    Ok(Restored {
-        dir: target.to_owned(),
-        applied: result?,
-    })
+    result
 }
 
 /// Rejects a backup from a newer major version of RocksDB.
 fn check_rocksdb_version(backup: &Backup, ring: &DekRing) -> Result<(), BackupError> {
     let found = &backup.header().database_version;
     let supported = linked_rocksdb_version(ring)?;
-    let major = |version: &str| {
-        version
-            .split('.')
-            .next()
-            .and_then(|n| n.parse::<u32>().ok())
-    };
+    let major = |version: &str| version.split('.').next()?.parse::<u32>().ok();
     match (major(found), major(&supported)) {
         (Some(backup_major), Some(linked_major)) if backup_major > linked_major => {
             Err(BackupError::NewerRocksDb {
@@ -130,17 +111,17 @@ fn check_empty(target: &Path, allowed: &[&str]) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Builds the state directory in `staging` and returns its applied index.
+/// Builds the state directory in `staging`.
 fn fill_staging(
     backup: &Backup,
     staging: &Path,
     ring: &DekRing,
     observe: Observer<'_>,
-) -> Result<u64, BackupError> {
-    let (free, needed) = (free_bytes(staging)?, backup.header().bytes + OVERHEAD_BYTES);
-    if free < needed {
-        return Err(no_space(files::parent_of(staging), free, needed));
-    }
+) -> Result<(), BackupError> {
+    require_free(
+        files::parent_of(staging),
+        backup.header().bytes + OVERHEAD_BYTES,
+    )?;
     state_dir::sync_dir(files::parent_of(staging))?;
     copy(backup, staging, observe)?;
     // This creates `LOCK`, which is removed below.
@@ -148,8 +129,7 @@ fn fill_staging(
     create_log(backup, &dir, ring)?;
     drop(dir);
     let lock = staging.join("LOCK");
-    fs::remove_file(&lock).map_err(BackupError::io("remove", &lock))?;
-    Ok(backup.header().applied)
+    fs::remove_file(&lock).map_err(BackupError::io("remove", &lock))
 }
 
 fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
@@ -177,11 +157,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
         let info_log_dir = tempfile::tempdir_in(dir.path())
             .map_err(BackupError::io("create a directory in", dir.path()))?;
         let db = Db::open_read_only(&path, ring, &DbOptions::default(), info_log_dir.path())?;
-        let applied = db.applied()?;
-        LogPosition {
-            index: applied.index,
-            term: applied.term,
-        }
+        db.applied()?
     };
     if (at.index, at.term) != (header.applied, manifest.applied_term) {
         return Err(corrupt(format!(
@@ -192,17 +168,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
     for path in [dir.raft_log(), dir.raft_incoming()] {
         state_dir::create_dir(&path)?;
     }
-    let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
-    let options = LogOptions::default();
-    let mut log = RaftLog::open_with(
-        dir,
-        &log_dir,
-        files,
-        None,
-        ring,
-        &options,
-        Default::default(),
-    )?;
+    let mut log = RaftLog::open(dir, None, ring, &LogOptions::default())?;
     let identity = Identity {
         raft_id: manifest.raft_id,
         node_id: header.node_id.clone(),

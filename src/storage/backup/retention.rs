@@ -5,15 +5,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::read::{ListedBackup, list};
-use super::{BackupError, PARTIAL_SUFFIX};
+use super::BackupError;
+use super::read::list;
 use crate::storage::{files, state_dir};
-
-/// The backups that were removed.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pruned {
-    pub removed: Vec<PathBuf>,
-}
 
 /// A lock that protects a partial backup from removal while it is being written.
 pub struct PartialLock {
@@ -38,7 +32,7 @@ impl PartialLock {
 }
 
 /// Removes a node's abandoned partial backups.
-pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Pruned, BackupError> {
+pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Vec<PathBuf>, BackupError> {
     let to_remove = list(directory)?
         .into_iter()
         .filter(|backup| backup.name.partial && backup.name.node_id == node_id)
@@ -46,7 +40,7 @@ pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Pruned, Backup
     remove(directory, to_remove.map(|backup| backup.path).collect())
 }
 
-/// Removes a node's oldest complete backups until `keep` remain.
+/// Removes a node's oldest complete backups until `keep` remain, and returns their paths.
 ///
 /// The backup `newest` must have been verified. It is always kept, even if a clock change makes it
 /// look older. Corrupt backups are neither counted nor removed, so that an operator can examine
@@ -56,41 +50,29 @@ pub fn prune(
     node_id: &str,
     keep: usize,
     newest: &Path,
-) -> Result<Pruned, BackupError> {
-    let to_remove = select_for_removal(list(directory)?, node_id, keep, newest);
+) -> Result<Vec<PathBuf>, BackupError> {
+    let mut others = list(directory)?;
+    others.retain(|backup| {
+        backup.is_complete() && backup.name.node_id == node_id && backup.path != newest
+    });
+    // `newest` counts toward `keep`.
+    let excess = others.len().saturating_sub(keep.saturating_sub(1));
     // Rename first, so that a crash cannot leave a half-deleted backup that looks complete.
     let mut renamed = Vec::new();
-    for path in to_remove {
-        let mut name = path.clone().into_os_string();
-        name.push(PARTIAL_SUFFIX);
-        let partial = PathBuf::from(name);
-        fs::rename(&path, &partial).map_err(BackupError::io("remove", &path))?;
+    for backup in &others[..excess] {
+        let partial = directory.join(backup.name.partial().to_string());
+        fs::rename(&backup.path, &partial).map_err(BackupError::io("remove", &backup.path))?;
         renamed.push(partial);
     }
     remove(directory, renamed)
 }
 
-/// Selects the backups to remove, oldest first. `newest` counts toward `keep`.
-fn select_for_removal(
-    mut listed: Vec<ListedBackup>,
-    node_id: &str,
-    keep: usize,
-    newest: &Path,
-) -> Vec<PathBuf> {
-    listed.retain(|backup| {
-        backup.is_complete() && backup.name.node_id == node_id && backup.path != newest
-    });
-    let excess = listed.len().saturating_sub(keep.saturating_sub(1));
-    listed.truncate(excess);
-    listed.into_iter().map(|backup| backup.path).collect()
-}
-
-fn remove(directory: &Path, to_remove: Vec<PathBuf>) -> Result<Pruned, BackupError> {
+fn remove(directory: &Path, to_remove: Vec<PathBuf>) -> Result<Vec<PathBuf>, BackupError> {
     for path in &to_remove {
         files::remove_directory(path).map_err(BackupError::io("remove", path))?;
     }
     if !to_remove.is_empty() {
         files::sync_directory(directory).map_err(BackupError::io("sync", directory))?;
     }
-    Ok(Pruned { removed: to_remove })
+    Ok(to_remove)
 }

@@ -93,13 +93,15 @@ fn back_up(
     )
 }
 
+/// Restores a backup and returns its applied index.
 fn restore_to(
     path: &Path,
     passphrase: Option<&Passphrase>,
     target: &Path,
-) -> Result<Restored, BackupError> {
+) -> Result<u64, BackupError> {
     let backup = Backup::open(path, passphrase)?;
-    restore(&backup, target, &ring(), &mut ignore_progress())
+    restore(&backup, target, &ring(), &mut ignore_progress())?;
+    Ok(backup.header().applied)
 }
 
 fn mode(path: &Path) -> u32 {
@@ -134,8 +136,8 @@ async fn backup_round_trips() {
         // The manifest of a sealed backup cannot be listed without the passphrase.
         assert_eq!(manifest.is_some(), passphrase.is_none());
 
-        let restored = restore_to(&completed.path, passphrase.as_ref(), &target).unwrap();
-        assert_eq!(restored.applied, applied_index);
+        let restored_index = restore_to(&completed.path, passphrase.as_ref(), &target).unwrap();
+        assert_eq!(restored_index, applied_index);
         let names: Vec<_> = fs::read_dir(&target)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -334,7 +336,7 @@ async fn concurrent_restore_is_rejected_harmlessly() {
     assert!(result.contains("is not empty"), "{result}");
     let dir = StateDir::open(&target).unwrap();
     let stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(stores.applied.index, other.unwrap().applied);
+    assert_eq!(stores.applied.index, other.unwrap());
 }
 
 #[tokio::test]
@@ -441,13 +443,13 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
     // Keep two of the three intact backups.
     let pruned = prune(temp.path(), NODE, 2, &completed[3]).unwrap();
-    assert_eq!(pruned.removed.len(), 1);
+    assert_eq!(pruned.len(), 1);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
     assert_eq!(exists, [false, true, true, true]);
     assert!(foreign.exists() && other.exists());
     assert_eq!(
         prune(temp.path(), NODE, 2, &completed[3]).unwrap(),
-        Pruned::default()
+        Vec::<PathBuf>::new()
     );
     // The backup passed as the newest is kept even if its name is older, as after a clock change.
     prune(temp.path(), NODE, 0, &completed[2]).unwrap();

@@ -3,12 +3,13 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
+use std::{env, fs, io};
 
+use tempfile::TempDir;
 use time::OffsetDateTime;
 
 use super::cipher::{Cipher, Passphrase};
-use super::files::{Content, ProgressMeter, Writer, free_bytes, no_space, require_reserve};
+use super::files::{Content, ProgressMeter, Writer, require_free, require_reserve};
 use super::manifest::{self, BackupHeader, Manifest};
 use super::name::BackupName;
 use super::retention::PartialLock;
@@ -139,30 +140,21 @@ pub fn write(
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&partial)?;
-    let written = write_contents(
-        plan,
-        source,
-        small_files,
-        database,
-        ring,
-        &name,
-        &partial,
-        observe,
-    );
-    let written = written.and_then(|written| {
-        fail::fail_point!("backup::before_rename");
-        finalize(plan.directory, &partial, &path)?;
-        Ok(written)
-    });
+    let written = write_contents(plan, source, small_files, database, ring, &name, observe)
+        .and_then(|backup| {
+            backup.verify(observe)?;
+            fail::fail_point!("backup::before_rename");
+            finalize(plan.directory, &partial, &path)?;
+            Ok(backup)
+        });
     if written.is_err() {
         // Report the original error. The next attempt retries the removal.
         let _ = files::remove_directory(&partial);
     }
-    let (header, manifest) = written?;
-    Ok(CompletedBackup {
+    written.map(|backup| CompletedBackup {
         path,
-        header,
-        manifest,
+        header: backup.header,
+        manifest: backup.manifest,
         sealed: plan.passphrase.is_some(),
     })
 }
@@ -190,7 +182,7 @@ pub fn prepare_directory(directory: &Path) -> Result<(), BackupError> {
     Ok(state_dir::create_dir(directory)?)
 }
 
-#[expect(clippy::too_many_arguments)]
+/// Writes the files and the manifest to the partial directory.
 fn write_contents(
     plan: &Plan<'_>,
     source: &SourceInfo,
@@ -198,9 +190,9 @@ fn write_contents(
     database: &Path,
     ring: &DekRing,
     name: &BackupName,
-    partial: &Path,
     observe: Observer<'_>,
-) -> Result<(BackupHeader, Manifest), BackupError> {
+) -> Result<Backup, BackupError> {
+    let partial = &plan.directory.join(name.partial().to_string());
     let checkpoint = read_checkpoint_info(database, ring)?;
     let db_files = file_sizes(database)?;
     let active = active::active_text(active::FIRST_NUMBER);
@@ -269,9 +261,12 @@ fn write_contents(
         let reason = "contents differ from what was written";
         return Err(BackupError::corrupt(partial, BACKUP_FILE, reason));
     }
-    let cipher = cipher.map(|(cipher, _)| cipher);
-    Backup::from_parts(partial, header.clone(), manifest.clone(), cipher).verify(meter.observe)?;
-    Ok((header, manifest))
+    Ok(Backup {
+        path: partial.clone(),
+        header,
+        manifest,
+        cipher: cipher.map(|(cipher, _)| cipher),
+    })
 }
 
 /// Fails early if the backup cannot fit. Hard links need no space.
@@ -287,12 +282,12 @@ fn require_space(
         let same_device = device_of(state_dir)? == device_of(partial)?;
         require_reserve(state_dir, if same_device { needed } else { 0 })?;
     }
-    let free = free_bytes(partial)?;
-    if free < needed {
-        Err(no_space(plan.directory, free, needed))
-    } else {
-        Ok(())
-    }
+    require_free(plan.directory, needed)
+}
+
+fn temp_dir() -> Result<TempDir, BackupError> {
+    TempDir::with_prefix("swarm-backup-")
+        .map_err(BackupError::io("create a directory in", &env::temp_dir()))
 }
 
 fn device_of(path: &Path) -> Result<u64, BackupError> {
@@ -303,10 +298,9 @@ fn device_of(path: &Path) -> Result<u64, BackupError> {
 /// Returns whether the PEM of the root CA key is marked as encrypted.
 fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
     let view = db.view();
-    let mut clusters =
-        view.rows_with_prefix(rows::family_of(Table::Cluster), &[Table::Cluster as u8])?;
+    let mut clusters = rows::scan(&view, Table::Cluster);
     if let Some((key, sealed)) = clusters.next_row()?
-        && let AnyObject::Cluster(cluster) = rows::open(db, key, sealed)?.decode(key)?
+        && let AnyObject::Cluster(cluster) = rows::open_object(db, key, sealed)?
         && let Some(root) = &cluster.root_ca
     {
         return Ok(String::from_utf8_lossy(&root.ca_key).contains("ENCRYPTED"));
@@ -329,13 +323,7 @@ pub(in crate::storage) fn read_checkpoint_info(
     database: &Path,
     ring: &DekRing,
 ) -> Result<CheckpointInfo, BackupError> {
-    let info_log_dir = tempfile::Builder::new()
-        .prefix("swarm-backup-")
-        .tempdir()
-        .map_err(BackupError::io(
-            "create a directory in",
-            &std::env::temp_dir(),
-        ))?;
+    let info_log_dir = temp_dir()?;
     let options = DbOptions {
         block_cache_bytes: READ_CACHE_BYTES,
         ..DbOptions::default()
@@ -381,10 +369,7 @@ fn file_sizes(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
 /// Returns the linked RocksDB version. Creates a temporary database, because RocksDB exposes its
 /// version only in the OPTIONS file.
 pub(super) fn linked_rocksdb_version(ring: &DekRing) -> Result<String, BackupError> {
-    let temporary = tempfile::tempdir().map_err(BackupError::io(
-        "create a directory in",
-        &std::env::temp_dir(),
-    ))?;
+    let temporary = temp_dir()?;
     let path = temporary.path().join("db");
     drop(Db::create(&path, ring, &DbOptions::default())?);
     Ok(rocksdb_version(&path, &file_sizes(&path)?))

@@ -58,7 +58,8 @@ const DERIVED_KEYS_MAX: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     #[error(
-        "sealed with data key {key_id}, which the node's key file does not hold (it holds {available_ids})"
+        "sealed with data key {key_id}, which the node's key file does not hold (it holds \
+         {available_ids})"
     )]
     UnknownKey {
         key_id: KeyId,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use crate::storage::files::if_exists;
 use crate::storage::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
 /// Number of the first database; each installed snapshot takes the next.
@@ -30,9 +31,8 @@ pub fn active_text(number: u64) -> String {
 /// Reads the active database's number. Returns `None` if `ACTIVE` is missing, and an
 /// `InvalidData` error if it is malformed.
 pub fn read_active(dir: &StateDir) -> io::Result<Option<u64>> {
-    let text = match fs::read_to_string(dir.raft_active()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => text?,
+    let Some(text) = if_exists(fs::read_to_string(dir.raft_active()))? else {
+        return Ok(None);
     };
     let number = text.trim_end().parse().map(Some);
     number.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))

@@ -33,12 +33,8 @@ pub enum DbError {
         path: String,
         error: SealError,
     },
-    #[error("the database {path} {reason}; {advice}")]
-    Unusable {
-        path: String,
-        reason: String,
-        advice: &'static str,
-    },
+    #[error("the database {path} has no record {record}; {ADVICE_CORRUPT}")]
+    MissingRecord { path: String, record: String },
     #[error(
         "the database {path} has layout {found}, this release knows layout {supported}; start the \
          release that wrote it"
@@ -62,7 +58,7 @@ impl DbError {
         match self {
             DbError::RocksDb { kind, .. } => *kind,
             DbError::Record { error, .. } => error.kind(),
-            DbError::Sealed { .. } | DbError::Unusable { .. } => FailureKind::Corruption,
+            DbError::Sealed { .. } | DbError::MissingRecord { .. } => FailureKind::Corruption,
             DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
         }
     }
@@ -74,8 +70,8 @@ impl From<StateDirError> for DbError {
     }
 }
 
-pub(super) const ADVICE_CORRUPT: &str = "its files are corrupt: examine them with `swarm-db inspect`, then restore a backup with \
-     `swarm-db restore` or rejoin the cluster";
+const ADVICE_CORRUPT: &str = "its files are corrupt: examine them with `swarm-db inspect`, then \
+     restore a backup with `swarm-db restore` or rejoin the cluster";
 const ADVICE_FULL: &str = "free space on the file system";
 const ADVICE_IO: &str = "check the disk and the file permissions";
 const ADVICE_RETRY: &str = "try again";

@@ -21,20 +21,20 @@ pub(super) mod view;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{Cache, CompactOptions, DB, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
 
-use super::codec::{self, Record};
+use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
 use super::failure::FailureKind;
+use super::log::LogPosition;
 use super::{files, state_dir};
-use error::{ADVICE_CORRUPT, rocksdb_error};
+use error::rocksdb_error;
 use lease::PathLease;
-use options::{database_options, family_descriptors, new_cache, range_options};
+use options::{database_options, family_descriptors, new_cache};
 
 pub(crate) use error::DbError;
 pub use options::DbOptions;
@@ -42,14 +42,18 @@ pub use view::{Row, Rows, View};
 
 /// Keys of the `meta` family.
 pub mod meta {
-    /// [`super::Applied`]: the last applied entry.
+    /// The position of the last applied entry.
     pub(crate) const APPLIED: &[u8] = b"applied";
     /// Members, removed raft IDs and the raft configuration at the applied index.
     pub(crate) const MEMBERSHIP: &[u8] = b"membership";
-    /// [`super::Applied`] of a raft snapshot that is installed here but not yet in the raft log.
+    /// The position of a raft snapshot that is installed here but not yet in the raft log.
     pub(crate) const INSTALLING: &[u8] = b"installing";
     /// [`super::Schema`]: how rows are laid out.
     pub(crate) const SCHEMA: &[u8] = b"schema";
+    /// The number of objects in each table.
+    pub(crate) const COUNTS: &[u8] = b"counts";
+    /// The indexes of committed entries that were discarded as invalid.
+    pub(crate) const DISCARDED: &[u8] = b"discarded";
     /// Random public salt of this database, raw bytes.
     pub(crate) const SALT: &[u8] = b"salt";
     /// The sealed key for index hashes.
@@ -64,7 +68,8 @@ const SCHEMA_VERSION: u32 = 3;
 const SCHEMA_VERSION_MIN: u32 = 2;
 
 /// A column family.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum ColumnFamily {
     /// Records that are not objects: applied index, membership, schema. Keys in [`meta`].
     Meta,
@@ -88,27 +93,8 @@ impl ColumnFamily {
     ];
 
     pub fn name(self) -> &'static str {
-        match self {
-            ColumnFamily::Meta => "meta",
-            ColumnFamily::Obj => "obj",
-            ColumnFamily::Task => "task",
-            ColumnFamily::Uniq => "uniq",
-            ColumnFamily::Idx => "idx",
-        }
+        self.into()
     }
-}
-
-/// The index and term of the last applied entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Applied {
-    pub index: u64,
-    pub term: u64,
-}
-
-impl Record for Applied {
-    const KIND: &'static str = "applied index";
-    const VERSION: u8 = 1;
-    const BYTES_MAX: usize = 32;
 }
 
 /// The database's format version and origin.
@@ -157,28 +143,17 @@ pub struct Db {
     _lease: Option<PathLease>,
 }
 
-/// A guard that, once armed, removes the database directory on drop.
-struct DirCleanup {
-    path: PathBuf,
-    armed: AtomicBool,
-}
-
-impl DirCleanup {
-    fn new(path: &Path) -> DirCleanup {
-        DirCleanup {
-            path: path.to_owned(),
-            armed: AtomicBool::new(false),
-        }
-    }
-}
+/// A guard that removes a directory on drop, if one was set.
+#[derive(Default)]
+struct DirCleanup(OnceLock<PathBuf>);
 
 impl Drop for DirCleanup {
     fn drop(&mut self) {
         // On failure, the next start retries the removal.
-        if self.armed.load(Ordering::Acquire)
-            && let Err(error) = files::remove_directory(&self.path)
+        if let Some(path) = self.0.get()
+            && let Err(error) = files::remove_directory(path)
         {
-            tracing::warn!(%error, path = %self.path.display(), "cannot remove replaced database");
+            tracing::warn!(%error, path = %path.display(), "cannot remove replaced database");
         }
     }
 }
@@ -219,14 +194,14 @@ impl Db {
             schema,
             cache,
             options: *options,
-            cleanup: DirCleanup::new(path),
+            cleanup: DirCleanup::default(),
             _lease: lease,
         };
         let mut changes = db.changes();
         changes.put(ColumnFamily::Meta, meta::SALT, &salt);
         changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
         changes.put_record(meta::SCHEMA, &db.schema)?;
-        changes.put_record(meta::APPLIED, &Applied::default())?;
+        changes.put_record(meta::APPLIED, &LogPosition::default())?;
         changes.commit_synced()?;
         Ok(db)
     }
@@ -284,17 +259,11 @@ impl Db {
         let salt = read(meta::SALT)?;
         let sealer = rows_sealer(path, ring, &salt)?;
         let sealed_key = read(meta::INDEX_KEY)?;
-        let decrypted = sealer
+        let wrong_length = |_| SealError::Format("wrong length".into());
+        let index_key: [u8; IndexHasher::KEY_BYTES] = sealer
             .open(&[b"meta", meta::INDEX_KEY], 0, &sealed_key)
+            .and_then(|opened| opened.body.try_into().map_err(wrong_length))
             .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
-        let index_key: [u8; IndexHasher::KEY_BYTES] =
-            decrypted.body.as_slice().try_into().map_err(|_| {
-                seal_error(
-                    path,
-                    meta::INDEX_KEY,
-                    SealError::Format("wrong length".into()),
-                )
-            })?;
         Ok(Db {
             db,
             path: path.to_owned(),
@@ -306,7 +275,7 @@ impl Db {
             schema,
             cache,
             options: *options,
-            cleanup: DirCleanup::new(path),
+            cleanup: DirCleanup::default(),
             _lease: lease,
         })
     }
@@ -330,6 +299,13 @@ impl Db {
         };
         let mut changes = self.changes();
         changes.put_record(meta::SCHEMA, &schema)?;
+        changes.commit_synced()
+    }
+
+    /// Deletes a snapshot's `INSTALLING` record. Call it once the raft log is durably reset.
+    pub(super) fn finish_install(&self) -> Result<(), DbError> {
+        let mut changes = self.changes();
+        changes.delete(ColumnFamily::Meta, meta::INSTALLING);
         changes.commit_synced()
     }
 
@@ -368,7 +344,7 @@ impl Db {
 
     /// Schedules the files for removal once the last reference is dropped.
     pub(crate) fn remove_when_closed(&self) {
-        self.cleanup.armed.store(true, Ordering::Release);
+        self.cleanup.0.get_or_init(|| self.path.clone());
     }
 
     /// Returns the sealer for this database's rows.
@@ -413,7 +389,7 @@ impl Db {
             ColumnFamily::Task,
             ColumnFamily::Idx,
         ] {
-            let handle = self.family(family)?;
+            let handle = self.family(family);
             self.db
                 .compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
         }
@@ -422,9 +398,8 @@ impl Db {
 
     /// Reads the latest value of a key.
     pub fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
-        let family = self.family(family)?;
         self.db
-            .get_cf(family, key)
+            .get_cf(self.family(family), key)
             .map_err(|error| self.read_error("read from", error))
     }
 
@@ -436,7 +411,7 @@ impl Db {
     }
 
     /// Returns the last applied entry.
-    pub fn applied(&self) -> Result<Applied, DbError> {
+    pub fn applied(&self) -> Result<LogPosition, DbError> {
         let bytes = required_meta(&self.db, &self.path, meta::APPLIED)?;
         decode_record(&self.path, meta::APPLIED, &bytes)
     }
@@ -451,7 +426,6 @@ impl Db {
         Changes {
             db: self,
             batch: WriteBatch::default(),
-            missing_family_error: None,
         }
     }
 
@@ -474,9 +448,8 @@ impl Db {
     pub fn flush(&self) -> Result<(), DbError> {
         for family in ColumnFamily::ALL {
             self.check_wal()?;
-            let handle = self.family(family)?;
             self.db
-                .flush_cf(handle)
+                .flush_cf(self.family(family))
                 .map_err(|error| rocksdb_error("flush", &self.path, error))?;
         }
         Ok(())
@@ -492,9 +465,8 @@ impl Db {
 
     /// Returns an integer property, such as `rocksdb.estimate-num-keys`.
     pub fn property(&self, family: ColumnFamily, name: &str) -> Result<Option<u64>, DbError> {
-        let family = self.family(family)?;
         self.db
-            .property_int_value_cf(family, name)
+            .property_int_value_cf(self.family(family), name)
             .map_err(|error| rocksdb_error("query", &self.path, error))
     }
 
@@ -526,26 +498,23 @@ impl Db {
     /// Compacts the database if deleted or replaced rows take a large share of its files, and
     /// returns whether it did. May read every row to find out. Gives up if `cancelled` returns true
     /// or disk space is short.
-    pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
+    pub(crate) fn reclaim_space(
+        self: &Arc<Self>,
+        cancelled: &dyn Fn() -> bool,
+    ) -> Result<bool, DbError> {
         const GARBAGE_BYTES_MIN: u64 = 16 << 20;
         let file_bytes = files::total_file_bytes(&self.path, ".sst")
             + files::total_file_bytes(&self.path, ".log");
         let mut live_bytes = 0;
         for family in ColumnFamily::ALL {
-            let mut options = rocksdb::ReadOptions::default();
-            options.fill_cache(false);
-            let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, options);
-            iterator.seek_to_first();
-            while let Some((key, value)) = iterator.item() {
+            let view = self.view();
+            let mut rows = view.all_rows(family);
+            while let Some((key, value)) = rows.next_row()? {
                 live_bytes += (key.len() + value.len()) as u64;
                 if file_bytes < live_bytes + live_bytes / 2 + GARBAGE_BYTES_MIN || cancelled() {
                     return Ok(false);
                 }
-                iterator.next();
             }
-            iterator
-                .status()
-                .map_err(|error| self.read_error("read from", error))?;
         }
         // The compaction writes the live rows before it deletes anything.
         if files::free_bytes(&self.path).is_ok_and(|free| free < live_bytes + GARBAGE_BYTES_MIN) {
@@ -555,14 +524,9 @@ impl Db {
         Ok(true)
     }
 
-    fn family(&self, family: ColumnFamily) -> Result<&rocksdb::ColumnFamily, DbError> {
-        self.db
-            .cf_handle(family.name())
-            .ok_or_else(|| DbError::Unusable {
-                path: self.path.display().to_string(),
-                reason: format!("has no family {}", family.name()),
-                advice: ADVICE_CORRUPT,
-            })
+    fn family(&self, family: ColumnFamily) -> &rocksdb::ColumnFamily {
+        let handle = self.db.cf_handle(family.name());
+        handle.expect("a database opens only if it has every family")
     }
 }
 
@@ -587,32 +551,21 @@ impl fmt::Debug for Db {
 pub struct Changes<'a> {
     db: &'a Db,
     batch: WriteBatch,
-    /// The error of a `put` or `delete`, which the commit returns.
-    missing_family_error: Option<DbError>,
 }
 
 impl Changes<'_> {
     pub fn put(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
-        match self.db.family(family) {
-            Ok(family) => self.batch.put_cf(family, key, value),
-            Err(error) => self.missing_family_error = Some(error),
-        }
+        self.batch.put_cf(self.db.family(family), key, value);
     }
 
     pub(crate) fn delete(&mut self, family: ColumnFamily, key: &[u8]) {
-        match self.db.family(family) {
-            Ok(family) => self.batch.delete_cf(family, key),
-            Err(error) => self.missing_family_error = Some(error),
-        }
+        self.batch.delete_cf(self.db.family(family), key);
     }
 
     /// Encodes a record and puts it into the `meta` family.
     pub(crate) fn put_record<R: Record>(&mut self, key: &[u8], record: &R) -> Result<(), DbError> {
-        let bytes = codec::encode(record).map_err(|error| DbError::Record {
-            record: String::from_utf8_lossy(key).into_owned(),
-            path: self.db.path.display().to_string(),
-            error,
-        })?;
+        let bytes =
+            codec::encode(record).map_err(|error| record_error(&self.db.path, key, error))?;
         self.put(ColumnFamily::Meta, key, &bytes);
         Ok(())
     }
@@ -642,9 +595,6 @@ impl Changes<'_> {
     }
 
     fn write(self, sync: bool) -> Result<(), DbError> {
-        if let Some(error) = self.missing_family_error {
-            return Err(error);
-        }
         fail::fail_point!("db::write", |_| Err(DbError::Files(
             "injected failure of a database write".into()
         )));
@@ -667,10 +617,9 @@ impl Changes<'_> {
 
 /// Reads a `meta` value that every database has.
 fn required_meta(db: &DB, path: &Path, key: &[u8]) -> Result<Vec<u8>, DbError> {
-    let missing = || DbError::Unusable {
+    let missing = || DbError::MissingRecord {
         path: path.display().to_string(),
-        reason: format!("has no record {}", String::from_utf8_lossy(key)),
-        advice: ADVICE_CORRUPT,
+        record: String::from_utf8_lossy(key).into_owned(),
     };
     let family = db.cf_handle(ColumnFamily::Meta.name());
     db.get_cf(family.ok_or_else(missing)?, key)
@@ -679,11 +628,15 @@ fn required_meta(db: &DB, path: &Path, key: &[u8]) -> Result<Vec<u8>, DbError> {
 }
 
 fn decode_record<R: Record>(path: &Path, key: &[u8], bytes: &[u8]) -> Result<R, DbError> {
-    codec::decode(bytes).map_err(|error| DbError::Record {
+    codec::decode(bytes).map_err(|error| record_error(path, key, error))
+}
+
+fn record_error(path: &Path, key: &[u8], error: CodecError) -> DbError {
+    DbError::Record {
         record: String::from_utf8_lossy(key).into_owned(),
         path: path.display().to_string(),
         error,
-    })
+    }
 }
 
 fn rows_sealer(path: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, DbError> {

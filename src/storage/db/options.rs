@@ -1,11 +1,10 @@
-//! RocksDB tuning: memory limits, column family options and read options.
+//! RocksDB tuning: memory limits and column family options.
 
-use std::ops::Bound;
 use std::path::Path;
 
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Env,
-    LogLevel, Options, ReadOptions,
+    LogLevel, Options,
 };
 
 use super::ColumnFamily;
@@ -89,7 +88,8 @@ const WAL_TRACKING_OPTIONS: &str = "\
 fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
     let io_error = |error: std::io::Error| {
         DbError::Files(format!(
-            "cannot prepare the options of the database {}: {error}; is there space for temporary files?",
+            "cannot prepare the options of the database {}: {error}; is there space for temporary \
+             files?",
             path.display()
         ))
     };
@@ -138,16 +138,10 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     // Keys are uniformly distributed, so each compaction rewrites all of L1. Compact rarely.
     cf.set_level_zero_file_num_compaction_trigger(8);
     cf.set_max_bytes_for_level_base(256 << 20);
-    match family {
-        // Small records and ciphertext do not compress.
-        ColumnFamily::Meta | ColumnFamily::Obj | ColumnFamily::Task => {
-            cf.set_compression_type(DBCompressionType::None);
-        }
-        ColumnFamily::Uniq | ColumnFamily::Idx => {
-            // Compress only the bottom level.
-            cf.set_compression_type(DBCompressionType::None);
-            cf.set_bottommost_compression_type(DBCompressionType::Lz4);
-        }
+    // Small records and ciphertext do not compress. Indexes are compressed at the bottom level.
+    cf.set_compression_type(DBCompressionType::None);
+    if matches!(family, ColumnFamily::Uniq | ColumnFamily::Idx) {
+        cf.set_bottommost_compression_type(DBCompressionType::Lz4);
     }
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
@@ -158,29 +152,4 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     table.set_format_version(5);
     cf.set_block_based_table_factory(&table);
     cf
-}
-
-/// Builds the read options for a key range.
-pub(super) fn range_options(from: Bound<&[u8]>, until: Bound<&[u8]>) -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.set_verify_checksums(true);
-    match from {
-        Bound::Included(key) => options.set_iterate_lower_bound(key),
-        Bound::Excluded(key) => options.set_iterate_lower_bound(successor(key)),
-        Bound::Unbounded => {}
-    }
-    match until {
-        Bound::Included(key) => options.set_iterate_upper_bound(successor(key)),
-        Bound::Excluded(key) => options.set_iterate_upper_bound(key),
-        Bound::Unbounded => {}
-    }
-    options
-}
-
-/// Returns the smallest key greater than `key`.
-fn successor(key: &[u8]) -> Vec<u8> {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next
 }

@@ -1,7 +1,5 @@
 //! Tests of the RocksDB wrapper.
 
-use std::ops::Bound;
-
 use super::*;
 use crate::storage::crypto::seal::{Dek, SealError};
 
@@ -62,8 +60,7 @@ fn put_in_all_families(db: &Db, index: u8) {
 /// Returns the number of `put_in_all_families` batches, and asserts that all families agree.
 fn count_batches(db: Db) -> usize {
     let view = Arc::new(db).view();
-    let found =
-        ColumnFamily::ALL.map(|family| keys(&mut view.rows_with_prefix(family, &[0]).unwrap()));
+    let found = ColumnFamily::ALL.map(|family| keys(&mut view.rows_with_prefix(family, &[0])));
     let expected: Vec<_> = (0..found[0].len())
         .map(|index| vec![0, index as u8])
         .collect();
@@ -103,14 +100,8 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
     for index in 0..30 {
         put_in_all_families(&db, index);
         match index {
-            9 => db
-                .db
-                .flush_cf(db.family(ColumnFamily::Obj).unwrap())
-                .unwrap(),
-            19 => db
-                .db
-                .flush_cf(db.family(ColumnFamily::Meta).unwrap())
-                .unwrap(),
+            9 => db.db.flush_cf(db.family(ColumnFamily::Obj)).unwrap(),
+            19 => db.db.flush_cf(db.family(ColumnFamily::Meta)).unwrap(),
             _ => {}
         }
     }
@@ -170,13 +161,13 @@ fn writes_and_safety_options_survive_reopen() {
     let mut changes = db.changes();
     changes.put(ColumnFamily::Obj, b"key", b"value");
     changes
-        .put_record(meta::APPLIED, &Applied { index: 4, term: 2 })
+        .put_record(meta::APPLIED, &LogPosition { index: 4, term: 2 })
         .unwrap();
     changes.commit().unwrap();
     drop(db);
 
     let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
-    assert_eq!(db.applied().unwrap(), Applied { index: 4, term: 2 });
+    assert_eq!(db.applied().unwrap(), LogPosition { index: 4, term: 2 });
     assert_eq!(
         db.get(ColumnFamily::Obj, b"key").unwrap().unwrap(),
         b"value"
@@ -211,14 +202,11 @@ fn view_does_not_change_and_scans_exact_ranges() {
     drop(db);
 
     assert_eq!(view.get(ColumnFamily::Idx, b"bb").unwrap(), None);
-    let mut rows = view.rows_with_prefix(ColumnFamily::Idx, b"b").unwrap();
+    let mut rows = view.rows_with_prefix(ColumnFamily::Idx, b"b");
     assert_eq!(keys(&mut rows), [b"b".as_slice(), b"ba", b"b\xff"]);
     assert!(rows.next_row().unwrap().is_none());
-    let (from, until) = (
-        Bound::Excluded(b"b".as_slice()),
-        Bound::Included(b"c".as_slice()),
-    );
-    let mut rows = view.rows(ColumnFamily::Idx, from, until).unwrap();
+    let mut rows = view.all_rows(ColumnFamily::Idx);
+    rows.seek(b"b\0");
     assert_eq!(keys(&mut rows), [b"ba".as_slice(), b"b\xff", b"c"]);
     rows.seek(b"bb");
     assert_eq!(keys(&mut rows), [b"b\xff".as_slice(), b"c"]);

@@ -1,11 +1,10 @@
 //! Owned RocksDB snapshots and range iterators.
 
-use std::ops::Bound;
 use std::sync::Arc;
 
-use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
+use rocksdb::{DBRawIterator, PrefixRange, ReadOptions, Snapshot};
 
-use super::{ColumnFamily, Db, DbError, decode_record, range_options};
+use super::{ColumnFamily, Db, DbError, decode_record};
 use crate::storage::codec::Record;
 
 self_cell::self_cell!(
@@ -33,7 +32,7 @@ impl View {
     }
 
     pub fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
-        let family = self.db().family(family)?;
+        let family = self.db().family(family);
         self.snapshot()
             .get_cf(family, key)
             .map_err(|error| self.db().read_error("read from", error))
@@ -46,7 +45,7 @@ impl View {
         keys: impl IntoIterator<Item = &'k [u8]>,
     ) -> Result<Vec<Option<Vec<u8>>>, DbError> {
         const SORTED: bool = true;
-        let family = self.db().family(family)?;
+        let family = self.db().family(family);
         let mut options = ReadOptions::default();
         options.set_verify_checksums(true);
         options.set_snapshot(self.snapshot());
@@ -68,23 +67,8 @@ impl View {
             .transpose()
     }
 
-    /// Iterates over a key range.
-    pub fn rows(
-        &self,
-        family: ColumnFamily,
-        from: Bound<&[u8]>,
-        until: Bound<&[u8]>,
-    ) -> Result<Rows<'_>, DbError> {
-        let handle = self.db().family(family)?;
-        let mut iterator = self
-            .snapshot()
-            .raw_iterator_cf_opt(handle, range_options(from, until));
-        iterator.seek_to_first();
-        Ok(Rows::new(self.db(), iterator))
-    }
-
     /// Iterates over a column family without filling the block cache.
-    pub(crate) fn all_rows(&self, family: ColumnFamily) -> Result<Rows<'_>, DbError> {
+    pub(crate) fn all_rows(&self, family: ColumnFamily) -> Rows<'_> {
         self.scan_prefix(family, &[], false)
     }
 
@@ -95,23 +79,22 @@ impl View {
         family: ColumnFamily,
         prefix: &[u8],
         fill_cache: bool,
-    ) -> Result<Rows<'_>, DbError> {
-        let end = prefix_end(prefix);
-        let until = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let handle = self.db().family(family)?;
-        let mut options = range_options(Bound::Included(prefix), until);
+    ) -> Rows<'_> {
+        let handle = self.db().family(family);
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(PrefixRange(prefix));
         options.fill_cache(fill_cache);
         let mut iterator = self.snapshot().raw_iterator_cf_opt(handle, options);
         iterator.seek_to_first();
-        Ok(Rows::new(self.db(), iterator))
+        Rows {
+            db: self.db(),
+            iterator,
+            consumed: false,
+        }
     }
 
     /// Iterates over the keys that start with `prefix`, filling the block cache.
-    pub fn rows_with_prefix(
-        &self,
-        family: ColumnFamily,
-        prefix: &[u8],
-    ) -> Result<Rows<'_>, DbError> {
+    pub fn rows_with_prefix(&self, family: ColumnFamily, prefix: &[u8]) -> Rows<'_> {
         self.scan_prefix(family, prefix, true)
     }
 }
@@ -136,14 +119,6 @@ pub struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    pub(super) fn new(db: &'a Db, iterator: DBRawIterator<'a>) -> Rows<'a> {
-        Rows {
-            db,
-            iterator,
-            consumed: false,
-        }
-    }
-
     /// Returns the next row, or `None` at the end. Corruption, which silently ends a RocksDB
     /// iterator, is returned as an error.
     pub fn next_row(&mut self) -> Result<Option<Row<'_>>, DbError> {

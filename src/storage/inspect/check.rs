@@ -78,14 +78,8 @@ pub enum FaultKind {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Fault {
-            table,
-            id,
-            place,
-            kind,
-        } = self;
-        write!(f, "{} {id}: {place} ", table.name())?;
-        match kind {
+        write!(f, "{} {}: {} ", self.table.name(), self.id, self.place)?;
+        match &self.kind {
             FaultKind::Missing => f.write_str("is missing"),
             FaultKind::Unexpected => f.write_str("should not be there"),
             FaultKind::Wrong => f.write_str("is wrong"),
@@ -163,10 +157,9 @@ fn compute_expected(
     report: &mut Report,
 ) -> Result<DerivedData, StoreError> {
     for table in Table::ALL {
-        let mut stored = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
+        let mut stored = rows::scan(view, table);
         while let Some((key, sealed)) = stored.next_row()? {
-            let outcome = rows::open(view.db(), key, sealed)
-                .and_then(|row| row.decode(key))
+            let outcome = rows::open_object(view.db(), key, sealed)
                 .and_then(|object| data.add_object(view, &object));
             if let Err(error) = outcome {
                 let id = String::from_utf8_lossy(&key[1..]);
@@ -185,7 +178,7 @@ fn read_stored(
 ) -> Result<DerivedData, StoreError> {
     data.objects = records::table_counts(view)?;
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
-        let mut entries = view.rows_with_prefix(family, &[])?;
+        let mut entries = view.rows_with_prefix(family, &[]);
         while let Some((key, value)) = entries.next_row()? {
             if is_obsolete(key) {
                 continue;
@@ -206,16 +199,8 @@ fn read_stored(
                         report.add(Table::Task, "", "service tasks", kind);
                     }
                 }
-            } else if records::is_name_record(key) {
-                // An unreadable record counts as an empty list, which matches no object.
-                let names = records::open_names(view.db(), key, value);
-                data.add_entry(
-                    family,
-                    key,
-                    &records::encode_names(&names.unwrap_or_default()),
-                );
             } else {
-                data.add_entry(family, key, value);
+                data.add_entry(family, key, &decrypted_value(view, key, value));
             }
         }
     }
@@ -257,11 +242,8 @@ fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreE
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::has_disk_entry) {
         let disk = key.disk_form(view.db().hasher());
-        entries.push(if key.is_unique() {
-            (ColumnFamily::Uniq, disk, object.id().into())
-        } else {
-            (ColumnFamily::Idx, disk, Vec::new())
-        });
+        let value = if key.is_unique() { object.id() } else { "" };
+        entries.push((key.family(), disk, value.into()));
     }
     let names = summary::prefix_keys(object);
     if !names.is_empty() {
@@ -326,7 +308,7 @@ pub(super) fn locate_faults(
     report: &mut Report,
 ) -> Result<(), StoreError> {
     let (family, table_number, kind) = index;
-    let name = index_name(kind);
+    let name = Index::from_repr(kind).map_or(records::kind_name(kind), Index::name);
     let Some(table) = rows::table_of(&[table_number]) else {
         report.add(
             Table::Cluster,
@@ -336,9 +318,9 @@ pub(super) fn locate_faults(
         );
         return Ok(());
     };
-    let mut stored = view.rows_with_prefix(rows::family_of(table), &[table_number])?;
+    let mut stored = rows::scan(view, table);
     while let Some((row, sealed)) = stored.next_row()? {
-        let Some(object) = try_decode_row(view, row, sealed) else {
+        let Ok(object) = rows::open_object(view.db(), row, sealed) else {
             continue;
         };
         for (family, key, value) in derived_entries(view, &object)? {
@@ -354,7 +336,7 @@ pub(super) fn locate_faults(
             }
         }
     }
-    let mut entries = view.rows_with_prefix(family, &[table_number, kind])?;
+    let mut entries = view.rows_with_prefix(family, &[table_number, kind]);
     while let Some((key, value)) = entries.next_row()? {
         let id = entry_owner(family, kind, key, value);
         if !is_obsolete(key) && !is_expected_entry(view, table, &id, family, key)? {
@@ -377,7 +359,7 @@ fn is_expected_entry(
         return Ok(false);
     };
     // An unreadable row is already reported; do not also blame its entries.
-    let Some(object) = try_decode_row(view, &row, &sealed) else {
+    let Ok(object) = rows::open_object(view.db(), &row, &sealed) else {
         return Ok(true);
     };
     let derived_entries = derived_entries(view, &object)?;
@@ -386,11 +368,8 @@ fn is_expected_entry(
         .any(|(entry_family, entry_key, _)| *entry_family == family && entry_key == key))
 }
 
-fn try_decode_row(view: &View, row: &[u8], sealed: &[u8]) -> Option<AnyObject> {
-    rows::open(view.db(), row, sealed).ok()?.decode(row).ok()
-}
-
-/// Decrypts a stored value for comparison with [`derived_entries`].
+/// Decrypts a stored value for comparison with [`derived_entries`]. An unreadable name record
+/// counts as empty, which matches no object.
 fn decrypted_value(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
     if !records::is_name_record(key) {
         return value.to_vec();
@@ -428,11 +407,4 @@ fn id_offset(kind: u8, key: &[u8]) -> usize {
             (DiskEncoding::Clear, Index::Node) => text_bytes(),
             (DiskEncoding::Clear, _) => size_of::<i32>(),
         }
-}
-
-fn index_name(kind: u8) -> &'static str {
-    match Index::from_repr(kind) {
-        Some(index) => index.name(),
-        None => records::kind_name(kind),
-    }
 }

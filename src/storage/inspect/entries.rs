@@ -13,7 +13,7 @@ use super::Inspection;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::storage::log::{LogError, Overlay, RaftLog};
-use crate::storage::recovery::OpenError;
+use crate::storage::recovery::{self, OpenError};
 use crate::storage::store::proposal::{self, RawAction};
 use crate::storage::tables::object::{Action, AnyObject};
 
@@ -107,9 +107,12 @@ impl Inspection {
         mut f: impl FnMut(EntryLine) -> ControlFlow<()>,
     ) -> Result<(), OpenError> {
         let log = self.log()?;
-        let applied = self.applied_index();
+        let applied = recovery::applied_position(self.opened_database()).map_or(0, |at| at.index);
         let commit = log.hard_state().commit.max(applied);
-        each_in_range(log, range, |index, entry| {
+        let first = log.first_index().max(*range.start());
+        let last = log.last_index().min(*range.end());
+        let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
+        read_in_batches(first, last, read, |index, entry| {
             f(entry_line(index, entry, commit, applied))
         });
         Ok(())
@@ -121,7 +124,10 @@ impl Inspection {
         mut f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
     ) -> Result<(), OpenError> {
         let log = self.log()?;
-        each_in_range(log, 0..=u64::MAX, |_, entry| f(entry));
+        let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
+        read_in_batches(log.first_index(), log.last_index(), read, |_, entry| {
+            f(entry)
+        });
         Ok(())
     }
 
@@ -129,25 +135,6 @@ impl Inspection {
         let log = self.stores.log.as_ref();
         log.map_err(|error| OpenError::Other(error.to_string()))
     }
-
-    /// Returns the applied index, or 0 if the database is unreadable.
-    fn applied_index(&self) -> u64 {
-        let applied = self.stores.db.as_ref().ok().map(|db| db.applied());
-        applied
-            .and_then(Result::ok)
-            .map_or(0, |applied| applied.index)
-    }
-}
-
-fn each_in_range(
-    log: &RaftLog<Overlay>,
-    range: RangeInclusive<u64>,
-    f: impl FnMut(u64, Result<Entry, LogError>) -> ControlFlow<()>,
-) {
-    let first = log.first_index().max(*range.start());
-    let last = log.last_index().min(*range.end());
-    let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
-    read_in_batches(first, last, read, f);
 }
 
 /// Calls `f` with entries `first..=last`. `read` returns a non-empty prefix of `[low, high)`.

@@ -5,10 +5,9 @@ use std::ops::ControlFlow;
 
 use super::Inspection;
 use super::check::entry_owner;
-use crate::api::naming::lower;
 use crate::api::types::{NodeRole, TaskState, node_spec};
 use crate::storage::db::{ColumnFamily, View};
-use crate::storage::tables::keys::{self, Index, LookupKeyBuilder};
+use crate::storage::tables::keys::{self, Index};
 use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector, records, rows};
 use crate::storage::{By, StoreError};
@@ -93,13 +92,20 @@ impl Inspection {
             return Ok(scan_tasks(&view, value.map(|_| &by), f)?);
         }
         let unhashed = match value {
-            Some(_) => value_prefix(table, index, &by),
+            Some(_) => by.key_prefix(table).ok_or(StoreError::InvalidFindBy)?,
             None => vec![table as u8, index as u8],
         };
-        let is_unique = index == Index::Name && tables::name_rule(table) == NameRule::Unique;
+        let is_unique = index == Index::Name && table.name_rule() == NameRule::Unique;
         // Unique names are kept in name records; only `Resource` objects have entries in `Uniq`.
         if is_unique && table != Table::Resource {
-            for id in ids_by_name(&view, table, &unhashed, value.is_some())? {
+            let mut ids = Vec::new();
+            records::each_name_record(&view, table, |id, names| {
+                // Encoded names are terminated, so one is never a prefix of another.
+                if names.iter().any(|name| name.starts_with(&unhashed)) {
+                    ids.push(id.to_owned());
+                }
+            })?;
+            for id in ids {
                 if f(read_indexed(&view, table, index, &id)).is_break() {
                     break;
                 }
@@ -115,21 +121,9 @@ impl Inspection {
         } else {
             ColumnFamily::Idx
         };
-        let mut entries = view
-            .rows_with_prefix(family, &prefix)
-            .map_err(StoreError::from)?;
+        let mut entries = view.rows_with_prefix(family, &prefix);
         while let Some((key, owner)) = entries.next_row().map_err(StoreError::from)? {
-            let id = match (is_unique, value) {
-                (true, _) => rows::id_of(owner)?.to_owned(),
-                (false, None) => entry_owner(family, index as u8, key, owner),
-                (false, Some(_)) => {
-                    let skip = match by {
-                        By::ServiceId(_) => keys::SLOT_BYTES,
-                        _ => 0,
-                    };
-                    rows::id_of(key.get(prefix.len() + skip..).unwrap_or_default())?.to_owned()
-                }
-            };
+            let id = entry_owner(family, index as u8, key, owner);
             if f(read_indexed(&view, table, index, &id)).is_break() {
                 break;
             }
@@ -144,9 +138,9 @@ impl Inspection {
 
 /// Calls `f` with each task that matches the unindexed selector `by`, or with all tasks for `None`.
 fn scan_tasks(view: &View, by: Option<&By>, mut f: impl Visitor) -> Result<(), StoreError> {
-    let mut tasks = view.all_rows(ColumnFamily::Task)?;
+    let mut tasks = view.all_rows(ColumnFamily::Task);
     while let Some((key, sealed)) = tasks.next_row()? {
-        let object = rows::open(view.db(), key, sealed).and_then(|row| row.decode(key));
+        let object = rows::open_object(view.db(), key, sealed);
         if let (Ok(AnyObject::Task(task)), Some(by)) = (&object, by)
             && !tables::task_matches(task, by)
         {
@@ -157,30 +151,6 @@ fn scan_tasks(view: &View, by: Option<&By>, mut f: impl Visitor) -> Result<(), S
         }
     }
     Ok(())
-}
-
-/// Returns the IDs whose name records match the index key `unhashed`, exactly or by prefix.
-fn ids_by_name(
-    view: &View,
-    table: Table,
-    unhashed: &[u8],
-    exact: bool,
-) -> Result<Vec<String>, StoreError> {
-    let mut ids = Vec::new();
-    records::each_name_record(view, table, |id, names| {
-        let matches = names.iter().any(|name| {
-            if exact {
-                name.as_ref() == unhashed
-            } else {
-                name.starts_with(unhashed)
-            }
-        });
-        if matches {
-            ids.push(id.to_owned());
-        }
-        Ok(())
-    })?;
-    Ok(ids)
 }
 
 /// Reads the object that an index entry refers to.
@@ -205,8 +175,7 @@ fn read_object(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>,
     let Some(sealed) = view.get(rows::family_of(table), &key)? else {
         return Ok(None);
     };
-    let row = rows::open(view.db(), &key, &sealed)?;
-    row.decode(&key).map(Some)
+    rows::open_object(view.db(), &key, &sealed).map(Some)
 }
 
 /// Parses a command-line index value into a selector. Uses a placeholder if there is no value.
@@ -266,31 +235,4 @@ fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> 
         Index::VolumeGroup => By::VolumeGroup(text()),
         Index::Driver => By::Driver(text()),
     })
-}
-
-/// Encodes a single-index selector as an unhashed key prefix: table byte, index byte, value.
-fn value_prefix(table: Table, index: Index, by: &By) -> Vec<u8> {
-    let value = LookupKeyBuilder::new(table, index);
-    let value = match by {
-        By::Name(text) | By::Runtime(text) => value.text(&lower(text)),
-        By::Custom { index, value: text } => value.text(index).text(text),
-        By::Role(role) => value.number(*role as i32),
-        By::Membership(number) => value.number(*number),
-        By::DesiredState(state) | By::TaskState(state) => value.number(*state as i32),
-        By::Slot { service_id, slot } => value.text(service_id).slot(*slot),
-        By::Kind(text)
-        | By::ReferencedNetwork(text)
-        | By::ReferencedSecret(text)
-        | By::ReferencedConfig(text)
-        | By::ServiceId(text)
-        | By::NodeId(text)
-        | By::VolumeAttachment(text)
-        | By::VolumeGroup(text)
-        | By::Driver(text) => value.text(text),
-        // `parse_selector` never returns these.
-        By::All | By::Or(_) | By::IdPrefix(_) | By::NamePrefix(_) | By::CustomPrefix { .. } => {
-            value
-        }
-    };
-    value.bytes()
 }

@@ -26,13 +26,13 @@ use serde::Serialize;
 
 use super::backup::checkpoints::{self, CheckpointMetadata};
 use super::crypto::seal::DekRing;
-use super::db::{Applied, Db};
+use super::db::Db;
 use super::log::scan::{self, Queue};
 use super::log::{LogPosition, Overlay, RESTORED_MARKER, RaftLog};
 use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot;
 use super::snapshot::OutgoingSnapshot;
-use super::state_dir::{StateDir, StateDirError};
+use super::state_dir::StateDir;
 use super::tables::rows;
 use super::{AnyObject, StoreError, Table};
 use crate::api::time::rfc3339_secs;
@@ -222,24 +222,21 @@ impl Inspection {
 
     fn startup(&self) -> StartupStatus {
         let text = match (&self.stores.status, &self.stores.log) {
-            (Err(error), _) => {
-                return StartupStatus {
-                    usable: false,
-                    text: error.to_string(),
-                };
-            }
             (Ok(_), Ok(log)) if log.identity().is_none() => {
                 "empty: no manager has used this directory yet".into()
             }
-            (Ok(Applied { index, .. }), Ok(log)) => match log.last_index().saturating_sub(*index) {
-                0 => format!("OK (applied index {index})"),
-                unapplied => {
-                    format!("OK (applied index {index}, {unapplied} unapplied log entries)")
+            (Ok(LogPosition { index, .. }), Ok(log)) => {
+                match log.last_index().saturating_sub(*index) {
+                    0 => format!("OK (applied index {index})"),
+                    unapplied => {
+                        format!("OK (applied index {index}, {unapplied} unapplied log entries)")
+                    }
                 }
-            },
-            (Ok(_), Err(error)) => error.to_string(),
+            }
+            (Err(error), _) | (_, Err(error)) => error.to_string(),
         };
-        StartupStatus { usable: true, text }
+        let usable = self.stores.status.is_ok();
+        StartupStatus { usable, text }
     }
 
     fn log_report(&self, log: &RaftLog<Overlay>) -> LogReport {
@@ -292,14 +289,9 @@ impl Inspection {
         self.stores.db.as_ref().ok()
     }
 
-    /// Returns the active database's path, even if it cannot be opened.
-    pub(super) fn active_database(&self) -> Result<Option<PathBuf>, OpenError> {
-        recovery::active_database(&self.dir)
-    }
-
     /// Lists databases that were replaced or left by an interrupted snapshot install.
     pub(super) fn unused_databases(&self) -> Vec<PathBuf> {
-        let active = self.active_database().ok().flatten();
+        let active = recovery::active_database(&self.dir).ok().flatten();
         let entries = fs::read_dir(self.dir.raft_db()).into_iter().flatten();
         let paths = entries.flatten().map(|entry| entry.path());
         let mut unused: Vec<PathBuf> = paths
@@ -309,28 +301,15 @@ impl Inspection {
         unused
     }
 
-    /// Returns the error with which startup would fail, if any.
-    pub(super) fn startup_error(&self) -> Option<&OpenError> {
-        self.stores.status.as_ref().err()
-    }
-
     /// Describes the first corruption in the raft log's files, if any.
     pub fn log_corruption(&self) -> Result<Option<String>, OpenError> {
-        let log_scan = scan::scan(
-            &self.dir.raft_log(),
-            self.stores
-                .status
-                .as_ref()
-                .map_or(0, |applied| applied.index),
-        )
-        .map_err(|error| StateDirError::read(&self.dir.raft_log(), error))?;
-        Ok(log_scan.corruption.map(|corruption| {
-            let file = corruption.location.file.display();
-            format!(
-                "{file}, offset {}: {}",
-                corruption.location.offset, corruption.reason
-            )
-        }))
+        let applied = self
+            .stores
+            .status
+            .as_ref()
+            .map_or(0, |applied| applied.index);
+        let corruption = recovery::scan_log(&self.dir, applied)?.corruption;
+        Ok(corruption.map(|corruption| corruption.to_string()))
     }
 
     pub fn check_database_open(&self) -> Result<(), StoreError> {
@@ -358,9 +337,9 @@ impl Inspection {
             return Ok(());
         };
         let view = db.view();
-        let mut cursor = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
+        let mut cursor = rows::scan(&view, table);
         while let Some((key, sealed)) = cursor.next_row()? {
-            let object = rows::open(db, key, sealed).and_then(|row| row.decode(key));
+            let object = rows::open_object(db, key, sealed);
             if f(object).is_break() {
                 break;
             }
@@ -379,7 +358,7 @@ impl Inspection {
             return Ok(0);
         };
         let view = db.view();
-        let mut cursor = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
+        let mut cursor = rows::scan(&view, table);
         let mut count = 0;
         while cursor.next_row()?.is_some() {
             count += 1;

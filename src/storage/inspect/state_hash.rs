@@ -55,7 +55,7 @@ impl MarkerState {
         let view = &self.0.view;
         let mut hash = digest::Context::new(&digest::SHA256);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
-            let mut cursor = view.all_rows(family)?;
+            let mut cursor = view.all_rows(family);
             while let Some((key, sealed)) = cursor.next_row()? {
                 if !should_continue() {
                     return Ok(None);

@@ -190,13 +190,9 @@ fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
         return;
     };
     for (table, payload) in request.actions.iter().filter_map(|a| a.target.as_ref()) {
-        let totals = changes
-            .iter_mut()
-            .find(|totals| totals.table == table.name());
-        if let Some(totals) = totals {
-            totals.changes += 1;
-            totals.bytes += payload.len() as u64;
-        }
+        let totals = &mut changes[*table as usize - 1];
+        totals.changes += 1;
+        totals.bytes += payload.len() as u64;
     }
 }
 
@@ -207,7 +203,7 @@ fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats
         ..TableStats::default()
     };
     let view = db.view();
-    let mut cursor = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
+    let mut cursor = rows::scan(&view, table);
     while let Some((key, sealed)) = cursor.next_row()? {
         stats.rows += 1;
         stats.sealed_bytes += (key.len() + sealed.len()) as u64;
@@ -247,7 +243,7 @@ fn family_stats(db: &Arc<Db>, family: ColumnFamily) -> Result<FamilyStats, Store
         table_file_bytes: family_files.map(|file| file.bytes).sum(),
     };
     let view = db.view();
-    let mut cursor = view.all_rows(family)?;
+    let mut cursor = view.all_rows(family);
     while let Some((key, value)) = cursor.next_row()? {
         stats.entries += 1;
         stats.live_bytes += (key.len() + value.len()) as u64;

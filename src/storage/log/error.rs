@@ -1,6 +1,9 @@
 //! Raft log errors.
 
+use std::path::Path;
+
 use super::WatermarkError;
+use super::scan::Corruption;
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
 use crate::storage::failure::FailureKind;
@@ -20,13 +23,8 @@ pub enum LogError {
         advice: &'static str,
         kind: FailureKind,
     },
-    #[error("raft log file {file}, offset {offset}: {reason}; {advice}")]
-    Corrupt {
-        file: String,
-        offset: u64,
-        reason: String,
-        advice: &'static str,
-    },
+    #[error("raft log file {0}; {ADVICE_CORRUPT}")]
+    Corrupt(Corruption),
     #[error("the record {record} of the raft log {dir} is unreadable: {error}")]
     Record {
         record: String,
@@ -59,14 +57,41 @@ pub enum LogError {
 }
 
 impl LogError {
+    /// Creates an error that advises checking the disk.
+    pub(in crate::storage) fn disk(
+        operation: &'static str,
+        dir: &Path,
+        kind: FailureKind,
+        reason: impl ToString,
+    ) -> LogError {
+        LogError::Engine {
+            operation,
+            dir: dir.display().to_string(),
+            reason: reason.to_string(),
+            advice: ADVICE_DISK,
+            kind,
+        }
+    }
+
+    /// Creates an error for corruption whose file and offset are unknown.
+    pub(super) fn corrupt(operation: &'static str, dir: &Path, reason: impl ToString) -> LogError {
+        LogError::Engine {
+            operation,
+            dir: dir.display().to_string(),
+            reason: reason.to_string(),
+            advice: ADVICE_CORRUPT,
+            kind: FailureKind::Corruption,
+        }
+    }
+
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
             LogError::NoSpace { .. } => FailureKind::NoSpace,
             LogError::Engine { kind, .. } | LogError::Watermark { kind, .. } => *kind,
             LogError::Record { error, .. } => error.kind(),
-            LogError::Corrupt { .. }
-            | LogError::Compacted { .. }
-            | LogError::Unavailable { .. } => FailureKind::Corruption,
+            LogError::Corrupt(_) | LogError::Compacted { .. } | LogError::Unavailable { .. } => {
+                FailureKind::Corruption
+            }
             _ => FailureKind::Inaccessible,
         }
     }
@@ -81,6 +106,6 @@ impl From<WatermarkError> for LogError {
     }
 }
 
-pub(super) const ADVICE_CORRUPT: &str = "run `swarmd --rejoin` to resync from the other managers or, on a single manager, start \
-     with `--accept-log-loss`, which reports the lost entries";
+pub(super) const ADVICE_CORRUPT: &str = "run `swarmd --rejoin` to resync from the other managers \
+     or, on a single manager, start with `--accept-log-loss`, which reports the lost entries";
 pub(super) const ADVICE_DISK: &str = "check the disk and the file permissions";

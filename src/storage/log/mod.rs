@@ -26,7 +26,6 @@ mod tests;
 mod watermark;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
 use raft_engine::env::FileSystem;
@@ -36,7 +35,6 @@ use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{KeyId, Sealer};
 use crate::storage::failure::FailureKind;
 use block_cache::CacheScope;
-use error::{ADVICE_CORRUPT, ADVICE_DISK};
 use records::{HardStateRecord, key};
 
 pub(crate) use error::LogError;
@@ -86,7 +84,7 @@ pub struct RaftLog<F: FileSystem = Disk> {
     engine: Engine<F>,
     /// Isolates raft-engine's block cache. Every `engine` call that reads entries must run in it.
     cache: CacheScope,
-    sealer: Arc<Sealer>,
+    sealer: Sealer,
     watermark_path: PathBuf,
     /// `None` until the log is claimed, and when opened read-only.
     watermark: Option<WatermarkFile>,
@@ -241,19 +239,8 @@ impl<F: FileSystem> RaftLog<F> {
     fn read_error(&self, index: u64, reason: String) -> LogError {
         let reason = format!("entry {index} cannot be read: {reason}");
         match scan::locate(&self.dir, index) {
-            Some(location) => LogError::Corrupt {
-                file: location.file.display().to_string(),
-                offset: location.offset,
-                reason,
-                advice: ADVICE_CORRUPT,
-            },
-            None => LogError::Engine {
-                operation: "read from",
-                dir: self.dir.display().to_string(),
-                reason,
-                advice: ADVICE_CORRUPT,
-                kind: FailureKind::Corruption,
-            },
+            Some(location) => LogError::Corrupt(scan::Corruption { location, reason }),
+            None => LogError::corrupt("read from", &self.dir, reason),
         }
     }
 
@@ -381,16 +368,11 @@ impl RaftLog {
     /// Durably discards all entries and restarts the log after the snapshot position `at`.
     pub fn reset(&mut self, at: LogPosition) -> Result<(), LogError> {
         let hard_state = self.hard_state.after_reset(at);
-        let compact_index = at.index.max(self.last.index) + 1;
+        let index = at.index.max(self.last.index) + 1;
         let mut batch = LogBatch::default();
         self.put_record(&mut batch, key::TRUNCATED, &at)?;
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
-        batch.add_command(
-            GROUP,
-            Command::Compact {
-                index: compact_index,
-            },
-        );
+        batch.add_command(GROUP, Command::Compact { index });
         if let Some(watermark) = self.watermark.as_ref().map(WatermarkFile::watermark)
             && watermark.last.index >= at.index
         {
@@ -468,18 +450,14 @@ impl RaftLog {
 
     /// Lowers the watermark to at most `index`. Call it before dropping the entries after `index`.
     fn lower_watermark(&mut self, index: u64) -> Result<(), LogError> {
-        let watermark = match &self.watermark {
-            Some(file) => file.watermark(),
-            None => return Ok(()),
-        };
-        if watermark.last.index <= index {
-            return Ok(());
+        if let Some(mut watermark) = self.watermark.as_ref().map(WatermarkFile::watermark)
+            && watermark.last.index > index
+        {
+            let term = self.term(index)?;
+            watermark.last = LogPosition { index, term };
+            self.set_watermark(watermark)?;
         }
-        let last = LogPosition {
-            index,
-            term: self.term(index)?,
-        };
-        self.set_watermark(Watermark { last, ..watermark })
+        Ok(())
     }
 
     fn set_watermark(&mut self, watermark: Watermark) -> Result<(), LogError> {
@@ -569,37 +547,25 @@ impl RaftLog {
     }
 
     fn engine_error(&self, operation: &'static str, error: &raft_engine::Error) -> LogError {
-        let dir = self.dir.display().to_string();
         match error {
             raft_engine::Error::Io(io) if io.kind() == std::io::ErrorKind::StorageFull => {
                 LogError::NoSpace {
-                    dir,
+                    dir: self.dir.display().to_string(),
                     reason: io.to_string(),
                 }
             }
-            error => LogError::Engine {
+            error => LogError::disk(
                 operation,
-                dir,
-                reason: error.to_string(),
-                advice: ADVICE_DISK,
-                kind: FailureKind::of_raft_engine(error),
-            },
+                &self.dir,
+                FailureKind::of_raft_engine(error),
+                error,
+            ),
         }
     }
 }
 
 fn marker_key(name: &str) -> Vec<u8> {
     [key::MARKER, name.as_bytes()].concat()
-}
-
-impl HardStateRecord {
-    fn of(state: &HardState) -> HardStateRecord {
-        HardStateRecord {
-            term: state.term,
-            vote: state.vote,
-            commit: state.commit,
-        }
-    }
 }
 
 /// The associated data of a sealed entry.

@@ -8,12 +8,26 @@ use raft_engine::env::FileSystem;
 use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 
 use super::block_cache::CacheScope;
+use super::error::{ADVICE_CORRUPT, ADVICE_DISK};
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
-use super::{ADVICE_CORRUPT, ADVICE_DISK, GROUP, LogError, LogOptions, RaftLog, WatermarkFile};
+use super::{Disk, GROUP, LogError, LogOptions, RaftLog, WatermarkFile};
 use crate::storage::codec;
-use crate::storage::crypto::seal::{DekRing, SealError, Sealer, new_salt};
+use crate::storage::crypto::seal::{DekRing, Sealer, new_salt};
 use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::StateDir;
+
+impl RaftLog {
+    /// Opens a log that is new or known to be intact, for writing.
+    pub(in crate::storage) fn open(
+        dir: &StateDir,
+        watermark: Option<WatermarkFile>,
+        ring: &DekRing,
+        options: &LogOptions,
+    ) -> Result<RaftLog, LogError> {
+        let (path, applied) = (dir.raft_log(), LogPosition::default());
+        RaftLog::open_with(dir, &path, Disk, watermark, ring, options, applied)
+    }
+}
 
 impl<F: FileSystem> RaftLog<F> {
     /// Opens a log whose files have passed [`super::scan::scan`]. raft-engine opens `engine_dir`:
@@ -21,7 +35,7 @@ impl<F: FileSystem> RaftLog<F> {
     pub(in crate::storage) fn open_with(
         dir: &StateDir,
         engine_dir: &Path,
-        files: Arc<F>,
+        files: F,
         watermark: Option<WatermarkFile>,
         ring: &DekRing,
         options: &LogOptions,
@@ -32,7 +46,7 @@ impl<F: FileSystem> RaftLog<F> {
         let mut log = RaftLog {
             purge_bytes: options.purge_bytes,
             watermark_path,
-            sealer: Arc::new(sealer(&dir, ring, &[])?),
+            sealer: sealer(&dir, ring, &[])?,
             dir,
             engine,
             cache: CacheScope::new(),
@@ -59,16 +73,18 @@ impl<F: FileSystem> RaftLog<F> {
         }
         let format: records::Format = self.required_record(key::FORMAT)?;
         if format.version != records::FORMAT_VERSION {
-            return Err(self.open_error(FailureKind::Inaccessible, format!("it has format {}, this release knows format {}: start the release that wrote it",
+            let reason = format!(
+                "it has format {}, this release knows format {}: start the release that wrote it",
                 format.version,
                 records::FORMAT_VERSION
-            )));
+            );
+            return Err(self.open_error(FailureKind::Inaccessible, reason));
         }
         self.salt = self
             .engine
             .get(GROUP, key::SALT)
             .ok_or_else(|| self.missing_record_error(key::SALT))?;
-        self.sealer = Arc::new(sealer(&self.dir, ring, &self.salt)?);
+        self.sealer = sealer(&self.dir, ring, &self.salt)?;
         self.hard_state = self.required_record(key::HARD_STATE)?;
         self.truncated = self.required_record(key::TRUNCATED)?;
         self.last = self.truncated;
@@ -84,7 +100,7 @@ impl<F: FileSystem> RaftLog<F> {
         }
         let salt = new_salt().map_err(|error| LogError::Seal { index: 0, error })?;
         self.salt = salt.to_vec();
-        self.sealer = Arc::new(sealer(&self.dir, ring, &salt)?);
+        self.sealer = sealer(&self.dir, ring, &salt)?;
         Ok(())
     }
 
@@ -109,13 +125,8 @@ impl<F: FileSystem> RaftLog<F> {
             return Ok(());
         };
         if lowest != first {
-            return Err(self.open_error(
-                FailureKind::Corruption,
-                format!(
-                    "entries {first} to {} are missing; {ADVICE_CORRUPT}",
-                    lowest - 1
-                ),
-            ));
+            let reason = format!("entries {first} to {} are missing", lowest - 1);
+            return Err(LogError::corrupt("open", &self.dir, reason));
         }
 
         self.last = LogPosition {
@@ -131,23 +142,12 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     fn missing_record_error(&self, key: &[u8]) -> LogError {
-        self.open_error(
-            FailureKind::Corruption,
-            format!(
-                "its record {} is missing; {ADVICE_CORRUPT}",
-                String::from_utf8_lossy(key)
-            ),
-        )
+        let reason = format!("its record {} is missing", String::from_utf8_lossy(key));
+        LogError::corrupt("open", &self.dir, reason)
     }
 
     fn open_error(&self, kind: FailureKind, reason: String) -> LogError {
-        LogError::Engine {
-            operation: "open",
-            dir: self.dir.display().to_string(),
-            reason,
-            advice: ADVICE_DISK,
-            kind,
-        }
+        LogError::disk("open", &self.dir, kind, reason)
     }
 
     /// Verifies the checksum and seal of every entry from index `from` on. On failure, returns the
@@ -176,12 +176,8 @@ const ADVICE_LOCKED: &str = "wait for it to be closed";
 const VERIFY_BATCH_BYTES: u64 = 4 << 20;
 
 fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
-    Sealer::new(ring.clone(), salt, "log").map_err(|error: SealError| LogError::Engine {
-        operation: "derive the keys of",
-        dir: dir.display().to_string(),
-        reason: error.to_string(),
-        advice: ADVICE_DISK,
-        kind: FailureKind::Inaccessible,
+    Sealer::new(ring.clone(), salt, "log").map_err(|error| {
+        LogError::disk("derive the keys of", dir, FailureKind::Inaccessible, error)
     })
 }
 
@@ -189,16 +185,9 @@ fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
 fn open_engine<F: FileSystem>(
     dir: &Path,
     engine_dir: &Path,
-    files: Arc<F>,
+    files: F,
     options: &LogOptions,
 ) -> Result<Engine<F>, LogError> {
-    let corruption_error = |reason: String| LogError::Engine {
-        operation: "open",
-        dir: dir.display().to_string(),
-        reason,
-        advice: ADVICE_CORRUPT,
-        kind: FailureKind::Corruption,
-    };
     let Some(path) = engine_dir.to_str() else {
         return Err(LogError::Engine {
             operation: "open",
@@ -221,15 +210,14 @@ fn open_engine<F: FileSystem>(
         ..Config::default()
     };
     let opened = catch_unwind(AssertUnwindSafe(|| {
-        Engine::open_with_file_system(config, files)
+        Engine::open_with_file_system(config, Arc::new(files))
     }));
     let error = match opened {
         Ok(Ok(engine)) => return Ok(engine),
         Ok(Err(error)) => error,
         Err(_) => {
-            return Err(corruption_error(
-                "raft-engine panicked while reading its files".into(),
-            ));
+            let reason = "raft-engine panicked while reading its files";
+            return Err(LogError::corrupt("open", dir, reason));
         }
     };
     let (reason, advice) = match &error {

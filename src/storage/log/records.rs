@@ -1,5 +1,6 @@
 //! Metadata records stored alongside the raft log's entries.
 
+use raft::eraftpb::HardState;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time;
@@ -27,9 +28,8 @@ pub struct LogPosition {
     pub term: u64,
 }
 
-/// Stored as the truncated state: the position of the last compacted entry.
 impl Record for LogPosition {
-    const KIND: &'static str = "truncated state";
+    const KIND: &'static str = "log position";
     const VERSION: u8 = 1;
     const BYTES_MAX: usize = 32;
 }
@@ -43,6 +43,14 @@ pub struct HardStateRecord {
 }
 
 impl HardStateRecord {
+    pub fn of(state: &HardState) -> HardStateRecord {
+        HardStateRecord {
+            term: state.term,
+            vote: state.vote,
+            commit: state.commit,
+        }
+    }
+
     /// Returns the hard state after the log is reset to a snapshot at `at`. The term never
     /// decreases, and the vote is kept unless the term changes.
     pub fn after_reset(self, at: LogPosition) -> HardStateRecord {

@@ -7,13 +7,12 @@
 //! removes the others, so that nothing on disk is readable with the old key.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::{fs, io};
 
 use raft_engine::LogBatch;
 
 use super::scan::{self, Queue};
-use super::{ADVICE_DISK, Disk, LogError, LogOptions, RaftLog};
+use super::{LogError, LogOptions, RaftLog};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::{self, StateDir};
@@ -80,16 +79,7 @@ impl RaftLog {
         ring: &DekRing,
     ) -> Result<bool, LogError> {
         let path = dir.raft_log();
-        let files = Arc::new(Disk);
-        let mut log = RaftLog::open_with(
-            dir,
-            &path,
-            files,
-            None,
-            ring,
-            &FILE_PER_WRITE,
-            Default::default(),
-        )?;
+        let mut log = RaftLog::open(dir, None, ring, &FILE_PER_WRITE)?;
         let records = log.all_records()?;
         if log
             .rewrite_entries(records, STARTUP_REWRITE_BYTES_MAX)?
@@ -98,12 +88,13 @@ impl RaftLog {
             return Ok(false);
         }
         drop(log);
-        remove_all_but_newest(&path).map_err(|error| LogError::Engine {
-            operation: "remove old files of",
-            dir: path.display().to_string(),
-            reason: error.to_string(),
-            advice: ADVICE_DISK,
-            kind: FailureKind::of_io(&error),
+        remove_all_but_newest(&path).map_err(|error| {
+            LogError::disk(
+                "remove old files of",
+                &path,
+                FailureKind::of_io(&error),
+                error,
+            )
         })?;
         Ok(true)
     }

@@ -9,7 +9,6 @@ use raft_engine::env::FileSystem;
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
 use super::{GROUP, LogError, RaftLog, Watermark, WatermarkFile, marker_key};
 use crate::api::admin::Epoch;
-use crate::storage::failure::FailureKind;
 
 /// Marks a log that was restored from a backup and not started since. Its text names the backup.
 pub const RESTORED_MARKER: &str = "restored";
@@ -22,13 +21,8 @@ impl<F: FileSystem> RaftLog<F> {
     /// Returns the recovery epoch. A log written by swarmd 0.1 has epoch 0.
     pub fn epoch(&self) -> Result<Epoch, LogError> {
         let bytes = self.engine.get(GROUP, EPOCH_KEY).unwrap_or_default();
-        Epoch::decode(bytes.as_slice()).map_err(|error| LogError::Engine {
-            operation: "read the epoch of",
-            dir: self.dir.display().to_string(),
-            reason: error.to_string(),
-            advice: super::ADVICE_CORRUPT,
-            kind: FailureKind::Corruption,
-        })
+        Epoch::decode(bytes.as_slice())
+            .map_err(|error| LogError::corrupt("read the epoch of", &self.dir, error))
     }
 }
 
@@ -71,16 +65,12 @@ impl RaftLog {
         )?);
         (self.truncated, self.last) = (at, at);
         let mut batch = LogBatch::default();
-        let salt = self.salt.clone();
-        self.put(&mut batch, key::SALT, salt)?;
-        self.put_record(
-            &mut batch,
-            key::FORMAT,
-            &records::Format {
-                version: records::FORMAT_VERSION,
-                created_by: env!("CARGO_PKG_VERSION").to_owned(),
-            },
-        )?;
+        self.put(&mut batch, key::SALT, self.salt.clone())?;
+        let format = records::Format {
+            version: records::FORMAT_VERSION,
+            created_by: env!("CARGO_PKG_VERSION").to_owned(),
+        };
+        self.put_record(&mut batch, key::FORMAT, &format)?;
         self.put_record(&mut batch, key::IDENTITY, &identity)?;
         self.put_record(&mut batch, key::TRUNCATED, &self.truncated)?;
         let hard_state = HardStateRecord::of(hard_state);

@@ -15,9 +15,12 @@
 //!
 //! In version 2, the last checksum is XORed with the file number.
 
+use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::{fmt, fs, io};
+
+use prost::bytes::Buf as _;
 
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
 const BATCH_HEADER_BYTES: usize = 16;
@@ -59,6 +62,13 @@ pub struct Corruption {
     pub reason: String,
 }
 
+impl fmt::Display for Corruption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Location { file, offset } = &self.location;
+        write!(f, "{}, offset {offset}: {}", file.display(), self.reason)
+    }
+}
+
 /// The result of [`scan`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Scan {
@@ -66,8 +76,6 @@ pub struct Scan {
     pub corruption: Option<Corruption>,
     /// The start of a torn final write, if any.
     pub torn: Option<Location>,
-    /// The highest entry index in any readable batch, even after corruption; 0 if there is none.
-    pub highest_index: u64,
     /// The empty batches to write before raft-engine opens the files.
     pub paddings: Vec<Padding>,
 }
@@ -109,13 +117,10 @@ pub fn scan(dir: &Path, applied: u64) -> io::Result<Scan> {
             if let Some(next) = files.get(position + 1)
                 && next.number != file.number + 1
             {
+                let name = format!("{:0NUMBER_DIGITS$}{}", file.number + 1, queue.suffix());
                 result.report(Corruption {
                     location: Location {
-                        file: dir.join(format!(
-                            "{:0NUMBER_DIGITS$}{}",
-                            file.number + 1,
-                            queue.suffix()
-                        )),
+                        file: dir.join(name),
                         offset: 0,
                     },
                     reason: "the file is missing".into(),
@@ -153,7 +158,6 @@ fn scan_file(
             Ok(None) => break None,
             Ok(Some(batch)) => {
                 last_index = batch.last_index();
-                result.highest_index = result.highest_index.max(last_index);
                 last_entries_corrupt = !batch.entries_are_intact();
                 last_offset = offset;
             }
@@ -163,10 +167,7 @@ fn scan_file(
     if last_entries_corrupt && last_index <= applied && queue == Queue::Append {
         last_entries_corrupt = false;
         result.paddings.push(Padding {
-            location: Location {
-                file: file.path.clone(),
-                offset: batches.offset as u64,
-            },
+            location: file.at(batches.offset),
             signature: signature(batches.version.unwrap_or_default(), file.number),
         });
     }
@@ -176,23 +177,16 @@ fn scan_file(
         Some(parse_error) => parse_error,
         None => return Ok(()),
     };
-    let location = Location {
-        file: file.path.clone(),
-        offset: offset as u64,
-    };
-    let later_index = highest_index_from(&content, offset + 1, file.number, batches.version);
-    if let Some(highest) = later_index {
-        result.highest_index = result.highest_index.max(highest);
-    }
-    match (queue, is_last, later_index) {
+    let location = file.at(offset);
+    if !is_last {
+        result.report(Corruption { location, reason });
+    } else if queue == Queue::Append && batches.next_readable(offset + 1).is_some() {
+        let reason = format!("{reason}, but readable data follows");
+        result.report(Corruption { location, reason });
+    } else {
         // The rewrite queue is not synced per batch. Data lost there is detected later as a missing
         // record or entry.
-        (Queue::Rewrite, true, _) | (Queue::Append, true, None) => result.torn = Some(location),
-        (_, true, Some(_)) => result.report(Corruption {
-            location,
-            reason: format!("{reason}, but readable data follows"),
-        }),
-        (_, false, _) => result.report(Corruption { location, reason }),
+        result.torn = Some(location);
     }
     Ok(())
 }
@@ -201,38 +195,6 @@ fn scan_file(
 const ZEROS: [u8; 4096] = [0; 4096];
 /// Size of a batch's length and compression fields together, which are never all zeros.
 const FIRST_WORD_BYTES: usize = 8;
-
-/// Returns the highest entry index from the byte offset `from` on; `None` if no batch is readable.
-fn highest_index_from(
-    content: &[u8],
-    from: usize,
-    number: u64,
-    version: Option<u64>,
-) -> Option<u64> {
-    let mut highest = None;
-    let mut offset = from;
-    while offset + BATCH_HEADER_BYTES + ITEMS_BYTES_MIN <= content.len() {
-        // Skip the megabytes of preallocated zeros at the end of an active file.
-        while content[offset..].starts_with(&ZEROS) {
-            offset += ZEROS.len() - (FIRST_WORD_BYTES - 1);
-        }
-        // If the file header is corrupt, try both versions.
-        let batch = match version {
-            Some(version) => Batch::parse(content, offset, signature(version, number)).ok(),
-            None => [0, number as u32]
-                .into_iter()
-                .find_map(|signature| Batch::parse(content, offset, signature).ok()),
-        };
-        match batch {
-            Some(batch) => {
-                highest = highest.max(Some(batch.last_index()));
-                offset += batch.bytes;
-            }
-            None => offset += 1,
-        }
-    }
-    highest
-}
 
 /// Finds the newest batch that holds the entry `index`, for error messages.
 pub fn locate(dir: &Path, index: u64) -> Option<Location> {
@@ -243,15 +205,8 @@ pub fn locate(dir: &Path, index: u64) -> Option<Location> {
             let mut batches = Batches::new(&content, file.number);
             let mut offset = batches.offset;
             while let Ok(Some(batch)) = batches.next() {
-                if batch
-                    .entries
-                    .iter()
-                    .any(|(first, last)| (*first..=*last).contains(&index))
-                {
-                    location = Some(Location {
-                        file: file.path.clone(),
-                        offset: offset as u64,
-                    });
+                if batch.entries.iter().any(|run| run.contains(&index)) {
+                    location = Some(file.at(offset));
                 }
                 offset = batches.offset;
             }
@@ -263,6 +218,15 @@ pub fn locate(dir: &Path, index: u64) -> Option<Location> {
 pub struct LogFile {
     pub number: u64,
     pub path: PathBuf,
+}
+
+impl LogFile {
+    fn at(&self, offset: usize) -> Location {
+        Location {
+            file: self.path.clone(),
+            offset: offset as u64,
+        }
+    }
 }
 
 /// Lists a queue's files in order.
@@ -319,6 +283,25 @@ impl<'a> Batches<'a> {
         }
     }
 
+    /// Finds the first readable batch at or after `offset`.
+    fn next_readable(&self, mut offset: usize) -> Option<usize> {
+        // If the file header is corrupt, try both versions.
+        let versions = self.version.map_or(1..=2, |version| version..=version);
+        while offset < self.content.len() {
+            // Skip the megabytes of preallocated zeros at the end of an active file.
+            while self.content[offset..].starts_with(&ZEROS) {
+                offset += ZEROS.len() - (FIRST_WORD_BYTES - 1);
+            }
+            let parse =
+                |version| Batch::parse(self.content, offset, signature(version, self.number));
+            if versions.clone().any(|version| parse(version).is_ok()) {
+                return Some(offset);
+            }
+            offset += 1;
+        }
+        None
+    }
+
     /// Continues at `offset`, after a corrupt region.
     fn resume(&mut self, offset: usize) {
         self.offset = offset;
@@ -347,23 +330,16 @@ struct Batch<'a> {
     bytes: usize,
     /// The encoded entries and their checksum; empty if the batch has no entries.
     block: &'a [u8],
-    /// First and last index of each run of entries.
-    entries: Vec<(u64, u64)>,
+    /// The indexes of each run of entries.
+    entries: Vec<RangeInclusive<u64>>,
 }
 
 impl<'a> Batch<'a> {
     fn parse(content: &'a [u8], offset: usize, signature: u32) -> Result<Batch<'a>, String> {
         let rest = content.get(offset..).unwrap_or_default();
-        let header = rest
-            .first_chunk::<BATCH_HEADER_BYTES>()
-            .ok_or("truncated batch")?;
-        let word = |at: usize| -> u64 {
-            header[at..at + 8]
-                .iter()
-                .fold(0, |word, byte| word << 8 | u64::from(*byte))
-        };
-        let (bytes, compression) = ((word(0) >> 8) as usize, word(0) & 0xff);
-        let items_offset = usize::try_from(word(8)).unwrap_or(usize::MAX);
+        let mut header = rest.get(..BATCH_HEADER_BYTES).ok_or("truncated batch")?;
+        let (bytes, compression) = (header.get_uint(7) as usize, header.get_u8());
+        let items_offset = usize::try_from(header.get_u64()).unwrap_or(usize::MAX);
         let plausible = compression <= 1
             && items_offset >= BATCH_HEADER_BYTES
             && items_offset.saturating_add(ITEMS_BYTES_MIN) <= bytes;
@@ -385,11 +361,7 @@ impl<'a> Batch<'a> {
     }
 
     fn last_index(&self) -> u64 {
-        self.entries
-            .iter()
-            .map(|(_, last)| *last)
-            .max()
-            .unwrap_or(0)
+        self.entries.iter().map(|run| *run.end()).max().unwrap_or(0)
     }
 }
 
@@ -401,7 +373,7 @@ fn verify_checksum(bytes: &[u8], signature: u32) -> Option<&[u8]> {
 }
 
 /// Parses an item list and returns the index range of each run of entries.
-fn entry_runs(items: &[u8]) -> Option<Vec<(u64, u64)>> {
+fn entry_runs(items: &[u8]) -> Option<Vec<RangeInclusive<u64>>> {
     let mut reader = Reader(items);
     let mut runs = Vec::new();
     for _ in 0..reader.varint()? {
@@ -413,7 +385,7 @@ fn entry_runs(items: &[u8]) -> Option<Vec<(u64, u64)>> {
                 let count = reader.varint()?;
                 if count > 0 {
                     let first = reader.varint()?;
-                    runs.push((first, first.checked_add(count - 1)?));
+                    runs.push(first..=first.checked_add(count - 1)?);
                 }
                 for _ in 0..count {
                     reader.varint()?;
@@ -448,9 +420,7 @@ struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
     fn byte(&mut self) -> Option<u8> {
-        let (byte, rest) = self.0.split_first()?;
-        self.0 = rest;
-        Some(*byte)
+        self.0.split_off_first().copied()
     }
 
     fn varint(&mut self) -> Option<u64> {
@@ -466,7 +436,6 @@ impl Reader<'_> {
 /// The result of [`verify_all`].
 #[derive(Debug, Default)]
 pub struct VerifyReport {
-    pub files: u64,
     pub bytes: u64,
     /// Batches whose items match their checksum.
     pub batches: u64,
@@ -495,8 +464,7 @@ pub fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Verif
         for (position, file) in files.iter().enumerate() {
             let content = std::fs::read(&file.path)?;
             let is_last = position + 1 == files.len();
-            verify_file(&content, file.number, &file.path, is_last, &mut result);
-            result.files += 1;
+            verify_file(file, &content, is_last, &mut result);
             result.bytes += content.len() as u64;
             progress(result.bytes);
             if files
@@ -504,10 +472,7 @@ pub fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Verif
                 .is_some_and(|next| next.number != file.number + 1)
             {
                 result.add_corruption(Corruption {
-                    location: Location {
-                        file: file.path.clone(),
-                        offset: content.len() as u64,
-                    },
+                    location: file.at(content.len()),
                     reason: "the next file is missing".into(),
                 });
             }
@@ -516,64 +481,40 @@ pub fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Verif
     Ok(result)
 }
 
-fn verify_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &mut VerifyReport) {
-    let mut batches = Batches::new(content, number);
+fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut VerifyReport) {
+    let mut batches = Batches::new(content, file.number);
     // The latest error. It is corruption if anything readable follows.
-    let mut last_error: Option<Corruption> = None;
-    let location = |offset: usize| Location {
-        file: path.to_owned(),
-        offset: offset as u64,
-    };
+    let mut last_error = None;
     loop {
         let offset = batches.offset;
-        let reason = match batches.next() {
+        let error = |reason| Corruption {
+            location: file.at(offset),
+            reason,
+        };
+        match batches.next() {
             Ok(None) => break,
             Ok(Some(batch)) => {
                 result.corruptions.extend(last_error.take());
                 result.batches += 1;
-                if batch.entries_are_intact() {
-                    continue;
+                if !batch.entries_are_intact() {
+                    last_error = Some(error("entries do not match their checksum".into()));
                 }
-                "entries do not match their checksum".to_owned()
             }
+            Err(_) if is_unwritten(content, offset) => break,
             Err(reason) => {
-                if is_unwritten(content, offset) {
+                let Some(next) = batches.next_readable(offset + 1) else {
+                    result.corruptions.extend(last_error.replace(error(reason)));
                     break;
-                }
-                let version = batches.version;
-                match next_readable(content, offset + 1, number, version) {
-                    Some(next) => {
-                        batches.resume(next);
-                        result.add_corruption(Corruption {
-                            location: location(offset),
-                            reason,
-                        });
-                        continue;
-                    }
-                    None => {
-                        result.corruptions.extend(last_error.take());
-                        last_error = Some(Corruption {
-                            location: location(offset),
-                            reason,
-                        });
-                        break;
-                    }
-                }
+                };
+                batches.resume(next);
+                result.add_corruption(error(reason));
             }
-        };
-        last_error = Some(Corruption {
-            location: location(offset),
-            reason,
-        });
+        }
     }
-    let header = location(0);
     match last_error {
         // A bad file header is never a torn write.
-        Some(corruption) if !is_last || corruption.location == header => {
-            result.add_corruption(corruption)
-        }
-        Some(corruption) => result.torn_tails.push(corruption),
-        None => {}
+        Some(error) if !is_last || error.location.offset == 0 => result.add_corruption(error),
+        error => result.torn_tails.extend(error),
     }
 }
 
@@ -583,22 +524,4 @@ fn is_unwritten(content: &[u8], from: usize) -> bool {
         && content
             .get(from..)
             .is_some_and(|rest| rest.iter().all(|byte| *byte == 0))
-}
-
-/// Finds the offset of the next readable batch.
-fn next_readable(content: &[u8], from: usize, number: u64, version: Option<u64>) -> Option<usize> {
-    let signatures: Vec<u32> = match version {
-        Some(version) => vec![signature(version, number)],
-        None => vec![0, number as u32],
-    };
-    let last = content
-        .len()
-        .checked_sub(BATCH_HEADER_BYTES + ITEMS_BYTES_MIN)?;
-    (from..=last).find(|offset| {
-        // Skip preallocated zeros without parsing.
-        content[*offset..][..8].iter().any(|byte| *byte != 0)
-            && signatures
-                .iter()
-                .any(|signature| Batch::parse(content, *offset, *signature).is_ok())
-    })
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::storage::crypto::seal::{Dek, DekRing};
-use crate::storage::db::{Applied, Db, meta};
+use crate::storage::db::{Db, meta};
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::state_dir::StateDir;
 use crate::storage::tests::support::scaled;
@@ -77,7 +77,7 @@ impl Fixture {
         let db = Db::open(&path, &ring(), &self.options.db).unwrap();
         let mut changes = db.changes();
         changes
-            .put_record(meta::APPLIED, &Applied { index, term })
+            .put_record(meta::APPLIED, &LogPosition { index, term })
             .unwrap();
         changes.commit().unwrap();
     }
@@ -178,18 +178,9 @@ fn commit_index_write_is_deferred() {
 #[test]
 fn locked_log_is_not_reported_as_corrupt() {
     let fixture = Fixture::new();
-    let log = fixture.log_with_entries(1);
+    let _log = fixture.log_with_entries(1);
     let (dir, options) = (fixture.dir(), LogOptions::default());
-    let files = Arc::new(Disk);
-    let again = RaftLog::open_with(
-        &dir,
-        log.dir(),
-        files,
-        None,
-        &ring(),
-        &options,
-        Default::default(),
-    );
+    let again = RaftLog::open(&dir, None, &ring(), &options);
     let error = again.err().unwrap().to_string();
     assert!(error.contains("is open already"), "{error}");
     assert!(!error.contains("--accept-log-loss"), "{error}");

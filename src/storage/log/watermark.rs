@@ -6,7 +6,7 @@
 //! alternate between two slots, so a torn write leaves the previous value.
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -73,8 +73,7 @@ pub struct WatermarkFile {
 impl WatermarkFile {
     /// Creates the file, or replaces it, durably.
     pub fn create(path: &Path, watermark: Watermark) -> Result<WatermarkFile, WatermarkError> {
-        let mut content = encode(1, watermark).to_vec();
-        content.splice(0..0, encode(0, watermark));
+        let content = [encode(0, watermark), encode(1, watermark)].concat();
         state_dir::write_atomic(path, &content, FILE_MODE)?;
         WatermarkFile::open(path, true)
     }
@@ -90,17 +89,7 @@ impl WatermarkFile {
                 io::ErrorKind::NotFound => WatermarkError::Missing(name()),
                 _ => io_error("open", path, error),
             })?;
-        let mut slots = Vec::new();
-        for slot in 0..2 {
-            let mut bytes = [0; SLOT_BYTES];
-            let read = file.read_exact_at(&mut bytes, (slot * SLOT_BYTES) as u64);
-            match read {
-                Ok(()) => slots.extend(decode(&bytes)),
-                // A file that is too short lacks the slot.
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                Err(error) => return Err(io_error("read", path, error)),
-            }
-        }
+        let slots = read_intact_slots(&file).map_err(|error| io_error("read", path, error))?;
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
         let (sequence, watermark) = newest.ok_or_else(|| WatermarkError::Corrupt(name()))?;
         Ok(WatermarkFile {
@@ -113,13 +102,7 @@ impl WatermarkFile {
 
     /// Counts the slots that fail their checksum. One is expected after a torn write.
     pub fn corrupt_slots(path: &Path) -> io::Result<usize> {
-        let content = std::fs::read(path)?;
-        let slots = [0, 1].map(|slot| content.get(slot * SLOT_BYTES..));
-        let intact = slots
-            .into_iter()
-            .flatten()
-            .filter_map(|slot| decode(slot.first_chunk()?));
-        Ok(slots.len() - intact.count())
+        Ok(2 - read_intact_slots(&File::open(path)?)?.len())
     }
 
     pub fn watermark(&self) -> Watermark {
@@ -138,6 +121,13 @@ impl WatermarkFile {
         self.watermark = watermark;
         Ok(())
     }
+}
+
+/// Returns the sequence number and value of each slot that is complete and matches its checksum.
+fn read_intact_slots(file: &File) -> io::Result<Vec<(u64, Watermark)>> {
+    let mut content = Vec::new();
+    file.take(2 * SLOT_BYTES as u64).read_to_end(&mut content)?;
+    Ok(content.as_chunks().0.iter().filter_map(decode).collect())
 }
 
 fn encode(sequence: u64, watermark: Watermark) -> [u8; SLOT_BYTES] {

@@ -8,8 +8,8 @@ use std::{fmt, io};
 use raft::eraftpb::Entry;
 
 use super::{OpenError, ValidationError};
-use crate::storage::db::Applied;
 use crate::storage::failure::FailureKind;
+use crate::storage::files::if_exists;
 use crate::storage::log::scan::{self, Corruption, Queue};
 use crate::storage::log::{LogError, LogPosition, RaftLog};
 use crate::storage::quarantine::CORRUPT_LOG_PREFIX;
@@ -73,13 +73,7 @@ impl LogLoss {
         self.reasons
             .push(ValidationError::Corruption(corruption.clone()).to_string());
         truncate_files(log_dir, corruption).map_err(|error| {
-            OpenError::Log(LogError::Engine {
-                operation: "truncate",
-                dir: log_dir.display().to_string(),
-                reason: error.to_string(),
-                advice: "check the disk and the file permissions",
-                kind: FailureKind::of_io(&error),
-            })
+            LogError::disk("truncate", log_dir, FailureKind::of_io(&error), error)
         })?;
         Ok(())
     }
@@ -89,25 +83,21 @@ impl LogLoss {
     pub(super) fn repair(
         &mut self,
         log: &mut RaftLog,
-        applied: Applied,
+        applied: LogPosition,
         rejection: &ValidationError,
     ) -> Result<(), OpenError> {
         self.reasons.push(rejection.to_string());
-        let at = LogPosition {
-            index: applied.index,
-            term: applied.term,
-        };
         match *rejection {
             ValidationError::TailLost { last, expected, .. } => {
                 self.record_lost(last.max(applied.index) + 1, expected);
                 if last < applied.index {
-                    log.reset(at)?;
+                    log.reset(applied)?;
                 }
                 let state = log.hard_state();
                 log.force_hard_state(state.term, state.vote, state.commit.min(log.last_index()))?;
             }
             ValidationError::TermMismatch { index, .. } if index == applied.index => {
-                log.reset(at)?
+                log.reset(applied)?
             }
             ValidationError::TermLost { expected, .. } => {
                 log.force_hard_state(expected, 0, log.hard_state().commit)?;
@@ -122,7 +112,7 @@ impl LogLoss {
     pub(super) fn discard_from(
         &mut self,
         log: &mut RaftLog,
-        applied: Applied,
+        applied: LogPosition,
         index: u64,
         error: &LogError,
     ) -> Result<(), OpenError> {
@@ -130,10 +120,7 @@ impl LogLoss {
         self.record_lost(index, log.last_index());
         if index == applied.index + 1 {
             // An append may need the previous entry, which may be unreadable too, so reset instead.
-            return Ok(log.reset(LogPosition {
-                index: applied.index,
-                term: applied.term,
-            })?);
+            return Ok(log.reset(applied)?);
         }
         // Overwriting entry `index` with an empty entry also truncates the later ones.
         let mut empty = Entry::default();
@@ -184,13 +171,9 @@ fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
             fs::remove_file(&file.path)?;
         }
     }
-    match OpenOptions::new().write(true).open(corrupt) {
-        Ok(file) => {
-            file.set_len(corruption.location.offset)?;
-            file.sync_all()?;
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
+    if let Some(file) = if_exists(OpenOptions::new().write(true).open(corrupt))? {
+        file.set_len(corruption.location.offset)?;
+        file.sync_all()?;
     }
     File::open(log_dir)?.sync_all()
 }

@@ -23,9 +23,9 @@ use raft_engine::env::FileSystem;
 use super::StoreError;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
-use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
+use super::db::{Db, DbError, DbOptions, meta};
 use super::files::{children, total_file_bytes};
-use super::log::scan::{self, Corruption, Location, Scan};
+use super::log::scan::{self, Scan};
 use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, RaftLog, STARTUP_REWRITE_BYTES_MAX,
     Watermark, WatermarkFile,
@@ -65,7 +65,7 @@ pub struct RaftStores {
     pub db: Arc<Db>,
     pub log: RaftLog,
     /// The last applied entry. Raft resumes after it.
-    pub applied: Applied,
+    pub applied: LogPosition,
     /// The entries discarded by `accept_log_loss`, if any.
     pub loss: Option<LogLoss>,
 }
@@ -139,11 +139,8 @@ impl RaftStores {
         debug_assert_eq!(dir.access(), Access::Exclusive);
         require_space(dir)?;
         prepare_raft_dir(dir)?;
-        install_snapshot(dir, ring, options)?;
-        let db = match active_database(dir)? {
-            Some(path) => Some(Arc::new(open_db(dir, &path, ring, options)?)),
-            None => None,
-        };
+        snapshot::install_at_startup(dir, ring, &options.db)?;
+        let db = open_db(dir, ring, &options.db)?;
         let mut loss = LogLoss::default();
         let applied_index = applied_position(db.as_ref())?.index;
         let mut log_scan = scan_log(dir, applied_index)?;
@@ -170,17 +167,18 @@ impl RaftStores {
         let (mut log, watermark) = open_log(dir, db.as_ref(), ring, options, &mut loss)?;
         let db = match db {
             Some(db) => db,
-            None => {
-                // The watermark is created after the database, so it proves that a database
-                // existed. That database's files must not be overwritten.
-                let had_database = log.identity().is_some() || dir.raft_watermark().exists();
-                Arc::new(create_db(dir, ring, options, had_database)?)
+            // The watermark is created after the database, so it proves that a database existed.
+            // That database's files must not be overwritten.
+            None if log.identity().is_some() || dir.raft_watermark().exists() => {
+                let rejection = ValidationError::NoDatabase("no such file".into());
+                return Err(validation_error(dir, rejection));
             }
+            None => Arc::new(create_db(dir, ring, options)?),
         };
         check_owner(dir, &db, &log, &watermark, options)?;
         let applied = match log.identity() {
             Some(_) => reconcile(dir, &db, &mut log, watermark, options, &mut loss)?,
-            None => Applied::default(),
+            None => LogPosition::default(),
         };
         let log = remove_old_key_log_files(dir, log, ring, options)?;
         Ok(RaftStores {
@@ -202,43 +200,20 @@ fn open_log(
     loss: &mut LogLoss,
 ) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
     loop {
-        let (watermark, watermark_file) = match WatermarkFile::open(&dir.raft_watermark(), true) {
+        let (watermark, file) = match WatermarkFile::open(&dir.raft_watermark(), true) {
             Ok(file) => (Ok(file.watermark()), Some(file)),
             Err(error) if error.kind() == FailureKind::Corruption => (Err(error.to_string()), None),
             Err(error) => return Err(LogError::from(error).into()),
         };
-        let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
-        let opened = RaftLog::open_with(
-            dir,
-            &log_dir,
-            files,
-            watermark_file,
-            ring,
-            &options.log,
-            applied_position(db)?,
-        );
+        let (path, applied) = (dir.raft_log(), applied_position(db)?);
+        let opened = RaftLog::open_with(dir, &path, Disk, file, ring, &options.log, applied);
         let corruption = match opened {
-            Err(LogError::Corrupt {
-                file,
-                offset,
-                reason,
-                ..
-            }) if options.accept_log_loss => Corruption {
-                location: Location {
-                    file: file.into(),
-                    offset,
-                },
-                reason,
-            },
+            Err(LogError::Corrupt(corruption)) if options.accept_log_loss => corruption,
             opened => return Ok((opened?, watermark)),
         };
-        check_loss_allowed(
-            dir,
-            db,
-            options,
-            &ValidationError::Corruption(corruption.clone()),
-        )?;
-        loss.truncate_at(&log_dir, &corruption)?;
+        let rejection = ValidationError::Corruption(corruption.clone());
+        check_loss_allowed(dir, db, options, &rejection)?;
+        loss.truncate_at(&path, &corruption)?;
     }
 }
 
@@ -279,16 +254,7 @@ fn remove_old_key_log_files(
     drop(log);
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
     let watermark = WatermarkFile::open(&dir.raft_watermark(), true).map_err(LogError::from)?;
-    let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
-    let mut log = RaftLog::open_with(
-        dir,
-        &log_dir,
-        files,
-        Some(watermark),
-        ring,
-        &options.log,
-        LogPosition::default(),
-    )?;
+    let mut log = RaftLog::open(dir, Some(watermark), ring, &options.log)?;
     if rewritten {
         log.set_marker(RESEALED_MARKER, None)?;
         tracing::info!("removed log files sealed with the previous data key");
@@ -304,14 +270,16 @@ fn reconcile(
     watermark: Result<Watermark, String>,
     options: &RaftStoreOptions,
     loss: &mut LogLoss,
-) -> Result<Applied, OpenError> {
+) -> Result<LogPosition, OpenError> {
     let mut disk = read_disk_state(db, log, watermark, options)?;
     for _ in 0..REPAIR_ROUNDS_MAX {
         let applied = disk.applied;
         match validate(&disk) {
             RecoveryAction::Start { commit } => {
                 log.raise_commit(commit);
-                clear_install_marker(db, &disk)?;
+                if disk.installing.is_some() {
+                    db.finish_install()?;
+                }
                 verify_unapplied(dir, db, log, applied, options, loss)?;
                 return Ok(applied);
             }
@@ -324,10 +292,7 @@ fn reconcile(
                 loss.repair(log, applied, &rejection)?;
             }
         }
-        let watermark = WatermarkFile::open(&dir.raft_watermark(), false)
-            .map(|file| file.watermark())
-            .map_err(|error| error.to_string());
-        disk = read_disk_state(db, log, watermark, options)?;
+        disk = read_disk_state(db, log, read_watermark(dir), options)?;
     }
     Err(OpenError::Other(format!(
         "cannot reconcile the raft log and database in {}; restore a backup with `swarm-db \
@@ -341,7 +306,7 @@ fn verify_unapplied(
     dir: &StateDir,
     db: &Arc<Db>,
     log: &mut RaftLog,
-    applied: Applied,
+    applied: LogPosition,
     options: &RaftStoreOptions,
     loss: &mut LogLoss,
 ) -> Result<(), OpenError> {
@@ -385,14 +350,9 @@ fn require_single_voter(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
     }
 }
 
-/// Clears the snapshot install marker once the log has been reset.
-fn clear_install_marker(db: &Db, disk: &DiskState) -> Result<(), OpenError> {
-    if disk.installing.is_some() {
-        let mut changes = db.changes();
-        changes.delete(ColumnFamily::Meta, meta::INSTALLING);
-        changes.commit_synced()?;
-    }
-    Ok(())
+fn read_watermark(dir: &StateDir) -> Result<Watermark, String> {
+    let file = WatermarkFile::open(&dir.raft_watermark(), false);
+    Ok(file.map_err(|error| error.to_string())?.watermark())
 }
 
 fn read_disk_state<F: FileSystem>(
@@ -467,12 +427,11 @@ fn validation_error(dir: &StateDir, rejection: ValidationError) -> OpenError {
 }
 
 /// Returns the last applied entry, or the start of the log if there is no database.
-fn applied_position(db: Option<&Arc<Db>>) -> Result<LogPosition, DbError> {
-    let Applied { index, term } = db.map(|db| db.applied()).transpose()?.unwrap_or_default();
-    Ok(LogPosition { index, term })
+pub(super) fn applied_position(db: Option<&Arc<Db>>) -> Result<LogPosition, DbError> {
+    db.map_or(Ok(LogPosition::default()), |db| db.applied())
 }
 
-fn scan_log(dir: &StateDir, applied: u64) -> Result<Scan, OpenError> {
+pub(super) fn scan_log(dir: &StateDir, applied: u64) -> Result<Scan, OpenError> {
     scan::scan(&dir.raft_log(), applied)
         .map_err(|error| StateDirError::read(&dir.raft_log(), error).into())
 }
@@ -530,62 +489,31 @@ fn is_empty(path: &Path) -> Result<bool, OpenError> {
 
 /// Returns the path of the active database, or `None` if `ACTIVE` is missing.
 pub(super) fn active_database(dir: &StateDir) -> Result<Option<PathBuf>, OpenError> {
-    let number = active_number(dir)?;
-    Ok(number.map(|number| database_path(dir, number)))
-}
-
-fn active_number(dir: &StateDir) -> Result<Option<u64>, OpenError> {
-    read_active(dir).map_err(|error| match error.kind() {
+    let number = read_active(dir).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => {
             validation_error(dir, ValidationError::NoDatabase(error.to_string()))
         }
         _ => StateDirError::read(&dir.raft_active(), error).into(),
-    })
-}
-
-/// Installs a snapshot that was accepted before the restart.
-fn install_snapshot(
-    dir: &StateDir,
-    ring: &DekRing,
-    options: &RaftStoreOptions,
-) -> Result<(), OpenError> {
-    let active = || {
-        let snapshot_error = |error: OpenError| SnapshotError::Corrupt(error.to_string());
-        let Some(number) = active_number(dir).map_err(snapshot_error)? else {
-            return Ok(None);
-        };
-        let path = database_path(dir, number);
-        Ok(Some((number, Db::open(&path, ring, &options.db)?)))
-    };
-    snapshot::install_at_startup(dir, active, ring, &options.db)?;
-    Ok(())
+    })?;
+    Ok(number.map(|number| database_path(dir, number)))
 }
 
 /// Opens the active database and removes any others left by an interrupted install.
 fn open_db(
     dir: &StateDir,
-    path: &Path,
     ring: &DekRing,
-    options: &RaftStoreOptions,
-) -> Result<Db, OpenError> {
-    let db = Db::open(path, ring, &options.db)?;
-    remove_databases_except(dir, Some(path))?;
-    Ok(db)
+    options: &DbOptions,
+) -> Result<Option<Arc<Db>>, OpenError> {
+    let Some(path) = active_database(dir)? else {
+        return Ok(None);
+    };
+    let db = Db::open(&path, ring, options)?;
+    remove_databases_except(dir, Some(&path))?;
+    Ok(Some(Arc::new(db)))
 }
 
-/// Creates the first database, removing partial attempts. Fails if there was one before.
-fn create_db(
-    dir: &StateDir,
-    ring: &DekRing,
-    options: &RaftStoreOptions,
-    had_database: bool,
-) -> Result<Db, OpenError> {
-    if had_database {
-        return Err(validation_error(
-            dir,
-            ValidationError::NoDatabase("no such file".into()),
-        ));
-    }
+/// Creates the first database, removing partial attempts.
+fn create_db(dir: &StateDir, ring: &DekRing, options: &RaftStoreOptions) -> Result<Db, OpenError> {
     remove_databases_except(dir, None)?;
     let db = Db::create(&database_path(dir, FIRST_NUMBER), ring, &options.db)?;
     set_active(dir, FIRST_NUMBER)?;

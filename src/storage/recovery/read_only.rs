@@ -16,9 +16,9 @@ use super::{
     validation_error,
 };
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Applied, Db};
+use crate::storage::db::Db;
 use crate::storage::log::scan::{self, Queue};
-use crate::storage::log::{LogPosition, Overlay, RaftLog, WatermarkFile};
+use crate::storage::log::{LogPosition, Overlay, RaftLog};
 use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
 /// The read-only database and log, and the predicted outcome of starting the node.
@@ -26,7 +26,7 @@ pub struct ReadOnlyStores {
     pub db: Result<Arc<Db>, OpenError>,
     pub log: Result<RaftLog<Overlay>, OpenError>,
     /// The last applied entry if the node would start, or the error if it would not.
-    pub status: Result<Applied, OpenError>,
+    pub status: Result<LogPosition, OpenError>,
     /// Holds the symlinks to the raft log files, and RocksDB's info log.
     _scratch: TempDir,
 }
@@ -50,7 +50,13 @@ impl ReadOnlyStores {
             .map_err(|error| StateDirError::copy(&std::env::temp_dir(), error))?;
         let db = open_db(dir, ring, options, &scratch);
         let (log, status) = match missing_log_reason(dir) {
-            Some(reason) => check_without_log(reason, &db),
+            Some(reason) => {
+                let status = match &db {
+                    Ok(db) => db.applied().map_err(OpenError::Db),
+                    Err(error) => Err(OpenError::Other(error.to_string())),
+                };
+                (Err(OpenError::Other(reason.into())), status)
+            }
             None => {
                 let applied = super::applied_position(db.as_ref().ok()).unwrap_or_default();
                 let mut log = open_log(dir, ring, options, &scratch, applied);
@@ -108,16 +114,8 @@ fn open_log(
         Ok(())
     };
     create_links().map_err(|error| StateDirError::copy(&dir.raft_log(), error))?;
-    let overlay = Arc::new(Overlay);
-    Ok(RaftLog::open_with(
-        dir,
-        &links,
-        overlay,
-        None,
-        ring,
-        &options.log,
-        applied,
-    )?)
+    let log = RaftLog::open_with(dir, &links, Overlay, None, ring, &options.log, applied)?;
+    Ok(log)
 }
 
 /// Returns why the directory has no raft log, if it is a backup or a checkpoint.
@@ -132,20 +130,6 @@ pub fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
     )
 }
 
-fn check_without_log(
-    reason: &'static str,
-    db: &Result<Arc<Db>, OpenError>,
-) -> (
-    Result<RaftLog<Overlay>, OpenError>,
-    Result<Applied, OpenError>,
-) {
-    let status = match db {
-        Ok(db) => db.applied().map_err(OpenError::Db),
-        Err(error) => Err(OpenError::Other(error.to_string())),
-    };
-    (Err(OpenError::Other(reason.into())), status)
-}
-
 /// Runs the startup checks and applies any resulting log reset in memory.
 fn check_startup(
     dir: &StateDir,
@@ -153,7 +137,7 @@ fn check_startup(
     log: &mut Result<RaftLog<Overlay>, OpenError>,
     options: &RaftStoreOptions,
     applied: u64,
-) -> Result<Applied, OpenError> {
+) -> Result<LogPosition, OpenError> {
     let log_scan = super::scan_log(dir, applied)?;
     if let Some(corruption) = log_scan.corruption {
         return Err(validation_error(
@@ -164,9 +148,7 @@ fn check_startup(
     let copy_error = |error: &OpenError| OpenError::Other(error.to_string());
     let log = log.as_mut().map_err(|error| copy_error(error))?;
     let db = db.as_ref().map_err(copy_error)?;
-    let watermark = WatermarkFile::open(&dir.raft_watermark(), false)
-        .map(|file| file.watermark())
-        .map_err(|error| error.to_string());
+    let watermark = super::read_watermark(dir);
     super::check_owner(dir, db, log, &watermark, options)?;
     let disk = read_disk_state(db, log, watermark, options)?;
     match validate(&disk) {

@@ -12,16 +12,15 @@
 //! | the watermark is unreadable, or the hard state has too low a term | error: records were lost |
 //! | otherwise | start with commit = max(C, A), since C is persisted lazily |
 
-use crate::storage::db::Applied;
 use crate::storage::log::scan::Corruption;
 use crate::storage::log::{LogPosition, Watermark};
 
 /// The persisted state to validate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskState {
-    pub applied: Applied,
+    pub applied: LogPosition,
     /// The position of an installed snapshot for which the log may not have been reset yet.
-    pub installing: Option<Applied>,
+    pub installing: Option<LogPosition>,
     pub truncated: LogPosition,
     pub last: LogPosition,
     /// Term of the log's entry at the applied index, if the log has it.
@@ -56,7 +55,7 @@ const ADVICE_ACCEPT_LOSS: &str =
 /// The reason raft data failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValidationError {
-    #[error("log file {}, offset {}: {}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}", .0.location.file.display(), .0.location.offset, .0.reason)]
+    #[error("log file {0}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}")]
     Corruption(Corruption),
     #[error(
         "the log has lost its tail: it ends at entry {last}, but entry {expected} was \
@@ -70,7 +69,8 @@ pub enum ValidationError {
         evidence: &'static str,
     },
     #[error(
-        "the log holds entry {index} of term {log_term}, but {evidence} says term {expected_term}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
+        "the log holds entry {index} of term {log_term}, but {evidence} says term {expected_term}; \
+         {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
     )]
     TermMismatch {
         index: u64,
@@ -79,7 +79,8 @@ pub enum ValidationError {
         evidence: &'static str,
     },
     #[error(
-        "the log's term is {term}, but term {expected} was reached: its newest records are lost; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
+        "the log's term is {term}, but term {expected} was reached: its newest records are lost; \
+         {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
     )]
     TermLost { term: u64, expected: u64 },
     #[error("cannot read the log watermark ({0}); {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}")]
@@ -100,11 +101,13 @@ pub enum ValidationError {
     )]
     NoDatabase(String),
     #[error(
-        "it belongs to cluster {found}, but this node's certificate to cluster {expected}; use the state directory of that cluster, or an empty one"
+        "it belongs to cluster {found}, but this node's certificate to cluster {expected}; use the \
+         state directory of that cluster, or an empty one"
     )]
     OtherCluster { found: String, expected: String },
     #[error(
-        "--accept-log-loss requires a single manager, but there are {} other managers; {ADVICE_REJOIN}",
+        "--accept-log-loss requires a single manager, but there are {} other managers; \
+         {ADVICE_REJOIN}",
         .voters - 1
     )]
     NotSingleVoter { voters: usize },
@@ -133,18 +136,14 @@ impl ValidationError {
 
 /// Chooses the startup action.
 pub fn validate(disk: &DiskState) -> RecoveryAction {
-    let applied = LogPosition {
-        index: disk.applied.index,
-        term: disk.applied.term,
-    };
     if disk.applied.index < disk.truncated.index {
         return RecoveryAction::Refuse(ValidationError::DatabaseBehind {
             applied: disk.applied.index,
             truncated: disk.truncated.index,
         });
     }
-    if disk.installing == Some(disk.applied) && disk.truncated != applied {
-        return RecoveryAction::FinishInstall { at: applied };
+    if disk.installing == Some(disk.applied) && disk.truncated != disk.applied {
+        return RecoveryAction::FinishInstall { at: disk.applied };
     }
     match find_loss(disk) {
         Some(rejection) => RecoveryAction::Refuse(rejection),
@@ -175,27 +174,17 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
         });
     }
     let comparisons = [
-        (
-            disk.term_at_applied,
-            disk.applied.index,
-            disk.applied.term,
-            "the database",
-        ),
-        (
-            disk.term_at_watermark,
-            watermark.last.index,
-            watermark.last.term,
-            "the watermark",
-        ),
+        (disk.term_at_applied, disk.applied, "the database"),
+        (disk.term_at_watermark, watermark.last, "the watermark"),
     ];
-    for (log_term, index, expected_term, evidence) in comparisons {
+    for (log_term, expected, evidence) in comparisons {
         if let Some(log_term) = log_term
-            && log_term != expected_term
+            && log_term != expected.term
         {
             return Some(ValidationError::TermMismatch {
-                index,
+                index: expected.index,
                 log_term,
-                expected_term,
+                expected_term: expected.term,
                 evidence,
             });
         }
@@ -218,7 +207,7 @@ mod tests {
     /// Log of entries 11..=20 of term 2, applied up to 15, committed 18, watermark at 19.
     fn healthy() -> DiskState {
         DiskState {
-            applied: Applied { index: 15, term: 2 },
+            applied: LogPosition { index: 15, term: 2 },
             installing: None,
             truncated: position(10, 1),
             last: position(20, 2),
@@ -312,7 +301,7 @@ mod tests {
 
     #[test]
     fn database_behind_compacted_log_is_unrecoverable() {
-        let rejection = error_after(|disk| disk.applied = Applied { index: 9, term: 1 });
+        let rejection = error_after(|disk| disk.applied = LogPosition { index: 9, term: 1 });
         assert_eq!(
             rejection,
             ValidationError::DatabaseBehind {
@@ -325,7 +314,7 @@ mod tests {
 
     #[test]
     fn log_is_reset_only_with_install_marker() {
-        let snapshot = Applied { index: 50, term: 4 };
+        let snapshot = LogPosition { index: 50, term: 4 };
         let mut disk = DiskState {
             applied: snapshot,
             installing: Some(snapshot),
@@ -338,7 +327,7 @@ mod tests {
                 at: position(50, 4)
             }
         );
-        disk.installing = Some(Applied { index: 49, term: 4 });
+        disk.installing = Some(LogPosition { index: 49, term: 4 });
         assert!(matches!(
             validate(&disk),
             RecoveryAction::Refuse(ValidationError::TailLost { .. })
@@ -353,7 +342,7 @@ mod tests {
     #[test]
     fn fully_compacted_log_is_valid() {
         let disk = DiskState {
-            applied: Applied { index: 20, term: 2 },
+            applied: LogPosition { index: 20, term: 2 },
             truncated: position(20, 2),
             term_at_applied: Some(2),
             term_at_watermark: None,

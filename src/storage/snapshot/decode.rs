@@ -41,17 +41,12 @@ impl Decoder {
         self.buffer.extend_from_slice(chunk);
         let mut objects = Vec::new();
         while let Some(header) = parse_header(&self.buffer)? {
-            let consumed = match self.store_remaining {
-                0 => self.consume_top_level_field(&header)?,
-                _ => match self.take_object(&header)? {
-                    Some(object) => {
-                        objects.push(object);
-                        true
-                    }
-                    None => false,
-                },
-            };
-            if !consumed {
+            if self.store_remaining > 0 {
+                let Some(object) = self.take_object(&header)? else {
+                    break;
+                };
+                objects.push(object);
+            } else if !self.consume_top_level_field(&header)? {
                 break;
             }
         }
@@ -95,13 +90,9 @@ impl Decoder {
     fn take_object(&mut self, header: &Header) -> Result<Option<(Table, Bytes)>, SnapshotError> {
         let table = Table::ALL
             .into_iter()
-            .find(|table| field_of(*table) == header.field);
-        let table = match header.wire_type {
-            WireType::LengthDelimited => table,
-            _ => None,
-        };
-        let table =
-            table.ok_or_else(|| corrupt(format!("unknown object kind {}", header.field)))?;
+            .find(|table| field_of(*table) == header.field)
+            .filter(|_| header.wire_type == WireType::LengthDelimited)
+            .ok_or_else(|| corrupt(format!("unknown object kind {}", header.field)))?;
         let bytes = header.value.saturating_add(header.encoded_len as u64);
         if bytes > self.store_remaining {
             return Err(corrupt("object extends past the end of the store"));
@@ -130,16 +121,15 @@ impl Decoder {
 fn parse_header(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
     let mut rest = bytes;
     let read = decode_key(&mut rest).and_then(|(field, wire_type)| {
-        let value = decode_varint(&mut rest)?;
-        Ok((field, wire_type, value))
-    });
-    match read {
-        Ok((field, wire_type, value)) => Ok(Some(Header {
+        Ok(Header {
             field,
             wire_type,
-            value,
+            value: decode_varint(&mut rest)?,
             encoded_len: bytes.len() - rest.len(),
-        })),
+        })
+    });
+    match read {
+        Ok(header) => Ok(Some(header)),
         Err(_) if bytes.len() < HEADER_BYTES_MAX => Ok(None),
         Err(error) => Err(corrupt(error)),
     }

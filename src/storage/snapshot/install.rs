@@ -36,7 +36,6 @@ pub(super) fn install_online(
         dir,
         active_number.unwrap_or(active::FIRST_NUMBER),
         old_db.sealer(),
-        &old_db.sealer().keys(),
         old_db.options(),
         should_continue,
     );

@@ -5,7 +5,7 @@
 //!
 //! An incoming snapshot is encrypted and written to a *spool* file under `raft/incoming`.
 //! [`Incoming::install`] builds a new database from it and switches over by replacing the `ACTIVE`
-//! file, so a crash leaves either the old or the new state. At startup, [`install_at_startup`]
+//! file, so a crash leaves either the old or the new state. At startup, `install_at_startup`
 //! repeats an interrupted install.
 //!
 //! Any subset of the chunks would decode as a snapshot. Each spooled chunk is therefore sealed with
@@ -25,15 +25,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use prost::bytes::{BufMut, Bytes};
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use prost::bytes::Bytes;
+use prost::encoding::bytes::encode as encode_bytes_field;
+use prost::encoding::encoded_len_varint;
 
 use super::crypto::seal::{DekRing, Sealer};
-use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, View, active, meta};
+use super::db::{ColumnFamily, Db, DbError, DbOptions, View, active, meta};
+use super::log::LogPosition;
 use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal;
-use super::store::read::State;
 use super::tables::object::{Action, Table};
 use super::tables::rows;
 use super::{Membership, Store, StoreError, files};
@@ -103,46 +104,25 @@ fn field_of(table: Table) -> u32 {
 
 /// A consistent snapshot to send or export.
 pub struct OutgoingSnapshot {
-    source: Source,
-    position: Applied,
+    view: View,
+    position: LogPosition,
     membership: Membership,
-}
-
-/// The owner of the underlying RocksDB snapshot.
-enum Source {
-    Store(Arc<State>),
-    Database(View),
 }
 
 impl OutgoingSnapshot {
     /// Takes a snapshot of a store's current state.
     pub(crate) fn from_store(store: &Store) -> Result<OutgoingSnapshot, StoreError> {
-        let state = store.inner.state.load_full();
-        Ok(OutgoingSnapshot {
-            position: Applied {
-                index: state.applied,
-                term: state.applied_term,
-            },
-            membership: rows::read_membership(&state.view)?,
-            source: Source::Store(state),
-        })
+        OutgoingSnapshot::from_database(&store.db())
     }
 
-    /// Takes a snapshot of a database that has no store, such as one opened read-only.
+    /// Takes a snapshot of a database, which may be opened read-only.
     pub(crate) fn from_database(db: &Arc<Db>) -> Result<OutgoingSnapshot, StoreError> {
         let view = db.view();
         Ok(OutgoingSnapshot {
             position: view.record(meta::APPLIED)?.unwrap_or_default(),
             membership: rows::read_membership(&view)?,
-            source: Source::Database(view),
+            view,
         })
-    }
-
-    fn view(&self) -> &View {
-        match &self.source {
-            Source::Store(state) => &state.view,
-            Source::Database(view) => view,
-        }
     }
 
     pub fn metadata(&self) -> raftpb::SnapshotMetadata {
@@ -166,10 +146,10 @@ impl OutgoingSnapshot {
         if !sink(head.encode_to_vec()) {
             return Ok(false);
         }
-        let view = self.view();
+        let view = &self.view;
         let mut objects = Vec::with_capacity(CHUNK_BYTES);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
-            let mut cursor = view.all_rows(family)?;
+            let mut cursor = view.all_rows(family);
             while let Some((key, sealed)) = cursor.next_row()? {
                 let table = rows::table_of(key).ok_or_else(|| {
                     StoreError::corrupt("row belongs to an unknown table".to_owned())
@@ -178,25 +158,21 @@ impl OutgoingSnapshot {
                 let bytes = payload.len() + encoded_len_varint(payload.len() as u64) + 2;
                 if !objects.is_empty()
                     && objects.len() + bytes > CHUNK_BYTES
-                    && !sink(wrap_chunk(&std::mem::take(&mut objects)))
+                    && !sink(wrap_chunk(std::mem::take(&mut objects)))
                 {
                     return Ok(false);
                 }
-                encode_key(field_of(table), WireType::LengthDelimited, &mut objects);
-                encode_varint(payload.len() as u64, &mut objects);
-                objects.put_slice(&payload);
+                encode_bytes_field(field_of(table), &payload, &mut objects);
             }
         }
-        Ok(objects.is_empty() || sink(wrap_chunk(&objects)))
+        Ok(objects.is_empty() || sink(wrap_chunk(objects)))
     }
 }
 
 /// Wraps encoded objects in a `Snapshot` message.
-fn wrap_chunk(objects: &[u8]) -> Vec<u8> {
+fn wrap_chunk(objects: Vec<u8>) -> Vec<u8> {
     let mut chunk = Vec::with_capacity(objects.len() + 8);
-    encode_key(FIELD_STORE, WireType::LengthDelimited, &mut chunk);
-    encode_varint(objects.len() as u64, &mut chunk);
-    chunk.put_slice(objects);
+    encode_bytes_field(FIELD_STORE, &objects, &mut chunk);
     chunk
 }
 
@@ -405,33 +381,28 @@ fn next_lengths(file: &mut impl Read) -> io::Result<Option<(u32, u32)>> {
     Ok(Some(((lengths >> 32) as u32, lengths as u32)))
 }
 
-/// Installs the accepted snapshot, if any, and returns its index. Call it before opening the
-/// database and raft log; recovery then resets that log. Blocks.
-pub fn install_at_startup(
+/// Installs the accepted snapshot, if any. Call it before opening the database and raft log;
+/// recovery then resets that log. Blocks.
+pub(super) fn install_at_startup(
     dir: &StateDir,
-    open_active: impl FnOnce() -> Result<Option<(u64, Db)>, SnapshotError>,
     ring: &DekRing,
     options: &DbOptions,
-) -> Result<Option<u64>, SnapshotError> {
+) -> Result<(), SnapshotError> {
     let incoming = dir.raft_incoming();
-    let accepted = incoming.join(ACCEPTED);
-    if !accepted.exists() {
-        clear_spool(&incoming)?;
-        return Ok(None);
-    }
-    let result = open_active().and_then(|active| {
-        let (number, old) = active.ok_or_else(|| corrupt("no active database"))?;
-        let sealer = old.sealer().clone();
-        drop(old);
-        let db = build_accepted(dir, number, &sealer, ring, *options, &|| true)?;
-        Ok(db.applied()?.index)
-    });
-    let Some(index) = discard_if_corrupt(result, &incoming)? else {
-        return Ok(None);
+    let build = || {
+        let number = active::read_active(dir).map_err(corrupt)?;
+        let number = number.ok_or_else(|| corrupt("no active database"))?;
+        let path = active::database_path(dir, number);
+        let sealer = Db::open(&path, ring, options)?.sealer().clone();
+        build_accepted(dir, number, &sealer, *options, &|| true)
     };
-    clear_spool(&incoming)?;
-    tracing::info!(index, "installed snapshot");
-    Ok(Some(index))
+    if incoming.join(ACCEPTED).exists()
+        && let Some(db) = discard_if_corrupt(build(), &incoming)?
+    {
+        let index = db.applied()?.index;
+        tracing::info!(index, "installed snapshot");
+    }
+    clear_spool(&incoming)
 }
 
 /// Discards a corrupt snapshot and returns `None`. The old state remains and the leader resends.
@@ -457,7 +428,6 @@ fn build_accepted(
     dir: &StateDir,
     number: u64,
     sealer: &Arc<Sealer>,
-    ring: &DekRing,
     options: DbOptions,
     should_continue: &dyn Fn() -> bool,
 ) -> Result<Arc<Db>, SnapshotError> {
@@ -471,7 +441,7 @@ fn build_accepted(
     };
     let path = active::database_path(dir, number + 1);
     remove(&path)?;
-    let result = Db::create(&path, ring, &options)
+    let result = Db::create(&path, &sealer.keys(), &options)
         .map(Arc::new)
         .map_err(SnapshotError::from)
         .and_then(|db| {
@@ -581,7 +551,7 @@ fn build(
     }
     put(&resources)?;
     let cluster = decoder.finish()?;
-    if store.apply_errors().count() > 0 {
+    if !store.discarded_indexes()?.is_empty() {
         return Err(corrupt("its objects violate store constraints"));
     }
     let membership = Membership {
@@ -591,7 +561,7 @@ fn build(
     };
     store.close();
     // So far the applied index counts the batches above. Replace it with the snapshot's index.
-    let position = Applied { index, term };
+    let position = LogPosition { index, term };
     let mut changes = db.changes();
     rows::put_membership(&mut changes, db, &membership)?;
     changes.put_record(meta::APPLIED, &position)?;

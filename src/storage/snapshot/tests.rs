@@ -2,6 +2,8 @@
 
 use tempfile::TempDir;
 
+use prost::encoding::{WireType, encode_key, encode_varint};
+
 use super::*;
 use crate::api::types::{
     Annotations, Config, ConfigSpec, Extension, Meta, RaftMember, Resource, Task, Version,
@@ -262,7 +264,7 @@ async fn online_install_publishes_the_difference() {
             payload: Payload::Request(proposal::encode(0, 0, changes).into()),
         };
         store.apply(vec![entry]).unwrap();
-        assert_eq!(store.apply_errors().count(), 0);
+        assert_eq!(store.discarded_indexes().unwrap().len(), 0);
     };
     let (_dir, state_dir) = empty_member();
     let stores = open_stores(&state_dir);
@@ -526,7 +528,7 @@ fn payloads(db: &Arc<Db>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let view = db.view();
     let mut found = Vec::new();
     for family in [ColumnFamily::Obj, ColumnFamily::Task] {
-        let mut stored = view.all_rows(family).unwrap();
+        let mut stored = view.all_rows(family);
         while let Some((key, sealed)) = stored.next_row().unwrap() {
             found.push((key.to_vec(), rows::open(db, key, sealed).unwrap().payload));
         }
@@ -594,7 +596,7 @@ async fn unknown_fields_survive_byte_for_byte() {
         };
         store.apply(vec![entry]).unwrap();
     }
-    assert_eq!(store.apply_errors().count(), 0);
+    assert_eq!(store.discarded_indexes().unwrap().len(), 0);
     apply_membership(&store);
     let applied = payloads(&store.db());
     for (table, payload) in &objects {

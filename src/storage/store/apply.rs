@@ -8,7 +8,6 @@
 //! decoded and replayed. If one of its actions is invalid, every manager discards the entire entry.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use prost::bytes::Bytes;
 
@@ -19,7 +18,8 @@ use super::read::State;
 use super::summary::{DirtyRecords, Summary};
 use super::tx::{Mode, ReplayError, Tx};
 use super::{MarkerState, Store};
-use crate::storage::db::{Applied, ColumnFamily, Db, meta};
+use crate::storage::db::{Db, meta};
+use crate::storage::log::LogPosition;
 use crate::storage::membership::Membership;
 use crate::storage::metrics;
 use crate::storage::tables::keys::{Id, IndexKey};
@@ -43,31 +43,6 @@ pub struct CommittedEntry {
     pub index: u64,
     pub term: u64,
     pub payload: Payload,
-}
-
-/// Counters for committed entries that were discarded as invalid.
-#[derive(Debug, Default)]
-pub struct ApplyErrors {
-    count: AtomicU64,
-    last_index: AtomicU64,
-}
-
-impl ApplyErrors {
-    /// Returns the number of entries discarded since the store was opened.
-    pub fn count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
-    }
-
-    /// Returns the index of the last discarded entry, or 0.
-    #[cfg(test)]
-    pub fn last_index(&self) -> u64 {
-        self.last_index.load(Ordering::Relaxed)
-    }
-
-    fn record(&self, index: u64) {
-        self.last_index.store(index, Ordering::Relaxed);
-        self.count.fetch_add(1, Ordering::Relaxed);
-    }
 }
 
 #[derive(Default)]
@@ -181,15 +156,10 @@ impl ApplyBatch {
             if !key.has_disk_entry() {
                 continue;
             }
-            let unique = key.is_unique();
-            let family = if unique {
-                ColumnFamily::Uniq
-            } else {
-                ColumnFamily::Idx
-            };
+            let family = key.family();
             let disk_key = key.disk_form(db.hasher());
             match owner {
-                Some(owner) if unique => changes.put(family, &disk_key, owner.as_bytes()),
+                Some(owner) if key.is_unique() => changes.put(family, &disk_key, owner.as_bytes()),
                 Some(_) => changes.put(family, &disk_key, &[]),
                 None => changes.delete(family, &disk_key),
             }
@@ -200,12 +170,12 @@ impl ApplyBatch {
             self.discarded
                 .iter()
                 .for_each(|index| discarded.record(*index));
-            records::put_discarded(&mut changes, &discarded)?;
+            changes.put_record(meta::DISCARDED, &discarded)?;
         }
         if let Some(membership) = &self.membership {
             rows::put_membership(&mut changes, db, membership)?;
         }
-        let applied = Applied {
+        let applied = LogPosition {
             index: self.applied,
             term: self.term,
         };
@@ -293,13 +263,11 @@ impl Store {
             self.fail_pending(ProposeError::LostLeadership, None);
         }
         match batch.replay(index, request) {
-            Ok(()) => Ok(()),
-            Err(ReplayError::Store(error @ StoreError::Disk(..))) => Err(error),
-            Err(error) => {
-                Store::discard(batch, index, &error);
-                Ok(())
-            }
+            Ok(()) => {}
+            Err(ReplayError::Store(error @ StoreError::Disk(..))) => return Err(error),
+            Err(error) => Store::discard(batch, index, &error),
         }
+        Ok(())
     }
 
     /// Records an entry that every manager discards.
@@ -313,9 +281,6 @@ impl Store {
         let db = batch.base.view.db().clone();
         let net_changes = batch.net_changes();
         batch.write(&net_changes, &db)?;
-        for index in &batch.discarded {
-            self.inner.apply_errors.record(*index);
-        }
         if let Some(membership) = &batch.membership {
             *self.inner.membership.write() = membership.clone();
         }
@@ -347,7 +312,8 @@ impl Store {
         self.inner.membership.read().clone()
     }
 
-    pub(crate) fn apply_errors(&self) -> &ApplyErrors {
-        &self.inner.apply_errors
+    /// Returns the indexes of the latest committed entries that were discarded as invalid.
+    pub(crate) fn discarded_indexes(&self) -> Result<Vec<u64>, StoreError> {
+        Ok(records::read_discarded_indexes(&self.db().view())?.0)
     }
 }

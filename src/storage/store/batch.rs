@@ -214,7 +214,7 @@ impl Batch {
             let Some(oldest) = self.in_flight.front_mut() else {
                 break;
             };
-            let outcome = oldest.ready().await;
+            let outcome = oldest.wait().await;
             self.in_flight.pop_front();
             if let Err(error) = outcome {
                 self.status.lock().error = Some(error);

@@ -8,7 +8,7 @@
 //! object versions, so replayed updates have no old object and match an interest only through the
 //! new object.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::runtime::blocking;
@@ -16,7 +16,6 @@ use crate::storage::StoreError;
 use crate::storage::store::Store;
 use crate::storage::store::proposal::{self, HistoryError, Proposer};
 use crate::storage::tables::object::AnyObject;
-use crate::storage::tables::records;
 use crate::storage::watch::events::{Change, EventBatch, Interest, RecvError, Subscription};
 
 /// Entries per read. Even at maximum size they fit the log's 64 MiB read limit.
@@ -47,18 +46,14 @@ pub struct ResumedWatch {
     replayed: VecDeque<EventBatch>,
     /// Everything up to this entry has been read from the log.
     last_read: u64,
-    phase: Phase,
+    /// `None` while the watch is too far behind to subscribe.
+    live: Option<Live>,
 }
 
-enum Phase {
-    /// Too far behind to subscribe yet.
-    Behind,
-    /// Replaying the log up to index `until`, while `live` queues the later changes.
-    CatchingUp {
-        until: u64,
-        live: Subscription,
-    },
-    Live(Subscription),
+/// A subscription that queues the changes after index `start`, up to which the log is replayed.
+struct Live {
+    start: u64,
+    subscription: Subscription,
 }
 
 impl Store {
@@ -80,9 +75,9 @@ impl Store {
             interests: interests.to_vec(),
             replayed: VecDeque::new(),
             last_read: version,
-            phase: Phase::Behind,
+            live: None,
         };
-        watch.advance_phase();
+        watch.subscribe_if_near();
         // Read the first chunk now, to fail early if the version is compacted.
         watch.read_chunk().await?;
         Ok(watch)
@@ -101,8 +96,10 @@ impl ResumedWatch {
             if let Some(batch) = self.replayed.pop_front() {
                 return Ok(batch);
             }
-            if let Phase::Live(live) = &mut self.phase {
-                return Ok(live.recv().await?);
+            if let Some(live) = &mut self.live
+                && self.last_read >= live.start
+            {
+                return Ok(live.subscription.recv().await?);
             }
             self.read_chunk().await?;
         }
@@ -111,37 +108,29 @@ impl ResumedWatch {
     /// Returns true once all history has been delivered.
     #[cfg(test)]
     pub fn is_live(&self) -> bool {
-        self.replayed.is_empty() && matches!(self.phase, Phase::Live(_))
+        self.replayed.is_empty() && matches!(&self.live, Some(live) if self.last_read >= live.start)
     }
 
-    fn advance_phase(&mut self) {
-        if let Phase::Behind = self.phase
-            && self.store.applied().saturating_sub(self.last_read) <= SUBSCRIBE_LAG_MAX
-        {
-            let interests = &self.interests;
-            let (until, mut live) = self.store.view_and_watch(interests, |tx| tx.applied());
+    fn subscribe_if_near(&mut self) {
+        let lag = self.store.applied().saturating_sub(self.last_read);
+        if self.live.is_none() && lag <= SUBSCRIBE_LAG_MAX {
+            let (start, mut subscription) = self
+                .store
+                .view_and_watch(&self.interests, |tx| tx.applied());
             // The version may be one that is committed but not applied here yet.
-            live.skip_through(until.max(self.last_read));
-            self.phase = Phase::CatchingUp { until, live };
-        }
-        let caught_up = match &self.phase {
-            Phase::CatchingUp { until, .. } => self.last_read >= *until,
-            _ => false,
-        };
-        if caught_up
-            && let Phase::CatchingUp { live, .. } =
-                std::mem::replace(&mut self.phase, Phase::Behind)
-        {
-            self.phase = Phase::Live(live);
+            subscription.skip_through(start.max(self.last_read));
+            self.live = Some(Live {
+                start,
+                subscription,
+            });
         }
     }
 
     /// Reads the next chunk of history, if any.
     async fn read_chunk(&mut self) -> Result<(), ResumeError> {
-        let end = match &self.phase {
-            Phase::Live(_) => return Ok(()),
-            Phase::CatchingUp { until, .. } => *until,
-            Phase::Behind => self.store.applied(),
+        let end = match &self.live {
+            Some(live) => live.start,
+            None => self.store.applied(),
         };
         let (from, to) = (self.last_read, end.min(self.last_read + CHUNK_ENTRIES));
         if from >= to {
@@ -152,7 +141,7 @@ impl ResumedWatch {
         let batches = blocking(move || read_batches(&store, from, to, &interests)).await?;
         self.replayed.extend(batches);
         self.last_read = to;
-        self.advance_phase();
+        self.subscribe_if_near();
         Ok(())
     }
 }
@@ -165,11 +154,7 @@ fn read_batches(
     interests: &[Interest],
 ) -> Result<Vec<EventBatch>, ResumeError> {
     let requests = store.history_source()?.changes_between(from, to)?;
-    let state = store.inner.state.load_full();
-    let discarded: HashSet<u64> = records::read_discarded_indexes(&state.view)?
-        .0
-        .into_iter()
-        .collect();
+    let discarded = store.discarded_indexes()?;
     let mut batches = Vec::new();
     for (index, data) in requests {
         if discarded.contains(&index) {

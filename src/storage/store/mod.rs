@@ -27,7 +27,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc};
 
 use super::crypto::seal::DekRing;
-use super::db::{ColumnFamily, Db, DbError, meta};
+use super::db::{Db, DbError};
 use super::tables::upgrade::upgrade;
 use super::tables::{By, rows};
 use crate::api::types::{Task, TaskState};
@@ -37,7 +37,6 @@ use super::tables::digest::TaskCounts;
 use super::tables::object::{StoreObject, Table};
 use super::watch::events::{Interest, Registry, Subscription};
 use super::{ProposeError, StoreError, metrics};
-use apply::ApplyErrors;
 use overlay::Overlay;
 use pipeline::{Outcome, Pipeline};
 use proposal::{Proposal, Proposer};
@@ -89,7 +88,6 @@ pub(super) struct Inner {
     pub marker_states: Mutex<Option<mpsc::Sender<MarkerState>>>,
     /// Held while entries are applied.
     pub applier: Mutex<()>,
-    pub apply_errors: ApplyErrors,
     pub membership: RwLock<Membership>,
     /// The counter from which request IDs are derived. A random start keeps requests of different
     /// runs and members apart.
@@ -113,16 +111,11 @@ enum TxResult<R, E> {
 }
 
 /// A consistent, immutable view.
+#[derive(Clone)]
 pub struct ReadTx {
     state: Arc<State>,
     /// Always empty, because a view shows only applied changes.
     overlay: Overlay,
-}
-
-impl Clone for ReadTx {
-    fn clone(&self) -> ReadTx {
-        ReadTx::new(self.state.clone())
-    }
 }
 
 impl ReadTx {
@@ -205,16 +198,18 @@ impl ReadTx {
 
     /// Returns the sorted IDs of the nodes that are down. The result is cached.
     fn down_node_ids(&self) -> Result<&[String], StoreError> {
-        self.state.summary.down_node_ids(|| {
-            let mut ids = Vec::new();
-            self.reader().each(Table::Node, &By::All, |node| {
-                if summary::is_down_node(&node) {
-                    ids.push(node.id().to_owned());
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
-            Ok(ids)
-        })
+        let cached = &self.state.summary.down_node_ids;
+        if let Some(ids) = cached.get() {
+            return Ok(ids);
+        }
+        let mut ids = Vec::new();
+        self.reader().each(Table::Node, &By::All, |node| {
+            if summary::is_down_node(&node) {
+                ids.push(node.id().to_owned());
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(cached.get_or_init(|| ids))
     }
 
     /// Counts the matching objects. Constant time for [`By::All`].
@@ -242,7 +237,10 @@ impl ReadTx {
 
     /// Returns the service IDs that tasks refer to, including those of removed services.
     pub(crate) fn task_service_ids(&self) -> impl Iterator<Item = &str> {
-        self.state.summary.task_service_ids()
+        self.state
+            .summary
+            .task_counts_by_service()
+            .map(|(id, _)| id)
     }
 
     /// Returns the node IDs that tasks refer to, including those of removed nodes. Reads no tasks.
@@ -286,10 +284,9 @@ impl Store {
                 queue: tokio::sync::Mutex::default(),
                 cache_bytes: options.object_cache_bytes,
                 proposer: RwLock::new(None),
-                events: Registry::new(),
+                events: Arc::default(),
                 marker_states: Mutex::default(),
                 applier: Mutex::new(()),
-                apply_errors: ApplyErrors::default(),
                 membership: RwLock::new(membership),
                 next_request: AtomicU64::new(rand::random()),
                 closed: AtomicBool::new(false),
@@ -316,7 +313,7 @@ impl Store {
     {
         let started_at = Instant::now();
         match self.with_writer(|writer| self.run(writer, f)).await?? {
-            TxResult::Proposed(value, outcome) => {
+            TxResult::Proposed(value, mut outcome) => {
                 outcome.wait().await?;
                 metrics::observe(&metrics::TRANSACTIONS, started_at.elapsed());
                 Ok(value)
@@ -384,10 +381,7 @@ impl Store {
     #[cfg(test)]
     pub(crate) fn object_reads(&self) -> u64 {
         let state = self.inner.state.load();
-        state
-            .cache
-            .lookups
-            .load(std::sync::atomic::Ordering::Relaxed)
+        state.cache.lookups.load(Ordering::Relaxed)
     }
 
     /// Returns the memory that RocksDB's block cache uses.
@@ -424,10 +418,7 @@ impl Store {
 
     /// Deletes a snapshot's `INSTALLING` record. Call it once the raft log is durably reset.
     pub fn finish_install(&self) -> Result<(), StoreError> {
-        let db = self.db();
-        let mut changes = db.changes();
-        changes.delete(ColumnFamily::Meta, meta::INSTALLING);
-        Ok(changes.commit_synced()?)
+        Ok(self.db().finish_install()?)
     }
 
     /// Makes everything that was applied so far durable.

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use super::overlay::{Overlay, TxChange};
 use super::proposal::{self, MAX_REQUEST_BYTES, Proposal};
-use super::tx::{Mode, Tx};
+use super::tx::{Mode, Stamp, Tx};
 use super::{Store, Writer};
 use crate::api::time;
 use crate::storage::metrics;
@@ -70,12 +70,6 @@ struct PendingTx {
     is_batch_part: bool,
     /// Read-only or failed transactions whose result depends on this one.
     dependents: Vec<oneshot::Sender<Reply>>,
-}
-
-impl PendingTx {
-    fn into_replies(self) -> impl Iterator<Item = oneshot::Sender<Reply>> {
-        std::iter::once(self.reply).chain(self.dependents)
-    }
 }
 
 /// The leadership state and object version with which a transaction began.
@@ -144,7 +138,7 @@ impl Outcome {
     }
 
     /// Waits until the transaction is applied or fails. Cancel-safe.
-    pub async fn ready(&mut self) -> Result<(), StoreError> {
+    pub async fn wait(&mut self) -> Result<(), StoreError> {
         let Some(reply) = &mut self.0 else {
             return Ok(());
         };
@@ -157,13 +151,9 @@ impl Outcome {
         Ok(outcome?)
     }
 
-    pub async fn wait(mut self) -> Result<(), StoreError> {
-        self.ready().await
-    }
-
     /// Waits on behalf of a transaction that wrote nothing, so a failure is safe to retry.
     pub async fn wait_read_only(mut self) -> Result<(), StoreError> {
-        match self.ready().await {
+        match self.wait().await {
             Err(StoreError::Propose(error)) => Err(not_proposed(error).into()),
             outcome => outcome,
         }
@@ -300,7 +290,7 @@ impl Pipeline {
         }
         let abandoned = failed.into_iter().flat_map(|pending| {
             self.pending_bytes -= pending.bytes;
-            pending.into_replies()
+            std::iter::once(pending.reply).chain(pending.dependents)
         });
         abandoned.collect()
     }
@@ -368,12 +358,9 @@ impl Store {
         };
         let overlay = pipeline.overlay();
         drop(pipeline);
-        let mode = Mode::Propose {
-            object_version,
-            now: time::now(),
-        };
-        let tx = Tx::new(state, overlay, mode);
-        (tx, tx_start)
+        let now = time::now();
+        let stamp = object_version.map(|version| Stamp { version, now });
+        (Tx::new(state, overlay, Mode::Propose(stamp)), tx_start)
     }
 
     /// Proposes a transaction. The caller holds the writer lock and guarantees that nothing else

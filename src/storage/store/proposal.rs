@@ -8,7 +8,7 @@
 //! both properties.
 
 use prost::DecodeError;
-use prost::bytes::{Buf, BufMut, Bytes};
+use prost::bytes::{Buf, Bytes};
 use prost::encoding::{
     DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint,
     encoded_len_varint, key_len, skip_field,
@@ -90,7 +90,7 @@ pub enum RequestError {
 }
 
 /// One change inside a request.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct RawAction {
     /// `None` when the kind is unknown or unset. The whole entry is then discarded.
     pub action: Option<Action>,
@@ -99,7 +99,7 @@ pub struct RawAction {
 }
 
 /// A decoded request.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct RawRequest {
     pub id: u64,
     pub actions: Vec<RawAction>,
@@ -165,9 +165,7 @@ pub fn encode<'a>(
         encode_varint(action_bytes(table, payload.len()) as u64, &mut out);
         encode_key(FIELD_KIND, WireType::Varint, &mut out);
         encode_varint(kind_of(action) as u64, &mut out);
-        encode_key(target_field(table), WireType::LengthDelimited, &mut out);
-        encode_varint(payload.len() as u64, &mut out);
-        out.put_slice(payload);
+        prost::encoding::bytes::encode(target_field(table), payload, &mut out);
     }
     out
 }
@@ -182,10 +180,7 @@ pub fn id_of(mut data: &[u8]) -> Option<u64> {
 
 /// Decodes a request. Payloads share the buffer of `data`.
 pub fn decode(mut data: Bytes) -> Result<RawRequest, RequestError> {
-    let mut request = RawRequest {
-        id: 0,
-        actions: Vec::new(),
-    };
+    let mut request = RawRequest::default();
     while data.has_remaining() {
         match decode_key(&mut data)? {
             (FIELD_ID, WireType::Varint) => request.id = decode_varint(&mut data)?,
@@ -193,17 +188,16 @@ pub fn decode(mut data: Bytes) -> Result<RawRequest, RequestError> {
                 let action = take_delimited(&mut data)?;
                 request.actions.push(decode_action(action)?);
             }
-            (field, wire_type) => skip_unknown(field, wire_type, &mut data)?,
+            (field, wire_type) => {
+                skip_field(wire_type, field, &mut data, DecodeContext::default())?
+            }
         }
     }
     Ok(request)
 }
 
 fn decode_action(mut data: Bytes) -> Result<RawAction, RequestError> {
-    let mut action = RawAction {
-        action: None,
-        target: None,
-    };
+    let mut action = RawAction::default();
     while data.has_remaining() {
         let (field, wire_type) = decode_key(&mut data)?;
         match (field, wire_type, target_table(field)) {
@@ -219,19 +213,10 @@ fn decode_action(mut data: Bytes) -> Result<RawAction, RequestError> {
             (_, WireType::LengthDelimited, Some(table)) => {
                 action.target = Some((table, take_delimited(&mut data)?));
             }
-            _ => skip_unknown(field, wire_type, &mut data)?,
+            _ => skip_field(wire_type, field, &mut data, DecodeContext::default())?,
         }
     }
     Ok(action)
-}
-
-fn skip_unknown(field: u32, wire_type: WireType, data: &mut Bytes) -> Result<(), RequestError> {
-    Ok(skip_field(
-        wire_type,
-        field,
-        data,
-        DecodeContext::default(),
-    )?)
 }
 
 fn take_delimited(data: &mut Bytes) -> Result<Bytes, RequestError> {

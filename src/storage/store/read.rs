@@ -1,7 +1,7 @@
 //! Selector evaluation for views and transactions. Results are ordered by index key, then by ID.
 //! `T I value` is an index key's table, index and value; see [`keys`], also for "plain" keys.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -80,16 +80,6 @@ impl State {
                 .fill(key, &object, bytes, row.index, self.applied);
         }
         Ok(object)
-    }
-
-    /// Returns the suffixes of the index keys under a plain `T I value` prefix, in order.
-    fn suffixes(&self, value_prefix: &[u8]) -> Result<Vec<Key>, StoreError> {
-        let mut suffixes = Vec::new();
-        rows::for_each_index_suffix(&self.view, value_prefix, |suffix| {
-            suffixes.push(Key::from(suffix));
-            Ok(())
-        })?;
-        Ok(suffixes)
     }
 }
 
@@ -301,78 +291,41 @@ impl Reader<'_> {
         // Unique names are in memory. `Resource` objects can share a name, so they need the index
         // on disk.
         match rows::table_of(value) {
-            Some(Table::Resource) => Ok(rows::unique_owner(&self.state.view, value)?.map(Id::from)),
+            Some(Table::Resource) => rows::unique_owner(&self.state.view, value),
             _ => Ok(self.state.summary.name_owner(value).cloned()),
         }
     }
 
     /// Returns the matching IDs in order, without duplicates. The selector must be valid.
     pub fn ids(&self, table: Table, by: &By) -> Result<Vec<Id>, StoreError> {
-        let value = |index| LookupKeyBuilder::new(table, index);
-        let ids_with_value =
-            |index, text: &str| self.ids_with_value(value(index).text(text).bytes(), 0);
-        let number = |index, number| self.ids_with_value(value(index).number(number).bytes(), 0);
+        let prefix = || by.key_prefix(table).ok_or(StoreError::InvalidFindBy);
         match by {
             _ if tables::is_unindexed(table, by) => self.unindexed_ids(by),
             By::All => self.row_ids(table, ""),
             By::IdPrefix(prefix) => self.row_ids(table, prefix),
             By::Or(selectors) => {
-                let mut seen = HashSet::new();
-                let mut results = Vec::new();
+                let mut ids = Vec::new();
                 for selector in selectors {
-                    let ids = self.ids(table, selector)?;
-                    results.extend(ids.into_iter().filter(|id| seen.insert(id.clone())));
+                    ids.extend(self.ids(table, selector)?);
                 }
-                Ok(results)
+                Ok(dedup_ids(ids))
             }
-            By::Name(name) => match tables::name_rule(table) {
-                NameRule::Unique => {
-                    let value = value(Index::Name).text(&lower(name)).bytes();
-                    Ok(self.unique_owner(&value)?.into_iter().collect())
-                }
-                NameRule::Shared => ids_with_value(Index::Name, &lower(name)),
-            },
-            By::NamePrefix(prefix) => {
-                let prefix = lower(prefix);
-                let key_prefix = value(Index::Name).text_prefix(&prefix);
-                let derived = match table {
-                    Table::Task => self.derived_names(&prefix)?,
-                    _ => BTreeMap::new(),
-                };
-                Ok(self.ids_with_prefix(&key_prefix, derived))
+            By::Name(_) if table.name_rule() == NameRule::Unique => {
+                Ok(self.unique_owner(&prefix()?)?.into_iter().collect())
             }
-            By::Custom { index, value: text } => {
-                let custom = value(Index::Custom).text(index).text(text);
-                self.ids_with_value(custom.bytes(), 0)
+            By::NamePrefix(name) if table == Table::Task => {
+                Ok(self.ids_with_prefix(&prefix()?, self.derived_names(&lower(name))?))
             }
-            By::CustomPrefix { index, value: text } => {
-                let key_prefix = value(Index::Custom).text(index).text_prefix(text);
-                Ok(dedup_ids(
-                    self.ids_with_prefix(&key_prefix, BTreeMap::new()),
-                ))
+            By::NamePrefix(_) => Ok(self.ids_with_prefix(&prefix()?, BTreeMap::new())),
+            By::CustomPrefix { .. } => {
+                Ok(dedup_ids(self.ids_with_prefix(&prefix()?, BTreeMap::new())))
             }
-            By::Role(role) => number(Index::Role, *role as i32),
-            By::Membership(membership) => number(Index::Membership, *membership),
-            By::Kind(kind) => ids_with_value(Index::Kind, kind),
-            By::Runtime(runtime) => ids_with_value(Index::Runtime, &lower(runtime)),
-            By::ReferencedNetwork(id) => ids_with_value(Index::Network, id),
-            By::ReferencedSecret(id) => ids_with_value(Index::Secret, id),
-            By::ReferencedConfig(id) => ids_with_value(Index::Config, id),
-            By::ServiceId(id) => {
-                let service = value(Index::ServiceSlot).text(id).bytes();
-                let mut ids = self.ids_with_value(service, keys::SLOT_BYTES)?;
+            By::ServiceId(_) => {
+                let mut ids = self.ids_with_value(prefix()?, keys::SLOT_BYTES)?;
                 ids.sort_unstable();
                 Ok(ids)
             }
-            By::Slot { service_id, slot } => {
-                let slot = value(Index::ServiceSlot).text(service_id).slot(*slot);
-                self.ids_with_value(slot.bytes(), 0)
-            }
-            By::NodeId(id) => ids_with_value(Index::Node, id),
-            By::DesiredState(_) | By::TaskState(_) => Err(StoreError::InvalidFindBy),
-            By::VolumeAttachment(id) => ids_with_value(Index::Volume, id),
-            By::VolumeGroup(group) => ids_with_value(Index::VolumeGroup, group),
-            By::Driver(driver) => ids_with_value(Index::Driver, driver),
+            _ => self.ids_with_value(prefix()?, 0),
         }
     }
 
@@ -387,7 +340,7 @@ impl Reader<'_> {
 
     /// Returns the IDs under a plain `T I value`, ignoring `skip` bytes before each ID.
     fn ids_with_value(&self, value: Vec<u8>, skip: usize) -> Result<Vec<Id>, StoreError> {
-        let stored = self.state.suffixes(&value)?;
+        let stored = rows::index_suffixes(&self.state.view, &value)?;
         let mut changed = self.overlay_index(&value).peekable();
         if changed.peek().is_none() {
             return stored
@@ -395,17 +348,16 @@ impl Reader<'_> {
                 .map(|suffix| suffix_id(suffix, skip))
                 .collect();
         }
-        let mut suffixes: BTreeMap<&[u8], ()> =
-            stored.iter().map(|suffix| (suffix.as_ref(), ())).collect();
+        let mut suffixes: BTreeSet<&[u8]> = stored.iter().map(Vec::as_slice).collect();
         for (key, entry) in changed {
             let suffix = &key[value.len()..];
             match entry.owner {
-                Some(_) => suffixes.insert(suffix, ()),
+                Some(_) => suffixes.insert(suffix),
                 None => suffixes.remove(suffix),
             };
         }
         suffixes
-            .keys()
+            .iter()
             .map(|suffix| suffix_id(suffix, skip))
             .collect()
     }
@@ -445,7 +397,7 @@ impl Reader<'_> {
         let services = self.state.summary.services_for_name_prefix(prefix);
         let ids = self.candidate_tasks(services.iter().map(|id| &**id))?;
         self.each_with_id(Table::Task, &ids, |task| {
-            let name = task.lower_name().unwrap_or_default();
+            let name = lower(&task.name().unwrap_or_default());
             if name.starts_with(prefix) {
                 let key = LookupKeyBuilder::new(Table::Task, Index::Name).text(&name);
                 entries.insert(key.with_id(task.id()), task.id().into());
@@ -496,11 +448,10 @@ impl Reader<'_> {
             changed.extend(overlay.rows_with_prefix(&prefix));
         }
         let mut changed = changed.into_iter().peekable();
-        let mut stored = self.state.view.scan_prefix(
-            rows::family_of(table),
-            &prefix,
-            scan_fills_cache(table),
-        )?;
+        let mut stored =
+            self.state
+                .view
+                .scan_prefix(rows::family_of(table), &prefix, scan_fills_cache(table));
         while let Some((key, sealed)) = stored.next_row()? {
             let mut shadowed = false;
             while let Some((changed_key, row)) = changed.next_if(|(other, _)| other.as_ref() <= key)

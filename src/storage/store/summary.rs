@@ -21,13 +21,14 @@ use super::overlay::{TxChange, borrow_range};
 use crate::api::naming::lower;
 use crate::api::types::{Task, TaskState, node_status};
 use crate::storage::StoreError;
-use crate::storage::db::{Changes, Db, View};
+use crate::storage::db::{Changes, Db, View, meta};
 use crate::storage::tables::digest::{
     SERVICE_NAME_BYTES_MAX, SERVICE_NAMES_MAX, ServiceTasks, TableCounts, TaskCounts,
 };
 use crate::storage::tables::keys::{self, Id, Index, Key, prefix_range};
 use crate::storage::tables::object::{Action, AnyObject, Table};
 use crate::storage::tables::{self, NameRule, records};
+use crate::storage::watch::events::Change;
 
 /// Numbers of tasks last reported running on a down node, by service ID and job iteration.
 pub(crate) type RunningOnDownNodes = BTreeMap<(String, Option<u64>), u64>;
@@ -48,7 +49,7 @@ pub(crate) struct Summary {
     counts: TableCounts,
     /// Filled on first use, and shared by later states until a node goes down or a down node
     /// changes.
-    down_node_ids: Arc<OnceLock<Vec<String>>>,
+    pub(super) down_node_ids: Arc<OnceLock<Vec<String>>>,
     /// Like `down_node_ids`, and also reset when a task on a down node changes.
     pub(super) running_on_down_nodes: Arc<OnceLock<RunningOnDownNodes>>,
     /// Shared by all states, since it only grows.
@@ -72,17 +73,12 @@ impl Summary {
 
     /// Returns false if the row is definitely absent.
     pub(crate) fn may_contain(&self, table: Table, row: &[u8]) -> bool {
-        tables::name_rule(table) != NameRule::Unique || self.id_filter.may_contain(row)
+        table.name_rule() != NameRule::Unique || self.id_filter.may_contain(row)
     }
 
     /// Returns the cluster's task counts by state.
     pub fn task_totals(&self) -> &TaskCounts {
         &self.task_totals
-    }
-
-    /// Returns the service IDs that tasks refer to.
-    pub(crate) fn task_service_ids(&self) -> impl Iterator<Item = &str> {
-        self.service_tasks.keys().map(|id| &**id)
     }
 
     /// Returns the task counts of every service ID that tasks refer to.
@@ -99,18 +95,6 @@ impl Summary {
             .unwrap_or_default()
     }
 
-    /// Returns the IDs of the nodes that are down. Calls `read` if they are not cached.
-    pub(super) fn down_node_ids(
-        &self,
-        read: impl FnOnce() -> Result<Vec<String>, StoreError>,
-    ) -> Result<&[String], StoreError> {
-        if let Some(ids) = self.down_node_ids.get() {
-            return Ok(ids);
-        }
-        let ids = read()?;
-        Ok(self.down_node_ids.get_or_init(|| ids))
-    }
-
     /// Applies a change and marks the affected records dirty.
     pub fn apply(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
         let count = &mut self.counts.0[change.table() as usize - 1];
@@ -120,29 +104,21 @@ impl Summary {
             Action::Update => {}
         }
         dirty.counts |= change.change.action != Action::Update;
-        if change.change.action == Action::Create
-            && tables::name_rule(change.table()) == NameRule::Unique
+        if change.change.action == Action::Create && change.table().name_rule() == NameRule::Unique
         {
             self.id_filter.add(&change.row);
         }
-        if is_down_node(&change.change.object)
-            || change.change.old.as_ref().is_some_and(is_down_node)
-        {
+        if change.change.versions().any(is_down_node) {
             self.down_node_ids = Arc::default();
             self.running_on_down_nodes = Arc::default();
         }
-        if self.may_run_on_down_node(&change.change.object)
-            || change
-                .change
-                .old
-                .as_ref()
-                .is_some_and(|old| self.may_run_on_down_node(old))
-        {
+        let mut versions = change.change.versions();
+        if versions.any(|object| self.may_run_on_down_node(object)) {
             self.running_on_down_nodes = Arc::default();
         }
         self.apply_names(change, dirty);
         if change.table() == Table::Task {
-            self.apply_task(change, dirty);
+            self.apply_task(&change.change, dirty);
         }
     }
 
@@ -192,14 +168,10 @@ impl Summary {
         }
     }
 
-    fn apply_task(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
-        let (old, new) = match change.change.action {
-            Action::Create => (None, as_task(Some(&change.change.object))),
-            Action::Update => (
-                as_task(change.change.old.as_ref()),
-                as_task(Some(&change.change.object)),
-            ),
-            Action::Remove => (as_task(Some(&change.change.object)), None),
+    fn apply_task(&mut self, change: &Change, dirty: &mut DirtyRecords) {
+        let (old, new) = match change.action {
+            Action::Create | Action::Update => (change.old::<Task>(), change.get::<Task>()),
+            Action::Remove => (change.get::<Task>(), None),
         };
         if let (Some(old), Some(new)) = (old, new)
             && same_summary(old, new)
@@ -313,14 +285,13 @@ impl Summary {
         };
         for table in Table::ALL {
             records::each_name_record(view, table, |id, names| {
-                if tables::name_rule(table) == NameRule::Unique {
+                if table.name_rule() == NameRule::Unique {
                     summary.id_filter.add(&keys::row(table, id));
                 }
                 let owner = Id::from(id);
                 for key in names {
                     summary.prefixes.insert(key, owner.clone());
                 }
-                Ok(())
             })?;
         }
         records::each_service_tasks(view, |id, tasks| {
@@ -328,7 +299,6 @@ impl Summary {
             summary.task_totals.add_all(&tasks.counts);
             summary.index_names(&id, &tasks);
             summary.service_tasks.insert(id, Arc::new(tasks));
-            Ok(())
         })?;
         Ok(summary)
     }
@@ -348,7 +318,7 @@ impl Summary {
             records::put_service_tasks(changes, db, service, tasks)?;
         }
         if dirty.counts {
-            records::put_table_counts(changes, &self.counts)?;
+            changes.put_record(meta::COUNTS, &self.counts)?;
         }
         Ok(())
     }
@@ -360,13 +330,6 @@ pub(super) fn is_down_node(object: &AnyObject) -> bool {
 
 fn created_at(object: &AnyObject) -> Option<&Timestamp> {
     object.meta()?.created_at.as_ref()
-}
-
-fn as_task(object: Option<&AnyObject>) -> Option<&Task> {
-    match object {
-        Some(AnyObject::Task(task)) => Some(task),
-        _ => None,
-    }
 }
 
 /// Returns true if a task update does not affect the summary.

@@ -6,7 +6,6 @@
 //! rules, because every manager must accept or discard exactly the same entries.
 
 use std::borrow::Cow;
-
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,25 +17,27 @@ use super::overlay::{Overlay, TxChange};
 use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
 use crate::api::naming::lower;
-use crate::api::types::{Meta, Version};
-use crate::storage::tables::keys::{
-    self, Id, Index, IndexKey, Key, KeyList, KeyRef, LookupKeyBuilder,
-};
+use crate::api::types::Version;
+use crate::storage::tables::NameRule;
+use crate::storage::tables::keys::{self, Id, Index, IndexKey, Key, KeyList, LookupKeyBuilder};
 use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
-use crate::storage::tables::{self, NameRule};
 use crate::storage::watch::events::Change;
 use crate::storage::{By, StoreError};
 
 /// The mode of a transaction.
 #[derive(Debug, Clone)]
 pub(crate) enum Mode {
-    /// A new transaction, with the version and time to set on written objects.
-    Propose {
-        object_version: Option<u64>,
-        now: Timestamp,
-    },
+    /// A new transaction. It has no stamp if the store is not connected to a running raft member.
+    Propose(Option<Stamp>),
     /// The replay of a committed entry.
     Apply,
+}
+
+/// The version and time to set on written objects.
+#[derive(Debug, Clone)]
+pub(crate) struct Stamp {
+    pub version: u64,
+    pub now: Timestamp,
 }
 
 /// The tag of a transaction's own overlay entries. Pending transactions are numbered from 1.
@@ -90,16 +91,10 @@ impl Tx {
     /// Creates an object and returns it with its version and timestamps set.
     pub fn create<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
         self.check_create(&ObjectInfo::of(&object))?;
-        if let Mode::Propose {
-            object_version: Some(object_version),
-            now,
-        } = self.mode
-        {
+        if let Mode::Propose(Some(Stamp { version, now })) = self.mode {
             // Keep a creation time supplied by the caller.
             let meta = object.meta_mut().get_or_insert_default();
-            meta.version = Some(Version {
-                index: object_version,
-            });
+            meta.version = Some(Version { index: version });
             meta.created_at = meta.created_at.or(Some(now));
             meta.updated_at = Some(now);
         }
@@ -112,24 +107,17 @@ impl Tx {
     /// Replaces an object whose version equals the stored one; returns it as stored.
     pub fn update<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
         let old = self.check_update(&ObjectInfo::of(&object))?;
-        if let Mode::Propose {
-            object_version: Some(object_version),
-            now,
-        } = self.mode
-        {
-            let old_meta = old.meta();
-            let stored = version_of(old_meta);
+        if let Mode::Propose(Some(Stamp { version, now })) = self.mode {
+            let old_meta = old.meta().copied().unwrap_or_default();
+            let stored = old_meta.version.unwrap_or_default().index;
             let given = object.version();
             if given != stored {
                 return Err(StoreError::SequenceConflict { given, stored });
             }
-            let created_at = old_meta.and_then(|meta| meta.created_at);
             let meta = object.meta_mut().get_or_insert_default();
-            meta.version = Some(Version {
-                index: object_version,
-            });
+            meta.version = Some(Version { index: version });
             meta.updated_at = Some(now);
-            meta.created_at = meta.created_at.or(created_at);
+            meta.created_at = meta.created_at.or(old_meta.created_at);
         }
         let payload = Bytes::from(object.encode_to_vec());
         let object = Arc::new(object);
@@ -178,7 +166,7 @@ impl Tx {
     /// Validates a create. The order of the checks determines which error is returned.
     fn check_create(&self, info: &ObjectInfo) -> Result<(), StoreError> {
         self.check_kind(info)?;
-        if tables::name_rule(info.table) == NameRule::Unique
+        if info.table.name_rule() == NameRule::Unique
             && self.name_owner(info.table, &info.lower_name)?.is_some()
         {
             return Err(StoreError::NameConflict);
@@ -201,7 +189,7 @@ impl Tx {
         let must_check_name = match info.table {
             Table::Extension => return Err(StoreError::Rule("extensions are immutable")),
             Table::Resource => self.is_proposing(),
-            table => tables::name_rule(table) == NameRule::Unique,
+            table => table.name_rule() == NameRule::Unique,
         };
         if must_check_name {
             let owner = self.name_owner(info.table, &info.lower_name)?;
@@ -228,13 +216,12 @@ impl Tx {
     /// Returns true if an extension is named like a table. Ignores case when proposing, but not
     /// during replay, which must match SwarmKit.
     fn is_built_in_kind(&self, info: &ObjectInfo) -> bool {
-        Table::ALL.into_iter().any(|table| {
-            if self.is_proposing() {
-                table.name() == info.lower_name
-            } else {
-                table.name() == info.exact_name
-            }
-        })
+        let name = if self.is_proposing() {
+            &info.lower_name
+        } else {
+            &info.exact_name
+        };
+        Table::from_name(name).is_some()
     }
 
     /// Returns true if a `Resource` of the extension's kind exists. Ignores case only if proposing.
@@ -263,7 +250,7 @@ impl Tx {
     }
 
     fn is_proposing(&self) -> bool {
-        matches!(self.mode, Mode::Propose { .. })
+        matches!(self.mode, Mode::Propose(_))
     }
 
     fn name_owner(&self, table: Table, lower_name: &str) -> Result<Option<Id>, StoreError> {
@@ -353,12 +340,8 @@ impl Tx {
             return None;
         }
         let mut mode = self.mode.clone();
-        if let Mode::Propose {
-            object_version: Some(object_version),
-            ..
-        } = &mut mode
-        {
-            *object_version += 1;
+        if let Mode::Propose(Some(stamp)) = &mut mode {
+            stamp.version += 1;
         }
         let mut pending = Overlay::clone(&self.pending);
         pending.apply_all(first, OWN_SEQUENCE);
@@ -405,7 +388,7 @@ impl<'a> ObjectInfo<'a> {
         name: impl FnOnce() -> Option<Cow<'a, str>>,
     ) -> ObjectInfo<'a> {
         // Only unique names are validated; skip the long derived names of tasks.
-        let exact_name = match tables::name_rule(table) {
+        let exact_name = match table.name_rule() {
             NameRule::Unique => name().unwrap_or_default().into_owned(),
             NameRule::Shared => String::new(),
         };
@@ -419,11 +402,6 @@ impl<'a> ObjectInfo<'a> {
     }
 }
 
-fn version_of(meta: Option<&Meta>) -> u64 {
-    meta.and_then(|meta| meta.version.as_ref())
-        .map_or(0, |version| version.index)
-}
-
 /// Diffs an object's index entries into deletes and puts.
 fn index_changes(
     object: &AnyObject,
@@ -432,10 +410,6 @@ fn index_changes(
 ) -> Vec<(IndexKey, Option<Id>)> {
     let mut changes = Vec::new();
     let mut owner = None;
-    let mut put = |key: KeyRef<'_>, changes: &mut Vec<_>| {
-        let owner = owner.get_or_insert_with(|| Id::from(object.id()));
-        changes.push((key.to_owned(), Some(owner.clone())));
-    };
     let mut before = before.iter().peekable();
     for key in after.iter() {
         while let Some(removed) = before.next_if(|old| *old < key) {
@@ -446,7 +420,8 @@ fn index_changes(
         // objects, which can share a name because replayed updates do not check it.
         let reclaimed = object.table() == Table::Resource && key.is_unique();
         if !unchanged || reclaimed {
-            put(key, &mut changes);
+            let owner = owner.get_or_insert_with(|| Id::from(object.id()));
+            changes.push((key.to_owned(), Some(owner.clone())));
         }
     }
     changes.extend(before.map(|removed| (removed.to_owned(), None)));

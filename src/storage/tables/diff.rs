@@ -3,13 +3,12 @@
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use serde::Serialize;
 
 use crate::api::unknown::UnknownFields;
 use crate::storage::StoreError;
-use crate::storage::db::{Db, Rows, View};
+use crate::storage::db::{Rows, View};
 use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::rows::{self, DecryptedRow};
 
@@ -57,24 +56,6 @@ impl Summary {
     }
 }
 
-/// A row iterator with one row of lookahead.
-struct Cursor<'a> {
-    db: &'a Arc<Db>,
-    rows: Rows<'a>,
-    /// Key and content of the next row.
-    next: KeyedRow,
-}
-
-impl Cursor<'_> {
-    fn advance(&mut self) -> Result<(), StoreError> {
-        self.next = self.rows.next_row()?.map(|(key, sealed)| {
-            let opened = rows::open(self.db, key, sealed);
-            (key.to_vec(), opened)
-        });
-        Ok(())
-    }
-}
-
 /// Calls `f` with each difference in a table, in ID order. Returns `None` if `f` stops early.
 pub(in crate::storage) fn diff_table(
     table: Table,
@@ -86,50 +67,38 @@ pub(in crate::storage) fn diff_table(
         table: table.name(),
         ..Summary::default()
     };
-    let family = rows::family_of(table);
-    let prefix = [table as u8];
-    let mut old = Cursor {
-        db: first.db(),
-        rows: first.rows_with_prefix(family, &prefix)?,
-        next: None,
-    };
-    let mut new = Cursor {
-        db: second.db(),
-        rows: second.rows_with_prefix(family, &prefix)?,
-        next: None,
-    };
-    old.advance()?;
-    new.advance()?;
+    let (mut old_rows, mut new_rows) = (rows::scan(first, table), rows::scan(second, table));
+    let mut old = next_row(first, &mut old_rows)?;
+    let mut new = next_row(second, &mut new_rows)?;
     loop {
-        let order = match (&old.next, &new.next) {
+        let order = match (&old, &new) {
             (None, None) => return Ok(Some(summary)),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (Some((old, _)), Some((new, _))) => old.cmp(new),
         };
-        let old_row = match order {
-            Ordering::Greater => None,
-            _ => old.next.take(),
-        };
-        let new_row = match order {
-            Ordering::Less => None,
-            _ => new.next.take(),
-        };
+        let old_row = old.take_if(|_| order.is_le());
+        let new_row = new.take_if(|_| order.is_ge());
         for difference in compare(&old_row, &new_row, &mut summary) {
             if f(table, difference).is_break() {
                 return Ok(None);
             }
         }
         if old_row.is_some() {
-            old.advance()?;
+            old = next_row(first, &mut old_rows)?;
         }
         if new_row.is_some() {
-            new.advance()?;
+            new = next_row(second, &mut new_rows)?;
         }
     }
 }
 
 type KeyedRow = Option<(Vec<u8>, Result<DecryptedRow, StoreError>)>;
+
+fn next_row(view: &View, cursor: &mut Rows<'_>) -> Result<KeyedRow, StoreError> {
+    let row = cursor.next_row()?;
+    Ok(row.map(|(key, sealed)| (key.to_vec(), rows::open(view.db(), key, sealed))))
+}
 
 /// Compares the two rows of one ID and counts the result in `summary`.
 fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Difference> {

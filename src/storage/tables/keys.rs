@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use crate::api::ids::{ID_LEN, is_valid_id};
 use crate::storage::crypto::seal::{INDEX_HASH_BYTES, IndexHasher};
+use crate::storage::db::ColumnFamily;
 use crate::storage::db::view::prefix_end;
 use crate::storage::tables::object::Table;
 
@@ -129,10 +130,7 @@ impl Index {
 }
 
 pub fn row(table: Table, id: &str) -> Vec<u8> {
-    let mut key = Vec::with_capacity(1 + id.len());
-    key.push(table as u8);
-    key.extend_from_slice(id.as_bytes());
-    key
+    [&[table as u8], id.as_bytes()].concat()
 }
 
 /// A plain index key and the offset at which its ID starts.
@@ -177,6 +175,14 @@ impl KeyRef<'_> {
             !self
                 .plain
                 .starts_with(&[Table::Task as u8, Index::Name as u8])
+        }
+    }
+
+    pub fn family(&self) -> ColumnFamily {
+        if self.is_unique() {
+            ColumnFamily::Uniq
+        } else {
+            ColumnFamily::Idx
         }
     }
 

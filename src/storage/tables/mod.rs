@@ -14,10 +14,12 @@ pub(super) mod upgrade;
 
 use std::borrow::Cow;
 
+use prost::Message as _;
+
 use super::StoreError;
 use crate::api::naming::lower;
-use crate::api::types::{Annotations, NodeRole, TaskState};
-use keys::{Index, KeyList};
+use crate::api::types::{self, Annotations, NodeRole, TaskState};
+use keys::{Index, KeyList, LookupKeyBuilder};
 use object::{AnyObject, StoreObject, Table};
 
 pub use schemas::service_name;
@@ -61,6 +63,39 @@ pub enum By {
     VolumeAttachment(String),
     VolumeGroup(String),
     Driver(String),
+}
+
+impl By {
+    /// Returns the plain (unhashed) prefix of the matching index keys, or `None` if the selector
+    /// does not correspond to one index.
+    pub(super) fn key_prefix(&self, table: Table) -> Option<Vec<u8>> {
+        let key = |index| LookupKeyBuilder::new(table, index);
+        let text = |index, text: &str| key(index).text(text).bytes();
+        Some(match self {
+            By::Name(name) => text(Index::Name, &lower(name)),
+            By::NamePrefix(prefix) => key(Index::Name).text_prefix(&lower(prefix)),
+            By::Custom { index, value } => key(Index::Custom).text(index).text(value).bytes(),
+            By::CustomPrefix { index, value } => key(Index::Custom).text(index).text_prefix(value),
+            By::Role(role) => key(Index::Role).number(*role as i32).bytes(),
+            By::Membership(membership) => key(Index::Membership).number(*membership).bytes(),
+            By::Kind(kind) => text(Index::Kind, kind),
+            By::Runtime(runtime) => text(Index::Runtime, &lower(runtime)),
+            By::ReferencedNetwork(id) => text(Index::Network, id),
+            By::ReferencedSecret(id) => text(Index::Secret, id),
+            By::ReferencedConfig(id) => text(Index::Config, id),
+            By::ServiceId(id) => text(Index::ServiceSlot, id),
+            By::Slot { service_id, slot } => {
+                key(Index::ServiceSlot).text(service_id).slot(*slot).bytes()
+            }
+            By::NodeId(id) => text(Index::Node, id),
+            By::VolumeAttachment(id) => text(Index::Volume, id),
+            By::VolumeGroup(group) => text(Index::VolumeGroup, group),
+            By::Driver(driver) => text(Index::Driver, driver),
+            By::All | By::Or(_) | By::IdPrefix(_) | By::DesiredState(_) | By::TaskState(_) => {
+                return None;
+            }
+        })
+    }
 }
 
 /// The uniqueness of names within a table.
@@ -163,116 +198,57 @@ impl KeySink<'_> {
     }
 }
 
-/// Evaluates `$body` with `$object` bound to the concrete object inside an [`AnyObject`].
-macro_rules! with_object {
-    ($any:expr, $object:ident => $body:expr) => {
-        match $any {
-            AnyObject::Cluster($object) => $body,
-            AnyObject::Config($object) => $body,
-            AnyObject::Extension($object) => $body,
-            AnyObject::Network($object) => $body,
-            AnyObject::Node($object) => $body,
-            AnyObject::Resource($object) => $body,
-            AnyObject::Secret($object) => $body,
-            AnyObject::Service($object) => $body,
-            AnyObject::Task($object) => $body,
-            AnyObject::Volume($object) => $body,
+/// Implements the methods that forward to the [`Schema`] or protobuf type of each object kind.
+macro_rules! forward_to_kinds {
+    ($($kind:ident),+) => {
+        impl AnyObject {
+            /// Returns the object's name, labels and custom indexes.
+            pub fn annotations(&self) -> Option<&Annotations> {
+                match self { $(AnyObject::$kind(object) => Schema::annotations(&**object)),+ }
+            }
+
+            /// Computes all index entries of this object.
+            pub(crate) fn index_keys(&self) -> Result<KeyList, StoreError> {
+                match self { $(AnyObject::$kind(object) => index_keys(&**object)),+ }
+            }
+
+            /// Returns the name in its original case.
+            pub fn name(&self) -> Option<Cow<'_, str>> {
+                match self { $(AnyObject::$kind(object) => object.name()),+ }
+            }
+
+            /// Returns the `kind` field of a `Resource`, or `None` for other objects.
+            pub fn kind(&self) -> Option<&str> {
+                match self { $(AnyObject::$kind(object) => object.kind()),+ }
+            }
+
+            /// Decodes an object of a table.
+            pub fn decode(table: Table, bytes: &[u8]) -> Result<AnyObject, prost::DecodeError> {
+                Ok(match table {
+                    $(Table::$kind => AnyObject::$kind(types::$kind::decode(bytes)?.into())),+
+                })
+            }
+
+            pub fn encode(&self) -> Vec<u8> {
+                match self { $(AnyObject::$kind(object) => object.encode_to_vec()),+ }
+            }
+        }
+
+        impl Table {
+            pub(crate) fn name_rule(self) -> NameRule {
+                match self { $(Table::$kind => types::$kind::NAMES),+ }
+            }
+
+            fn supports(self, by: &By) -> bool {
+                match self { $(Table::$kind => types::$kind::supports(by)),+ }
+            }
         }
     };
 }
 
-/// Evaluates `$body` with `$kind` as an alias for the type of a table's objects.
-macro_rules! with_table {
-    ($table:expr, $kind:ident => $body:expr) => {{
-        use crate::api::types;
-        match $table {
-            Table::Cluster => {
-                type $kind = types::Cluster;
-                $body
-            }
-            Table::Config => {
-                type $kind = types::Config;
-                $body
-            }
-            Table::Extension => {
-                type $kind = types::Extension;
-                $body
-            }
-            Table::Network => {
-                type $kind = types::Network;
-                $body
-            }
-            Table::Node => {
-                type $kind = types::Node;
-                $body
-            }
-            Table::Resource => {
-                type $kind = types::Resource;
-                $body
-            }
-            Table::Secret => {
-                type $kind = types::Secret;
-                $body
-            }
-            Table::Service => {
-                type $kind = types::Service;
-                $body
-            }
-            Table::Task => {
-                type $kind = types::Task;
-                $body
-            }
-            Table::Volume => {
-                type $kind = types::Volume;
-                $body
-            }
-        }
-    }};
-}
-
-impl AnyObject {
-    /// Returns the object's name, labels and custom indexes.
-    pub fn annotations(&self) -> Option<&Annotations> {
-        with_object!(self, object => Schema::annotations(object.as_ref()))
-    }
-
-    /// Computes all index entries of this object.
-    pub(crate) fn index_keys(&self) -> Result<KeyList, StoreError> {
-        with_object!(self, object => index_keys(object.as_ref()))
-    }
-
-    /// Returns the name in its original case.
-    pub fn name(&self) -> Option<Cow<'_, str>> {
-        with_object!(self, object => object.name())
-    }
-
-    /// Returns the lower-cased name used for comparison.
-    pub(crate) fn lower_name(&self) -> Option<String> {
-        self.name().map(|name| lower(&name))
-    }
-
-    /// Returns the `kind` field of a `Resource`, or `None` for other objects.
-    pub fn kind(&self) -> Option<&str> {
-        with_object!(self, object => object.kind())
-    }
-
-    /// Decodes an object of a table.
-    pub fn decode(table: Table, bytes: &[u8]) -> Result<AnyObject, prost::DecodeError> {
-        with_table!(table, Kind => {
-            let object = <Kind as prost::Message>::decode(bytes)?;
-            Ok(Kind::into_any(std::sync::Arc::new(object)))
-        })
-    }
-
-    pub fn encode(&self) -> Vec<u8> {
-        with_object!(self, object => prost::Message::encode_to_vec(object.as_ref()))
-    }
-}
-
-/// Returns a table's name uniqueness rule.
-pub fn name_rule(table: Table) -> NameRule {
-    with_table!(table, Kind => Kind::NAMES)
-}
+forward_to_kinds!(
+    Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume
+);
 
 /// Rejects selectors that the table does not support, including inside `Or`.
 pub fn check_selector(table: Table, by: &By) -> Result<(), StoreError> {
@@ -285,7 +261,7 @@ pub fn check_selector(table: Table, by: &By) -> Result<(), StoreError> {
                 .iter()
                 .try_for_each(|member| check_selector(table, member));
         }
-        other => with_table!(table, Kind => Kind::supports(other)),
+        other => table.supports(other),
     };
     supported.then_some(()).ok_or(StoreError::InvalidFindBy)
 }

@@ -17,7 +17,7 @@ use super::keys::Key;
 use super::rows::{ADVICE, id_of};
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
-use crate::storage::db::{Changes, ColumnFamily, Db, View};
+use crate::storage::db::{Changes, ColumnFamily, Db, View, meta};
 use crate::storage::tables::digest::{DiscardedIndexes, ServiceTasks, TableCounts};
 use crate::storage::tables::object::{AnyObject, Table};
 
@@ -27,8 +27,9 @@ const SERVICE_TASKS: u8 = 0x82;
 /// Returns a record kind's name for reports.
 pub fn kind_name(kind: u8) -> &'static str {
     match kind {
-        NAMES => NAMES_KIND,
+        NAMES => "names",
         SERVICE_TASKS => ServiceTasks::KIND,
+        ..NAMES => "index entry",
         _ => "unknown record",
     }
 }
@@ -52,22 +53,10 @@ pub fn sealed_prefixes() -> Vec<[u8; 2]> {
     names.chain([[Table::Task as u8, SERVICE_TASKS]]).collect()
 }
 
-const META_COUNTS: &[u8] = b"counts";
-const META_DISCARDED: &[u8] = b"discarded";
-
-const NAMES_KIND: &str = "names";
 /// Size of the creation time in a name record's key.
 const CREATED_AT_BYTES: usize = 8;
 /// Format byte of a name record.
 const NAMES_FORMAT: u8 = 1;
-
-fn key(table: u8, kind: u8, id: &[u8]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(2 + id.len());
-    key.push(table);
-    key.push(kind);
-    key.extend_from_slice(id);
-    key
-}
 
 /// Returns the offset of the ID in a record key.
 pub fn id_offset(kind: u8) -> usize {
@@ -77,54 +66,35 @@ pub fn id_offset(kind: u8) -> usize {
     }
 }
 
-fn record_error(operation: &str, kind: &str, key: &[u8], error: impl ToString) -> StoreError {
-    let offset = id_offset(key.get(1).copied().unwrap_or_default());
-    let id = String::from_utf8_lossy(key.get(offset..).unwrap_or_default());
+fn record_error(operation: &str, key: &[u8], error: impl ToString) -> StoreError {
+    let kind = key.get(1).copied().unwrap_or_default();
+    let id = String::from_utf8_lossy(key.get(id_offset(kind)..).unwrap_or_default());
+    let kind = kind_name(kind);
     StoreError::corrupt(format!(
         "cannot {operation} the record {kind} of {id}: {}; {ADVICE}",
         error.to_string()
     ))
 }
 
-fn encode<R: Record>(key: &[u8], record: &R) -> Result<Vec<u8>, StoreError> {
-    codec::encode(record).map_err(|error| record_error("write", R::KIND, key, error))
-}
-
-fn decode<R: Record>(key: &[u8], bytes: &[u8]) -> Result<R, StoreError> {
-    codec::decode(bytes).map_err(|error| record_error("read", R::KIND, key, error))
-}
-
-fn put_sealed<R: Record>(
-    changes: &mut Changes<'_>,
-    db: &Db,
-    key: &[u8],
-    record: &R,
-) -> Result<(), StoreError> {
-    let bytes = encode(key, record)?;
-    put_sealed_bytes(changes, db, key, &bytes, R::KIND)
-}
-
-fn put_sealed_bytes(
+fn put_sealed(
     changes: &mut Changes<'_>,
     db: &Db,
     key: &[u8],
     bytes: &[u8],
-    kind: &str,
 ) -> Result<(), StoreError> {
     let sealed = db
         .sealer()
         .seal(&[b"idx", key], &[], bytes)
-        .map_err(|error| record_error("seal", kind, key, error))?;
+        .map_err(|error| record_error("seal", key, error))?;
     changes.put(ColumnFamily::Idx, key, &sealed);
     Ok(())
 }
 
-fn open_sealed<R: Record>(db: &Db, key: &[u8], sealed: &[u8]) -> Result<R, StoreError> {
-    let opened = db
-        .sealer()
-        .open(&[b"idx", key], 0, sealed)
-        .map_err(|error| record_error("open", R::KIND, key, error))?;
-    decode(key, &opened.body)
+fn open_sealed(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StoreError> {
+    let opened = db.sealer().open(&[b"idx", key], 0, sealed);
+    Ok(opened
+        .map_err(|error| record_error("open", key, error))?
+        .body)
 }
 
 /// Returns the key of an object's name record.
@@ -133,11 +103,8 @@ pub fn names_key(object: &AnyObject) -> Vec<u8> {
     let created = created.unwrap_or_default();
     // Truncation is harmless: the key only has to be reproducible.
     let created_at = [created.seconds as u32, created.nanos as u32].map(u32::to_be_bytes);
-    let mut key = Vec::with_capacity(2 + CREATED_AT_BYTES + object.id().len());
-    key.extend_from_slice(&[object.table() as u8, NAMES]);
-    key.extend_from_slice(created_at.as_flattened());
-    key.extend_from_slice(object.id().as_bytes());
-    key
+    let head = [object.table() as u8, NAMES];
+    [&head, created_at.as_flattened(), object.id().as_bytes()].concat()
 }
 
 /// Writes an object's name record, or deletes it if `names` is empty.
@@ -151,7 +118,7 @@ pub fn put_names(
         changes.delete(ColumnFamily::Idx, key);
         return Ok(());
     }
-    put_sealed_bytes(changes, db, key, &encode_names(names), NAMES_KIND)
+    put_sealed(changes, db, key, &encode_names(names))
 }
 
 /// Encodes a name record: a format byte, then u32be-length-prefixed keys. This bypasses `codec`
@@ -183,21 +150,20 @@ fn decode_names(bytes: &[u8]) -> Option<Vec<Key>> {
 pub fn each_name_record(
     view: &View,
     table: Table,
-    mut f: impl FnMut(&str, Vec<Key>) -> Result<(), StoreError>,
+    mut f: impl FnMut(&str, Vec<Key>),
 ) -> Result<(), StoreError> {
-    each_record(view, table, NAMES, |id, key, sealed| {
-        f(id, open_names(view.db(), key, sealed)?)
-    })
+    let mut records = view.rows_with_prefix(ColumnFamily::Idx, &[table as u8, NAMES]);
+    while let Some((key, sealed)) = records.next_row()? {
+        let id = id_of(key.get(id_offset(NAMES)..).unwrap_or_default())?;
+        f(id, open_names(view.db(), key, sealed)?);
+    }
+    Ok(())
 }
 
 /// Decrypts and decodes a name record.
 pub fn open_names(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<Key>, StoreError> {
-    let opened = db
-        .sealer()
-        .open(&[b"idx", key], 0, sealed)
-        .map_err(|error| record_error("open", NAMES_KIND, key, error))?;
-    decode_names(&opened.body)
-        .ok_or_else(|| record_error("read", NAMES_KIND, key, "malformed name list"))
+    decode_names(&open_sealed(db, key, sealed)?)
+        .ok_or_else(|| record_error("read", key, "malformed name list"))
 }
 
 /// Checks that a record decodes, or that an index entry has an empty value.
@@ -207,13 +173,13 @@ pub fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         Some(&NAMES) => open_names(db, key, value).map(drop),
         Some(&SERVICE_TASKS) => open_service_tasks(db, key, value).map(drop),
         _ if value.is_empty() => Ok(()),
-        _ => Err(record_error("read", "index entry", key, "unexpected value")),
+        _ => Err(record_error("read", key, "unexpected value")),
     }
 }
 
 /// Decrypts and decodes the summary of a service's tasks.
 pub fn open_service_tasks(db: &Db, key: &[u8], sealed: &[u8]) -> Result<ServiceTasks, StoreError> {
-    open_sealed(db, key, sealed)
+    codec::decode(&open_sealed(db, key, sealed)?).map_err(|error| record_error("read", key, error))
 }
 
 /// Puts or removes the summary of a service's tasks.
@@ -223,63 +189,36 @@ pub fn put_service_tasks(
     service_id: &str,
     tasks: Option<&ServiceTasks>,
 ) -> Result<(), StoreError> {
-    let key = key(Table::Task as u8, SERVICE_TASKS, service_id.as_bytes());
-    match tasks {
-        Some(tasks) => put_sealed(changes, db, &key, tasks),
-        None => {
-            changes.delete(ColumnFamily::Idx, &key);
-            Ok(())
-        }
-    }
+    let key = [&[Table::Task as u8, SERVICE_TASKS], service_id.as_bytes()].concat();
+    let Some(tasks) = tasks else {
+        changes.delete(ColumnFamily::Idx, &key);
+        return Ok(());
+    };
+    let bytes = codec::encode(tasks).map_err(|error| record_error("write", &key, error))?;
+    put_sealed(changes, db, &key, &bytes)
 }
 
 /// Calls `f` with the ID and the summary of every service that has tasks.
 pub fn each_service_tasks(
     view: &View,
-    mut f: impl FnMut(&str, ServiceTasks) -> Result<(), StoreError>,
+    mut f: impl FnMut(&str, ServiceTasks),
 ) -> Result<(), StoreError> {
-    each_record(view, Table::Task, SERVICE_TASKS, |id, key, sealed| {
-        f(id, open_service_tasks(view.db(), key, sealed)?)
-    })
-}
-
-fn each_record(
-    view: &View,
-    table: Table,
-    kind: u8,
-    mut f: impl FnMut(&str, &[u8], &[u8]) -> Result<(), StoreError>,
-) -> Result<(), StoreError> {
-    let prefix = [table as u8, kind];
-    let mut records = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
-    while let Some((key, value)) = records.next_row()? {
-        f(
-            id_of(key.get(id_offset(kind)..).unwrap_or_default())?,
-            key,
-            value,
-        )?;
+    let mut records = view.rows_with_prefix(ColumnFamily::Idx, &[Table::Task as u8, SERVICE_TASKS]);
+    while let Some((key, sealed)) = records.next_row()? {
+        let id = id_of(key.get(id_offset(SERVICE_TASKS)..).unwrap_or_default())?;
+        f(id, open_service_tasks(view.db(), key, sealed)?);
     }
     Ok(())
 }
 
-pub fn put_table_counts(changes: &mut Changes<'_>, counts: &TableCounts) -> Result<(), StoreError> {
-    Ok(changes.put_record(META_COUNTS, counts)?)
-}
-
 /// Reads the object count of each table. All are zero in a new store.
 pub fn table_counts(view: &View) -> Result<TableCounts, StoreError> {
-    Ok(view.record(META_COUNTS)?.unwrap_or_default())
-}
-
-pub fn put_discarded(
-    changes: &mut Changes<'_>,
-    discarded: &DiscardedIndexes,
-) -> Result<(), StoreError> {
-    Ok(changes.put_record(META_DISCARDED, discarded)?)
+    Ok(view.record(meta::COUNTS)?.unwrap_or_default())
 }
 
 /// Reads the log indexes of the raft entries that were discarded as invalid.
 pub fn read_discarded_indexes(view: &View) -> Result<DiscardedIndexes, StoreError> {
-    Ok(view.record(META_DISCARDED)?.unwrap_or_default())
+    Ok(view.record(meta::DISCARDED)?.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::crypto::seal::Sealer;
 use crate::storage::db::view::prefix_end;
-use crate::storage::db::{Changes, ColumnFamily, Db, View, meta};
+use crate::storage::db::{Changes, ColumnFamily, Db, Rows, View, meta};
 use crate::storage::membership::Membership;
 use crate::storage::tables::keys;
 use crate::storage::tables::object::{AnyObject, Table};
@@ -46,8 +46,8 @@ pub fn table_of(key: &[u8]) -> Option<Table> {
 }
 
 /// The remedy for a corrupt record.
-pub const ADVICE: &str = "check the state directory with `swarm-db check`, then restore a backup with `swarm-db \
-     restore` or rejoin the cluster";
+pub const ADVICE: &str = "check the state directory with `swarm-db check`, then restore a backup \
+     with `swarm-db restore` or rejoin the cluster";
 
 /// Returns the column family of a table's rows.
 pub fn family_of(table: Table) -> ColumnFamily {
@@ -121,6 +121,16 @@ pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreErr
     })
 }
 
+/// Authenticates, decrypts and decodes a row.
+pub fn open_object(db: &Db, key: &[u8], sealed: &[u8]) -> Result<AnyObject, StoreError> {
+    open(db, key, sealed)?.decode(key)
+}
+
+/// Iterates over the sealed rows of a table, in ID order.
+pub fn scan(view: &View, table: Table) -> Rows<'_> {
+    view.rows_with_prefix(family_of(table), &[table as u8])
+}
+
 /// Returns the payload length from a row's header, without authenticating it.
 pub fn payload_len(sealed: &[u8]) -> Option<u64> {
     let peek = Sealer::peek(HEADER_BYTES, sealed).ok()?;
@@ -128,26 +138,23 @@ pub fn payload_len(sealed: &[u8]) -> Option<u64> {
     Some(u64::from(u32::from_be_bytes(length)))
 }
 
-/// Calls `f`, in order, with the suffix of each index key under `value_prefix`, which consists of
-/// the table byte, the index byte and the unhashed value.
-pub fn for_each_index_suffix(
-    view: &View,
-    value_prefix: &[u8],
-    mut f: impl FnMut(&[u8]) -> Result<(), StoreError>,
-) -> Result<(), StoreError> {
+/// Returns, in order, the suffix of each index key under `value_prefix`, which consists of the
+/// table byte, the index byte and the unhashed value.
+pub fn index_suffixes(view: &View, value_prefix: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
     let prefix = keys::disk_prefix(value_prefix, view.db().hasher());
-    let mut rows = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
+    let mut rows = view.rows_with_prefix(ColumnFamily::Idx, &prefix);
+    let mut suffixes = Vec::new();
     while let Some((key, _)) = rows.next_row()? {
-        f(&key[prefix.len()..])?;
+        suffixes.push(key[prefix.len()..].to_vec());
     }
-    Ok(())
+    Ok(suffixes)
 }
 
 /// Returns the distinct node IDs of all tasks, with one index seek per node.
 pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
     let index = || keys::LookupKeyBuilder::new(Table::Task, keys::Index::Node);
     let prefix = index().bytes();
-    let mut entries = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
+    let mut entries = view.rows_with_prefix(ColumnFamily::Idx, &prefix);
     let mut node_ids = Vec::new();
     while let Some((key, _)) = entries.next_row()? {
         if let Some((node_id, _)) = keys::take_text(&key[prefix.len()..])
@@ -161,14 +168,10 @@ pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
 }
 
 /// Returns the ID of the object that has this value in a unique index.
-pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<String>, StoreError> {
+pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<keys::Id>, StoreError> {
     let key = keys::disk_prefix(value_prefix, view.db().hasher());
-    let Some(id) = view.get(ColumnFamily::Uniq, &key)? else {
-        return Ok(None);
-    };
-    String::from_utf8(id)
-        .map(Some)
-        .map_err(|_| StoreError::corrupt(format!("name index entry has an invalid ID; {ADVICE}")))
+    let id = view.get(ColumnFamily::Uniq, &key)?;
+    id.map(|id| Ok(id_of(&id)?.into())).transpose()
 }
 
 /// Decodes the ID suffix of a key.

@@ -48,7 +48,7 @@ pub fn upgrade(db: &Arc<Db>) -> Result<(), StoreError> {
     let view = db.view();
     let mut changes = db.changes();
     for prefix in OBSOLETE_PREFIXES.iter() {
-        let mut entries = view.rows_with_prefix(ColumnFamily::Idx, prefix)?;
+        let mut entries = view.rows_with_prefix(ColumnFamily::Idx, prefix);
         while let Some((key, _)) = entries.next_row()? {
             changes.delete(ColumnFamily::Idx, key);
             if changes.len() >= DELETES_PER_BATCH {

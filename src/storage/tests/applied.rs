@@ -84,8 +84,8 @@ async fn entry_of_another_leader_fails_pending_transactions() {
     late[0].index = 4;
     store.apply(late).unwrap();
     assert_eq!(ids::<Service>(&store, By::All), ["b"]);
-    assert_eq!(store.apply_errors().count(), 1);
-    assert_eq!(store.apply_errors().last_index(), 4);
+    assert_eq!(store.discarded_indexes().unwrap().len(), 1);
+    assert_eq!(store.discarded_indexes().unwrap(), [4]);
     assert_eq!(store.applied(), 4);
 }
 
@@ -116,7 +116,7 @@ async fn invalid_entry_is_discarded_atomically() {
     assert_eq!(store.applied(), 6);
     assert_eq!(ids::<Node>(&store, By::All), ["d"]);
     assert_eq!(ids::<Node>(&store, By::Name("host".into())), ["d"]);
-    assert_eq!(store.apply_errors().count(), 2);
+    assert_eq!(store.discarded_indexes().unwrap().len(), 2);
     let batch = events.try_recv().unwrap().unwrap();
     assert_eq!((batch.index, batch.changes.len()), (6, 1));
     assert!(events.try_recv().unwrap().is_none());

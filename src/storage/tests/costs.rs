@@ -136,7 +136,7 @@ async fn deleted_objects_use_no_space() {
             ColumnFamily::Uniq,
             ColumnFamily::Idx,
         ] {
-            let has_rows = view.all_rows(family).unwrap().next_row().unwrap().is_some();
+            let has_rows = view.all_rows(family).next_row().unwrap().is_some();
             assert!(
                 !has_rows,
                 "{} still has rows in cycle {cycle}",

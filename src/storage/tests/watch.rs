@@ -178,7 +178,7 @@ async fn replay_contains_only_effective_changes() {
     old_leader_entries[0].index = 12;
     store.proposer().add_to_history(old_leader_entries.clone());
     store.apply(old_leader_entries).unwrap();
-    assert_eq!(store.apply_errors().count(), 1);
+    assert_eq!(store.discarded_indexes().unwrap().len(), 1);
 
     let mut events = store.watch_from(0, &[Interest::All]).await.unwrap();
     let create = events.recv().await.unwrap();

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::api::types::Task;
 use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
 
 /// Maximum number of changes queued for one subscriber.
@@ -48,10 +49,20 @@ impl Change {
 
     /// Returns true if the change matches any of `interests`.
     pub fn matches(&self, interests: &[Interest]) -> bool {
-        let matched_interests = Interest::of_change(self);
-        matched_interests
-            .iter()
-            .any(|interest| interests.contains(interest))
+        let table = self.object.table();
+        let tasks = || self.versions().filter_map(Task::from_any);
+        interests.iter().any(|interest| match interest {
+            Interest::All => true,
+            Interest::Table(wanted) => *wanted == table,
+            Interest::Object(wanted, id) => *wanted == table && id == self.object.id(),
+            Interest::TaskNode(id) => tasks().any(|task| task.node_id == *id),
+            Interest::TaskService(id) => tasks().any(|task| task.service_id == *id),
+        })
+    }
+
+    /// Iterates over the object and, if it is known, its previous version.
+    pub(crate) fn versions(&self) -> impl Iterator<Item = &AnyObject> {
+        std::iter::once(&self.object).chain(&self.old)
     }
 }
 
@@ -74,24 +85,6 @@ pub enum Interest {
     TaskNode(String),
     /// Tasks of this service.
     TaskService(String),
-}
-
-impl Interest {
-    /// Lists the interests that a change matches, possibly with duplicates.
-    fn of_change(change: &Change) -> Vec<Interest> {
-        let table = change.object.table();
-        let mut interests = Vec::with_capacity(8);
-        interests.push(Interest::All);
-        interests.push(Interest::Table(table));
-        interests.push(Interest::Object(table, change.object.id().to_owned()));
-        for object in std::iter::once(&change.object).chain(&change.old) {
-            if let AnyObject::Task(task) = object {
-                interests.push(Interest::TaskNode(task.node_id.clone()));
-                interests.push(Interest::TaskService(task.service_id.clone()));
-            }
-        }
-        interests
-    }
 }
 
 /// The reason a subscription ended.
@@ -134,6 +127,7 @@ impl Queue {
 type SharedQueue = Arc<Mutex<Queue>>;
 
 /// All subscriptions of a store.
+#[derive(Default)]
 pub(crate) struct Registry {
     next_subscriber_id: AtomicU64,
     subscribers: Mutex<Subscribers>,
@@ -203,11 +197,9 @@ impl ByInterest {
         if let Some(objects) = self.objects.get(&table) {
             objects.get(change.object.id()).map(&mut visit);
         }
-        for object in std::iter::once(&change.object).chain(&change.old) {
-            if let AnyObject::Task(task) = object {
-                self.nodes.get(&task.node_id).map(&mut visit);
-                self.services.get(&task.service_id).map(&mut visit);
-            }
+        for task in change.versions().filter_map(Task::from_any) {
+            self.nodes.get(&task.node_id).map(&mut visit);
+            self.services.get(&task.service_id).map(&mut visit);
         }
     }
 }
@@ -223,13 +215,6 @@ fn remove<K: Eq + Hash>(map: &mut HashMap<K, SubscriberIds>, key: &K, subscriber
 }
 
 impl Registry {
-    pub fn new() -> Arc<Registry> {
-        Arc::new(Registry {
-            next_subscriber_id: AtomicU64::new(0),
-            subscribers: Mutex::default(),
-        })
-    }
-
     /// Subscribes to changes published from now on.
     pub fn subscribe(self: &Arc<Self>, interests: &[Interest]) -> Subscription {
         let subscriber_id = self.next_subscriber_id.fetch_add(1, Ordering::Relaxed);
@@ -325,15 +310,6 @@ impl Registry {
             queue.lock().close(RecvError::Closed);
         }
     }
-
-    fn unsubscribe(&self, subscriber_id: u64, interests: &[Interest]) {
-        let mut subscribers = self.subscribers.lock();
-        subscribers.queues.remove(&subscriber_id);
-        subscribers.with_backpressure.remove(&subscriber_id);
-        for interest in interests {
-            subscribers.by_interest.remove(interest, subscriber_id);
-        }
-    }
 }
 
 /// A stream of [`EventBatch`]es; dropping it unsubscribes.
@@ -381,19 +357,20 @@ impl Subscription {
     pub(crate) fn skip_through(&mut self, index: u64) {
         let mut queue = self.queue.lock();
         queue.skip_through = index;
-        while let Some(batch) = queue.batches.front()
-            && batch.index <= index
-        {
+        while let Some(batch) = queue.batches.pop_front_if(|batch| batch.index <= index) {
             queue.changes -= batch.changes.len();
-            queue.batches.pop_front();
         }
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.registry
-            .unsubscribe(self.subscriber_id, &self.interests);
+        let mut subscribers = self.registry.subscribers.lock();
+        subscribers.queues.remove(&self.subscriber_id);
+        subscribers.with_backpressure.remove(&self.subscriber_id);
+        for interest in &self.interests {
+            subscribers.by_interest.remove(interest, self.subscriber_id);
+        }
     }
 }
 

@@ -14,7 +14,8 @@ use swarm_manager::storage::state_dir::StateDir;
 
 #[derive(clap::Args)]
 #[command(
-    after_help = "Example:\n  swarm-db backup /var/lib/swarmd /var/backups/swarmd\n\nA running manager is backed up with `swarmctl backup create`."
+    after_help = "Example:\n  swarm-db backup /var/lib/swarmd /var/backups/swarmd\n\nA running \
+     manager is backed up with `swarmctl backup create`."
 )]
 pub struct Arguments {
     /// State directory of a stopped node; not modified

@@ -28,8 +28,8 @@ Examples:
   swarm-db diff A B --unlock-key-file a.key --second-unlock-key-file b.key
 
 Compares objects only, not the raft logs. Changed secrets are listed with their values hidden.
-Exit status: 0 if both hold the same objects, 3 if they differ, 2 if an object cannot be read, 1 if a
-directory cannot be opened.";
+Exit status: 0 if both hold the same objects, 3 if they differ, 2 if an object cannot be read, 1 if
+a directory cannot be opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -149,7 +149,7 @@ fn print_document(
     second: &Inspection,
     arguments: &Arguments,
 ) -> anyhow::Result<Vec<DiffSummary>> {
-    let mut document = Document::new(out, format, false)?;
+    let mut document = Document::map(out, format)?;
     document.begin_list("differences")?;
     let summaries = for_each_difference(first, second, arguments.show_secrets, |line| {
         document.item(line)

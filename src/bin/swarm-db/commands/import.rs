@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
+use super::Outcome;
 use crate::docker::{self, Mode, OnCorruption, Source, Summary, TempConversion};
 use crate::print::{self, Format, FormatArgument};
 use crate::staging::Staging;
@@ -105,16 +106,15 @@ impl EngineState {
     }
 }
 
-/// Imports the directory and prints the next steps. Returns whether the source is intact, which is
-/// always true because corruption is an error.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+/// Imports the directory and prints the next steps.
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let summary = import(arguments)?;
     print::to_stdout(|out| match arguments.format.format {
         Format::Table => Ok(print_text(out, arguments, &summary)?),
         format => Ok(print::value(out, format, &summary)?),
     })?;
-    Ok(true)
+    Ok(Outcome::Success)
 }
 
 fn import(arguments: &Arguments) -> anyhow::Result<Summary> {

@@ -10,8 +10,10 @@ use crate::docker::Summary;
 use crate::print::{self, Document, Format, FormatArgument, List};
 use swarm_manager::cli::output::{error_chain, table};
 use swarm_manager::cli::unlock::UnlockArgs;
-use swarm_manager::storage::Table;
-use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, Part, Report, line};
+use swarm_manager::storage::inspect::{
+    DbReport, Inspection, LogReport, ObjectLine, Part, Report, line,
+};
+use swarm_manager::storage::{StoreError, Table};
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -157,49 +159,58 @@ fn print_objects(
 ) -> anyhow::Result<()> {
     writeln!(out, "\n{}", kind.name())?;
     let mut list = List::new(out, Format::Table, &COLUMNS)?;
-    let (mut listed, mut print_result, mut unreadable) = (0, Ok(()), Unreadable::default());
-    let scan_result = inspection.each_object(kind, |object| {
-        listed += 1;
-        match object {
-            Ok(object) => print_result = list.add(&line(&object), cells),
-            Err(error) => unreadable.add(error.to_string()),
-        }
-        continue_if(print_result.is_ok() && listed < limit)
-    });
-    print_result?;
+    let listing = list_objects(inspection, kind, limit, |line| list.add(line, cells))?;
     list.end()?;
-    for reason in &unreadable.errors {
+    for reason in &listing.errors {
         writeln!(out, "unreadable: {reason}")?;
     }
-    if unreadable.count > unreadable.errors.len() {
-        writeln!(out, "unreadable: {} objects in total", unreadable.count)?;
+    if listing.unreadable > listing.errors.len() {
+        writeln!(out, "unreadable: {} objects in total", listing.unreadable)?;
     }
-    if let Err(error) = scan_result {
+    if let Some(error) = listing.scan_error {
         writeln!(out, "scan aborted: {error}")?;
     }
-    match count.saturating_sub(listed as u64) {
+    match count.saturating_sub(listing.visited as u64) {
         0 => Ok(()),
         more => Ok(writeln!(out, "and {more} more; --limit 0 lists all")?),
     }
 }
 
-/// A count of unreadable objects, with the first few errors.
+/// The result of [`list_objects`].
 #[derive(Default)]
-struct Unreadable {
-    count: usize,
+struct Listing {
+    visited: usize,
+    unreadable: usize,
+    /// The errors of the first few unreadable objects.
     errors: Vec<String>,
+    scan_error: Option<StoreError>,
 }
 
 /// Maximum number of read errors listed per table.
 const LISTED_ERRORS_MAX: usize = 100;
 
-impl Unreadable {
-    fn add(&mut self, reason: String) {
-        self.count += 1;
-        if self.errors.len() < LISTED_ERRORS_MAX {
-            self.errors.push(reason);
+/// Calls `print` with the readable ones among the first `limit` objects of a table.
+fn list_objects(
+    inspection: &Inspection,
+    kind: Table,
+    limit: usize,
+    mut print: impl FnMut(&ObjectLine) -> io::Result<()>,
+) -> io::Result<Listing> {
+    let (mut listing, mut printed) = (Listing::default(), Ok(()));
+    let scanned = inspection.each_object(kind, |object| {
+        listing.visited += 1;
+        match object {
+            Ok(object) => printed = print(&line(&object)),
+            Err(error) => {
+                listing.unreadable += 1;
+                listing.errors.push(error.to_string());
+                listing.errors.truncate(LISTED_ERRORS_MAX);
+            }
         }
-    }
+        continue_if(printed.is_ok() && listing.visited < limit)
+    });
+    listing.scan_error = scanned.err();
+    printed.map(|()| listing)
 }
 
 fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
@@ -267,33 +278,21 @@ fn print_document(
     report: &Report,
     limit: usize,
 ) -> anyhow::Result<()> {
-    let mut document = Document::new(out, format, false)?;
+    let mut document = Document::map(out, format)?;
     document.field("summary", report)?;
     document.begin_map("tables")?;
     for kind in Table::ALL {
         document.begin_map(kind.name())?;
         document.begin_list("objects")?;
-        let (mut listed, mut unreadable) = (0, Unreadable::default());
-        let mut print_result: io::Result<()> = Ok(());
-        let scan_result = inspection.each_object(kind, |object| {
-            listed += 1;
-            match object {
-                Ok(object) => print_result = document.item(&line(&object)),
-                Err(error) => unreadable.add(error.to_string()),
-            }
-            continue_if(print_result.is_ok() && listed < limit)
-        });
-        print_result?;
+        let mut listing = list_objects(inspection, kind, limit, |line| document.item(line))?;
         document.end()?;
-        let count = match scan_result.and_then(|()| inspection.count(kind)) {
-            Ok(count) => count,
-            Err(error) => {
-                unreadable.add(error.to_string());
-                0
-            }
-        };
-        document.field("unreadable", &unreadable.errors)?;
-        document.field("count", &count)?;
+        // A failed scan also fails the count, with the same error.
+        let count = inspection.count(kind);
+        listing
+            .errors
+            .extend(count.as_ref().err().map(ToString::to_string));
+        document.field("unreadable", &listing.errors)?;
+        document.field("count", &count.unwrap_or(0))?;
         document.end()?;
     }
     document.end()?;

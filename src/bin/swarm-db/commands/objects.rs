@@ -38,7 +38,7 @@ Examples:
   swarm-db ls /var/lib/swarmd task --index taskstate --value FAILED --format json
   swarm-db ls /var/lib/swarmd service --index custom --value team=shop
 
-Exit status: 0 if every row asked for could be read, 2 if not, 1 if the directory cannot be opened.";
+Exit status: 0 if every selected row could be read, 2 if not, 1 if the directory cannot be opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = LIST_EXAMPLES)]

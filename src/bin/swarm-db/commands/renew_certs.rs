@@ -41,8 +41,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     };
     let _ = writeln!(
         io::stdout(),
-        "Manager {} has a certificate that is valid from {} to {}.\n{before}; the current time is {}. Start the manager \
-         as usual.",
+        "Manager {} has a certificate that is valid from {} to {}.\n{before}; the current time is \
+         {}. Start the manager as usual.",
         renewal.node_id,
         format_time(renewal.after.0),
         format_time(renewal.after.1),

@@ -58,8 +58,9 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         ControlFlow::Continue(())
     });
     progress.finish();
-    let restored = restored?;
-    let _ = io::stdout().write_all(report(&backup, &restored.dir.display().to_string()).as_bytes());
+    restored?;
+    let _ =
+        io::stdout().write_all(report(&backup, &arguments.dir.display().to_string()).as_bytes());
     Ok(Outcome::Success)
 }
 
@@ -78,7 +79,10 @@ fn report(backup: &Backup, dir: &str) -> String {
         );
     }
     if manifest.locked {
-        text.push_str("the node is locked: it needs the unlock key that was valid at the time of the backup\n");
+        text.push_str(
+            "the node is locked: it needs the unlock key that was valid at the time of the \
+             backup\n",
+        );
     }
     let _ = writeln!(
         text,

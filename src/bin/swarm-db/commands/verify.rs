@@ -26,9 +26,9 @@ Reads every file in full and shows progress on a terminal.
 Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened.";
 
 /// The remedy printed when corruption is found.
-const ADVICE: &str = "to recover, keep a copy of the directory, then run `swarmd --rejoin` if there are other \
-     managers; otherwise restore a backup, or start with `--accept-log-loss` if only the log is \
-     corrupt";
+const ADVICE: &str = "to recover, keep a copy of the directory, then run `swarmd --rejoin` if \
+     there are other managers; otherwise restore a backup, or start with `--accept-log-loss` if \
+     only the log is corrupt";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -273,7 +273,7 @@ impl Backups {
         let (node_id, keep) = (parts.node_id.clone(), parts.options.keep);
         match blocking(move || backup::prune(&directory, &node_id, keep, &newest)).await {
             Ok(pruned) => {
-                for path in pruned.removed {
+                for path in pruned {
                     tracing::info!(path = %path.display(), "removed old backup");
                 }
             }

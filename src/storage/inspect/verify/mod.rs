@@ -17,9 +17,9 @@ use std::{fs, io};
 use serde::Serialize;
 
 use super::Inspection;
-use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta};
+use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::files::total_file_bytes;
-use crate::storage::log::{WatermarkFile, scan};
+use crate::storage::log::{LogPosition, WatermarkFile, scan};
 use crate::storage::state_dir::StateDirError;
 use crate::storage::tables::{records, rows};
 use crate::storage::{OpenError, StoreError, recovery};
@@ -163,27 +163,28 @@ impl Inspection {
             Some(reason) => report.notes.push(reason.to_owned()),
             None => self.verify_log(&mut report, on_progress)?,
         }
-        let active = self.active_database()?;
-        let db = self.opened_database();
+        let active = recovery::active_database(self.dir())?;
         if let Some(path) = &active {
-            let table_files = db.map_or(Ok(Vec::new()), |db| db.table_files());
-            verify_database_files(path, db.is_some(), &table_files?, &mut report, on_progress)
+            let live = self
+                .opened_database()
+                .map(|db| db.table_files())
+                .transpose()?;
+            verify_database_files(path, live.as_deref(), &mut report, on_progress)
                 .map_err(|error| StateDirError::read(path, error))?;
         }
-        match (db, self.check_database_open()) {
-            (Some(db), _) => {
+        match &self.stores.db {
+            Ok(db) => {
                 report.add_part(Part::Database, 1, 0);
                 verify_rows(db, &mut report, on_progress);
             }
-            (None, Err(error)) => {
+            Err(error) => {
                 report.add_part(Part::Database, 0, 0);
                 let path = active.unwrap_or_else(|| self.dir().raft_db());
                 report.add_fault(Part::Database, &path, None, error);
             }
-            (None, Ok(())) => {}
         }
         self.note_unused_databases(&mut report);
-        if let Some(error) = self.startup_error()
+        if let Err(error) = &self.stores.status
             && report.is_clean()
         {
             report.add_fault(Part::LogFiles, &self.dir().raft(), None, error);
@@ -208,21 +209,13 @@ impl Inspection {
         let findings = scan::verify_all(&dir, |done| progress(Part::LogFiles, done))
             .map_err(|error| StateDirError::read(&dir, error))?;
         report.add_part(Part::LogFiles, findings.batches, findings.bytes);
-        for corruption in findings.corruptions {
-            let location = corruption.location;
-            report.add_fault(
-                Part::LogFiles,
-                &location.file,
-                Some(location.offset),
-                corruption.reason,
-            );
+        for scan::Corruption { location, reason } in findings.corruptions {
+            let offset = Some(location.offset);
+            report.add_fault(Part::LogFiles, &location.file, offset, reason);
         }
         for corruption in findings.torn_tails {
             report.notes.push(format!(
-                "{}, offset {}: {}; nothing readable follows, so this is a torn write",
-                corruption.location.file.display(),
-                corruption.location.offset,
-                corruption.reason
+                "{corruption}; nothing readable follows, so this is a torn write"
             ));
         }
         self.verify_watermark(report);
@@ -272,15 +265,14 @@ impl Inspection {
 }
 
 /// Verifies RocksDB's file checksums. Covers only the SST files in `live` if the database could be
-/// opened (`is_open`), and all of them otherwise.
+/// opened, and all of them otherwise.
 fn verify_database_files(
     path: &Path,
-    is_open: bool,
-    live: &[TableFile],
+    live: Option<&[TableFile]>,
     report: &mut Verification,
     on_progress: ProgressFn<'_>,
 ) -> io::Result<()> {
-    let in_use = |file: &Path| !is_open || live.iter().any(|live| live.path == file);
+    let in_use = |file: &Path| live.is_none_or(|live| live.iter().any(|live| live.path == file));
     verify_wals(path, report, on_progress)?;
     verify_manifest(path, report)?;
     let (mut blocks, mut bytes) = (0, 0);
@@ -405,24 +397,19 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
             bytes: 0,
             total_bytes,
             reported_errors: HashSet::new(),
+            view: &view,
+            report: &mut *report,
+            on_progress: &mut *on_progress,
         };
         for family in families {
-            let file_start_keys = files
-                .iter()
-                .filter(|file| file.family == *family)
-                .map(|file| file.first_key.clone());
-            verifier.verify_family(
-                &view,
-                *family,
-                file_start_keys.collect(),
-                report,
-                on_progress,
-            );
+            verifier.verify_family(*family, &files);
         }
         if part == Part::Rows {
-            verifier.check_row_count(&view, report);
+            verifier.check_row_count();
         }
-        report.add_part(part, verifier.verified, verifier.bytes);
+        verifier
+            .report
+            .add_part(part, verifier.verified, verifier.bytes);
     }
     if let Err(error) = verify_local_records(&view) {
         report.add_fault(Part::LocalRecords, db.path(), None, error);
@@ -430,7 +417,10 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
 }
 
 /// A verifier for the rows of one part.
-struct RowVerifier {
+struct RowVerifier<'a> {
+    view: &'a View,
+    report: &'a mut Verification,
+    on_progress: ProgressFn<'a>,
     part: Part,
     verified: u64,
     /// Number of rows that were read but failed verification.
@@ -441,55 +431,27 @@ struct RowVerifier {
     reported_errors: HashSet<String>,
 }
 
-impl RowVerifier {
+impl RowVerifier<'_> {
     /// Verifies a column family. After a corrupt block, resumes at the next block or, failing that,
-    /// at the next file's first key from `file_start_keys`.
-    fn verify_family(
-        &mut self,
-        view: &View,
-        family: ColumnFamily,
-        mut file_start_keys: Vec<Vec<u8>>,
-        report: &mut Verification,
-        on_progress: ProgressFn<'_>,
-    ) {
-        file_start_keys.sort_unstable();
-        file_start_keys.dedup();
-        let path = view.db().path();
-        let mut cursor = match view.all_rows(family) {
-            Ok(cursor) => cursor,
-            Err(error) => return report.add_fault(self.part, path, None, error),
-        };
+    /// at the next file's first key.
+    fn verify_family(&mut self, family: ColumnFamily, files: &[TableFile]) {
+        let mut cursor = self.view.all_rows(family);
         let mut last_key = Vec::new();
         loop {
             match cursor.next_row() {
                 Ok(Some((key, value))) => {
-                    last_key.clear();
-                    last_key.extend_from_slice(key);
-                    self.check_row(view, family, key, value, report, on_progress);
+                    key.clone_into(&mut last_key);
+                    self.check_row(family, key, value);
                 }
                 Ok(None) => return,
                 Err(error) => {
-                    let text = error.to_string();
-                    let (file, offset) = parse_location(&text);
-                    let resume_key = match (&file, offset) {
-                        (Some(file), Some(offset)) => table_file::key_after_block(file, offset),
-                        _ => None,
-                    };
-                    let location = file.clone().zip(offset);
-                    let is_reported =
-                        location.is_some_and(|location| report.reported.contains(&location));
-                    if self.reported_errors.insert(text.clone()) && !is_reported {
-                        let file = file.unwrap_or_else(|| path.to_owned());
-                        report.add_fault(self.part, &file, offset, text);
-                    }
-                    let resume_key = resume_key.filter(|resume_key| *resume_key > last_key);
-                    let next_file = || {
-                        file_start_keys
-                            .iter()
-                            .find(|start| **start > last_key)
-                            .cloned()
-                    };
-                    let Some(next) = resume_key.or_else(next_file) else {
+                    let next_block = self.report_read_error(error.to_string());
+                    let next_file = files
+                        .iter()
+                        .filter(|file| file.family == family && file.first_key > last_key)
+                        .map(|file| file.first_key.clone())
+                        .min();
+                    let Some(next) = next_block.filter(|key| *key > last_key).or(next_file) else {
                         return;
                     };
                     cursor.seek(&next);
@@ -499,40 +461,51 @@ impl RowVerifier {
         }
     }
 
+    /// Reports an error once. Returns the first key after the block that it names, if any.
+    fn report_read_error(&mut self, text: String) -> Option<Vec<u8>> {
+        let is_new = self.reported_errors.insert(text.clone());
+        let Some((file, offset)) = parse_location(&text) else {
+            if is_new {
+                self.add_fault(text);
+            }
+            return None;
+        };
+        if is_new && !self.report.reported.contains(&(file.clone(), offset)) {
+            self.report.add_fault(self.part, &file, Some(offset), text);
+        }
+        table_file::key_after_block(&file, offset)
+    }
+
+    fn add_fault(&mut self, reason: impl ToString) {
+        let path = self.view.db().path();
+        self.report.add_fault(self.part, path, None, reason);
+    }
+
     /// Checks the row count against the recorded one. A corrupt block can hide neighbouring rows,
     /// even in other files.
-    fn check_row_count(&self, view: &View, report: &mut Verification) {
+    fn check_row_count(&mut self) {
         // An unreadable count is reported with the local records.
-        let Ok(counts) = records::table_counts(view) else {
+        let Ok(counts) = records::table_counts(self.view) else {
             return;
         };
         let recorded: u64 = counts.0.iter().sum();
         let read = self.verified + self.corrupt;
         if read != recorded {
-            let reason = format!("found {read} rows, expected {recorded}");
-            report.add_fault(self.part, view.db().path(), None, reason);
+            self.add_fault(format!("found {read} rows, expected {recorded}"));
         }
     }
 
-    fn check_row(
-        &mut self,
-        view: &View,
-        family: ColumnFamily,
-        key: &[u8],
-        value: &[u8],
-        report: &mut Verification,
-        on_progress: ProgressFn<'_>,
-    ) {
-        match verify_row(view, family, key, value) {
+    fn check_row(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
+        match verify_row(self.view, family, key, value) {
             Ok(()) => self.verified += 1,
             Err(error) => {
                 self.corrupt += 1;
-                report.add_fault(self.part, view.db().path(), None, error);
+                self.add_fault(error);
             }
         }
         self.bytes += (key.len() + value.len()) as u64;
         if self.verified.is_multiple_of(PROGRESS_ROWS) {
-            on_progress(Progress {
+            (self.on_progress)(Progress {
                 part: self.part,
                 done_bytes: self.bytes,
                 total_bytes: self.total_bytes.max(self.bytes),
@@ -550,7 +523,7 @@ fn verify_row(
 ) -> Result<(), StoreError> {
     match family {
         ColumnFamily::Obj | ColumnFamily::Task => {
-            let object = rows::open(view.db(), key, value)?.decode(key)?;
+            let object = rows::open_object(view.db(), key, value)?;
             let matches_key = rows::family_of(object.table()) == family
                 && key.get(1..) == Some(object.id().as_bytes());
             if matches_key {
@@ -576,21 +549,15 @@ fn verify_local_records(view: &View) -> Result<(), StoreError> {
     rows::read_membership(view)?;
     records::table_counts(view)?;
     records::read_discarded_indexes(view)?;
-    view.record::<Applied>(meta::INSTALLING)?;
+    view.record::<LogPosition>(meta::INSTALLING)?;
     Ok(())
 }
 
 /// Extracts the file and offset from a RocksDB error message.
-fn parse_location(text: &str) -> (Option<PathBuf>, Option<u64>) {
-    let Some((_, rest)) = text.split_once(" in /") else {
-        return (None, None);
-    };
-    let Some((file, rest)) = rest.split_once(" offset ") else {
-        return (None, None);
-    };
-    let digits = rest.split(|c: char| !c.is_ascii_digit()).next();
-    let offset = digits.and_then(|digits| digits.parse().ok());
-    (Some(Path::new("/").join(file)), offset)
+fn parse_location(text: &str) -> Option<(PathBuf, u64)> {
+    let (file, rest) = text.split_once(" in /")?.1.split_once(" offset ")?;
+    let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
+    Some((Path::new("/").join(file), digits.parse().ok()?))
 }
 
 /// Lists the files with an extension, sorted by name.

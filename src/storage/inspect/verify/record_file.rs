@@ -61,8 +61,10 @@ impl RecordReport {
         {
             if let Some(bytes) = intact_record_len(rest) {
                 // A readable record follows the previous error, so that was not a torn tail.
-                if let Some(region) = self.torn_tail.take() {
-                    self.add_corruption(region);
+                if let Some(region) = self.torn_tail.take()
+                    && self.corruptions.len() < CORRUPTIONS_MAX
+                {
+                    self.corruptions.push(region);
                 }
                 self.records += 1;
                 offset += bytes;
@@ -72,25 +74,16 @@ impl RecordReport {
             if rest.iter().all(|byte| *byte == 0) {
                 return;
             }
-            let region = CorruptRegion {
+            self.torn_tail.get_or_insert(CorruptRegion {
                 offset: self.bytes + offset as u64,
                 reason: "a record does not match its checksum".into(),
-            };
-            if self.torn_tail.is_none() {
-                self.torn_tail = Some(region);
-            }
+            });
             let next =
                 (offset + 1..block.len()).find(|next| intact_record_len(&block[*next..]).is_some());
             match next {
                 Some(next) => offset = next,
                 None => return,
             }
-        }
-    }
-
-    fn add_corruption(&mut self, region: CorruptRegion) {
-        if self.corruptions.len() < CORRUPTIONS_MAX {
-            self.corruptions.push(region);
         }
     }
 }

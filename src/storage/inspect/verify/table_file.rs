@@ -11,7 +11,6 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const FOOTER_BYTES: usize = 53;
-const FOOTER_HANDLES_BYTES: usize = 40;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 /// The compression byte and checksum after each block.
 const TRAILER_BYTES: usize = 5;
@@ -40,30 +39,47 @@ pub struct BlockReport {
     pub corruptions: Vec<CorruptRegion>,
 }
 
-pub fn verify(path: &Path) -> io::Result<BlockReport> {
-    let file = File::open(path)?;
-    let size = file.metadata()?.len();
-    let mut result = BlockReport::default();
-    if let Err(corrupt) = verify_blocks(&file, size, &mut result)? {
-        result.corruptions.push(corrupt);
+impl BlockReport {
+    /// Returns the value of a read, or records the corruption that it found.
+    fn check<T>(&mut self, read: Result<T, ReadError>) -> io::Result<Option<T>> {
+        match read {
+            Ok(value) => Ok(Some(value)),
+            Err(ReadError::Io(error)) => Err(error),
+            Err(ReadError::Corrupt(offset, reason)) => {
+                let reason = reason.to_owned();
+                self.corruptions.push(CorruptRegion { offset, reason });
+                Ok(None)
+            }
+        }
     }
-    Ok(result)
+}
+
+enum ReadError {
+    Io(io::Error),
+    /// Corruption at an offset, with the reason.
+    Corrupt(u64, &'static str),
+}
+
+pub fn verify(path: &Path) -> io::Result<BlockReport> {
+    let mut report = BlockReport::default();
+    if let Some(table) = report.check(Table::open(path))?
+        && let Some(mut blocks) = report.check(table.read_metaindex())?
+    {
+        let index = report.check(table.read_index())?;
+        // Count the metaindex and index blocks themselves.
+        report.intact_blocks = 1 + u64::from(index.is_some());
+        blocks.extend(index.into_iter().flatten().map(|(_, handle)| handle));
+        for handle in blocks {
+            let block = report.check(table.read_block(handle))?;
+            report.intact_blocks += u64::from(block.is_some());
+        }
+    }
+    Ok(report)
 }
 
 /// Returns a key that separates the block at `offset` from the next, if the index is readable.
 pub fn key_after_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
-    let file = File::open(path).ok()?;
-    let footer_offset = file
-        .metadata()
-        .ok()?
-        .len()
-        .checked_sub(FOOTER_BYTES as u64)?;
-    let mut footer = [0; FOOTER_BYTES];
-    file.read_exact_at(&mut footer, footer_offset).ok()?;
-    let (checksum_type, _, index) = parse_footer(&footer)?;
-    let entries = read_index(&file, footer_offset, index, checksum_type)
-        .ok()?
-        .ok()?;
+    let entries = Table::open(path).ok()?.read_index().ok()?;
     let (mut key, _) = entries
         .into_iter()
         .find(|(_, handle)| handle.offset == offset)?;
@@ -97,66 +113,86 @@ struct BlockHandle {
     bytes: u64,
 }
 
-/// Verifies all blocks. The inner error is corruption that prevents further parsing.
-fn verify_blocks(
-    file: &File,
-    size: u64,
-    result: &mut BlockReport,
-) -> io::Result<Result<(), CorruptRegion>> {
-    let Some(footer_offset) = size.checked_sub(FOOTER_BYTES as u64) else {
-        return Ok(corrupt(0, "file is too short"));
-    };
-    let mut footer = [0; FOOTER_BYTES];
-    file.read_exact_at(&mut footer, footer_offset)?;
-    let Some((checksum_type, metaindex, index)) = parse_footer(&footer) else {
-        return Ok(corrupt(footer_offset, "corrupt footer"));
-    };
-    let metaindex_bytes = match read_block(file, footer_offset, metaindex, checksum_type)? {
-        Ok(bytes) => bytes,
-        Err(error) => return Ok(Err(error)),
-    };
-    result.intact_blocks += 1;
-    let Some(meta_blocks) = metaindex_handles(&metaindex_bytes) else {
-        return Ok(corrupt(metaindex.offset, "corrupt metaindex block"));
-    };
-    let blocks = match read_index(file, footer_offset, index, checksum_type)? {
-        Ok(entries) => entries.into_iter().map(|(_, handle)| handle).collect(),
-        Err(error) => {
-            result.corruptions.push(error);
-            Vec::new()
-        }
-    };
-    // Count the index block itself, if it was readable.
-    result.intact_blocks += u64::from(!blocks.is_empty());
-    for handle in meta_blocks.into_iter().chain(blocks) {
-        match read_block(file, footer_offset, handle, checksum_type)? {
-            Ok(_) => result.intact_blocks += 1,
-            Err(error) => result.corruptions.push(error),
-        }
-    }
-    Ok(Ok(()))
-}
-
 /// The separator key and location of each data block.
 type Index = Vec<(Vec<u8>, BlockHandle)>;
 
-fn read_index(
-    file: &File,
+/// An open SST file and the contents of its footer.
+struct Table {
+    file: File,
     footer_offset: u64,
-    index: BlockHandle,
     checksum_type: u8,
-) -> io::Result<Result<Index, CorruptRegion>> {
-    let block = match read_block(file, footer_offset, index, checksum_type)? {
-        Ok(block) => block,
-        Err(error) => return Ok(Err(error)),
-    };
-    let mut compression = [0];
-    file.read_exact_at(&mut compression, index.offset + index.bytes)?;
-    let entries = decompress(compression[0], block).and_then(|block| index_entries(&block));
-    Ok(entries.ok_or_else(|| CorruptRegion {
-        offset: index.offset,
-        reason: "corrupt index block".to_owned(),
-    }))
+    metaindex: BlockHandle,
+    index: BlockHandle,
+}
+
+impl Table {
+    fn open(path: &Path) -> Result<Table, ReadError> {
+        let file = File::open(path).map_err(ReadError::Io)?;
+        let size = file.metadata().map_err(ReadError::Io)?.len();
+        let offset = size.checked_sub(FOOTER_BYTES as u64);
+        let offset = offset.ok_or(ReadError::Corrupt(0, "file is too short"))?;
+        let mut footer = [0; FOOTER_BYTES];
+        file.read_exact_at(&mut footer, offset)
+            .map_err(ReadError::Io)?;
+        Table::from_footer(file, offset, &footer)
+            .ok_or(ReadError::Corrupt(offset, "corrupt footer"))
+    }
+
+    fn from_footer(file: File, footer_offset: u64, footer: &[u8]) -> Option<Table> {
+        let (body, magic) = footer.split_last_chunk::<8>()?;
+        let (body, version) = body.split_last_chunk::<4>()?;
+        let (&checksum_type, mut rest) = body.split_first()?;
+        let (metaindex, index) = (take_handle(&mut rest)?, take_handle(&mut rest)?);
+        let is_valid = u64::from_le_bytes(*magic) == MAGIC
+            && (1..=5).contains(&u32::from_le_bytes(*version))
+            && [CHECKSUM_NONE, CHECKSUM_CRC32C, CHECKSUM_XXH3].contains(&checksum_type)
+            && rest.iter().all(|padding| *padding == 0);
+        is_valid.then_some(Table {
+            file,
+            footer_offset,
+            checksum_type,
+            metaindex,
+            index,
+        })
+    }
+
+    fn read_metaindex(&self) -> Result<Vec<BlockHandle>, ReadError> {
+        let (block, _) = self.read_block(self.metaindex)?;
+        let corrupt = ReadError::Corrupt(self.metaindex.offset, "corrupt metaindex block");
+        metaindex_handles(&block).ok_or(corrupt)
+    }
+
+    fn read_index(&self) -> Result<Index, ReadError> {
+        let (block, compression) = self.read_block(self.index)?;
+        let entries = decompress(compression, block).and_then(|block| index_entries(&block));
+        entries.ok_or(ReadError::Corrupt(self.index.offset, "corrupt index block"))
+    }
+
+    /// Reads a block and its compression type, and verifies their checksum.
+    fn read_block(&self, handle: BlockHandle) -> Result<(Vec<u8>, u8), ReadError> {
+        let BlockHandle { offset, bytes } = handle;
+        let corrupt = |reason| Err(ReadError::Corrupt(offset, reason));
+        if bytes > BLOCK_BYTES_MAX
+            || offset.saturating_add(bytes + TRAILER_BYTES as u64) > self.footer_offset
+        {
+            return corrupt("a block reaches beyond the end of the file");
+        }
+        let mut block = vec![0; bytes as usize + TRAILER_BYTES];
+        self.file
+            .read_exact_at(&mut block, offset)
+            .map_err(ReadError::Io)?;
+        let (body, stored) = block.split_at(bytes as usize + 1);
+        let matches = match self.checksum_type {
+            CHECKSUM_CRC32C => stored == mask_crc(crc32c::crc32c(body)).to_le_bytes(),
+            CHECKSUM_XXH3 => stored == xxh3(body).to_le_bytes(),
+            _ => true,
+        };
+        if !matches {
+            return corrupt("a block does not match its checksum");
+        }
+        let trailer = block.split_off(bytes as usize);
+        Ok((block, trailer[0]))
+    }
 }
 
 fn index_entries(block: &[u8]) -> Option<Index> {
@@ -174,71 +210,6 @@ fn index_entries(block: &[u8]) -> Option<Index> {
         result.push((key.to_vec(), take_handle(&mut entries)?));
     }
     Some(result)
-}
-
-fn corrupt<T>(offset: u64, reason: &str) -> Result<T, CorruptRegion> {
-    Err(CorruptRegion {
-        offset,
-        reason: reason.to_owned(),
-    })
-}
-
-/// Returns the checksum type and the metaindex and index handles.
-fn parse_footer(footer: &[u8; FOOTER_BYTES]) -> Option<(u8, BlockHandle, BlockHandle)> {
-    let (body, magic) = footer.split_last_chunk::<8>()?;
-    let (body, version) = body.split_last_chunk::<4>()?;
-    if u64::from_le_bytes(*magic) != MAGIC || !(1..=5).contains(&u32::from_le_bytes(*version)) {
-        return None;
-    }
-    let (checksum_type, mut handles) = body.split_first()?;
-    debug_assert_eq!(handles.len(), FOOTER_HANDLES_BYTES);
-    let metaindex = take_handle(&mut handles)?;
-    let index = take_handle(&mut handles)?;
-    let is_supported = matches!(
-        *checksum_type,
-        CHECKSUM_NONE | CHECKSUM_CRC32C | CHECKSUM_XXH3
-    );
-    // The remainder must be zero padding.
-    (is_supported && handles.iter().all(|byte| *byte == 0)).then_some((
-        *checksum_type,
-        metaindex,
-        index,
-    ))
-}
-
-/// Reads a block and verifies its checksum.
-fn read_block(
-    file: &File,
-    footer_offset: u64,
-    handle: BlockHandle,
-    checksum_type: u8,
-) -> io::Result<Result<Vec<u8>, CorruptRegion>> {
-    let BlockHandle { offset, bytes } = handle;
-    let block_end = offset
-        .saturating_add(bytes)
-        .saturating_add(TRAILER_BYTES as u64);
-    if block_end > footer_offset || bytes > BLOCK_BYTES_MAX {
-        return Ok(corrupt(
-            offset,
-            "a block reaches beyond the end of the file",
-        ));
-    }
-    let mut content = vec![0; bytes as usize + TRAILER_BYTES];
-    file.read_exact_at(&mut content, offset)?;
-    let Some((body, stored)) = content.split_last_chunk::<4>() else {
-        return Ok(corrupt(offset, "a block has no checksum"));
-    };
-    let stored = u32::from_le_bytes(*stored);
-    let matches = match checksum_type {
-        CHECKSUM_CRC32C => stored == mask_crc(crc32c::crc32c(body)),
-        CHECKSUM_XXH3 => stored == xxh3(body),
-        _ => true,
-    };
-    if !matches {
-        return Ok(corrupt(offset, "a block does not match its checksum"));
-    }
-    content.truncate(bytes as usize);
-    Ok(Ok(content))
 }
 
 /// Applies RocksDB's CRC mask, which keeps checksums over embedded CRCs strong.

@@ -16,6 +16,7 @@ use super::*;
 use crate::api::raftpb::ConfState;
 use crate::storage::Membership;
 use crate::storage::crypto::seal::Dek;
+use crate::storage::db::ColumnFamily;
 use crate::storage::log::{Identity, LogPosition};
 
 fn ring() -> DekRing {
@@ -83,7 +84,7 @@ fn apply(stores: &RaftStores, index: u64) {
     let sealed = stores.db.sealer().seal(&[b"obj", &key], b"", &data(index));
     let mut changes = stores.db.changes();
     changes.put(ColumnFamily::Obj, &key, &sealed.unwrap());
-    let applied = Applied { index, term: 1 };
+    let applied = LogPosition { index, term: 1 };
     changes.put_record(meta::APPLIED, &applied).unwrap();
     changes.commit().unwrap();
 }
@@ -203,7 +204,7 @@ fn new_directory_is_initialized_and_reopens() {
     }
     drop(stores);
     let stores = open(temp.path(), &options()).unwrap();
-    assert_eq!(stores.applied, Applied { index: 3, term: 1 });
+    assert_eq!(stores.applied, LogPosition { index: 3, term: 1 });
     assert_eq!(stores.loss, None);
     // A lagging commit index is raised to the applied one.
     assert_eq!(stores.log.hard_state().commit, 3);
@@ -351,7 +352,7 @@ fn lost_and_found_in_log_and_database_directories_is_ignored() {
 
 /// Simulates a member with 9 entries that crashed after installing a snapshot in the database but
 /// before resetting the log.
-fn create_interrupted_installation(path: &Path, snapshot: Applied) {
+fn create_interrupted_installation(path: &Path, snapshot: LogPosition) {
     let stores = create_member(path, 9);
     let mut changes = stores.db.changes();
     changes.put_record(meta::APPLIED, &snapshot).unwrap();
@@ -362,13 +363,16 @@ fn create_interrupted_installation(path: &Path, snapshot: Applied) {
 #[test]
 fn interrupted_snapshot_installation_is_finished() {
     let temp = TempDir::new().unwrap();
-    create_interrupted_installation(temp.path(), Applied { index: 40, term: 3 });
+    create_interrupted_installation(temp.path(), LogPosition { index: 40, term: 3 });
     let mut stores = open(temp.path(), &options()).unwrap();
     assert_eq!(
         stores.log.last_compacted(),
         LogPosition { index: 40, term: 3 }
     );
-    assert_eq!(stores.db.record::<Applied>(meta::INSTALLING).unwrap(), None);
+    assert_eq!(
+        stores.db.record::<LogPosition>(meta::INSTALLING).unwrap(),
+        None
+    );
     stores
         .log
         .append(
@@ -388,7 +392,7 @@ fn interrupted_snapshot_installation_is_finished() {
 fn read_only_open_shows_an_interrupted_snapshot_installation_as_finished() {
     for index in [6, 40] {
         let temp = TempDir::new().unwrap();
-        create_interrupted_installation(temp.path(), Applied { index, term: 3 });
+        create_interrupted_installation(temp.path(), LogPosition { index, term: 3 });
         let dir = StateDir::open_shared(temp.path()).unwrap();
         let stores = ReadOnlyStores::open(&dir, &ring(), &options()).unwrap();
         assert_eq!(stores.status.as_ref().unwrap().index, index);
