@@ -143,6 +143,27 @@ fn flipped_bit_in_any_file_is_found() {
 }
 
 #[test]
+fn corrupt_applied_entry_needs_only_a_start() {
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let ring = create_member(temp.path());
+    let log = temp.path().join("raft/log/0000000000000001.raftlog");
+    let content = fs::read(&log).expect("read log");
+    // A sealed entry starts with the ID of its data key. Find the 200th entry.
+    let key_id = ring.current().id().expect("derive key ID").0;
+    let mut entries = (0..content.len()).filter(|at| content[*at..].starts_with(&key_id));
+    let entry = entries.nth(199).expect("find entry");
+    // A start cannot repair the file header, at offset 0.
+    for (offset, advice) in [(entry, "start the manager as usual"), (0, "to recover")] {
+        let mut corrupt = content.clone();
+        corrupt[offset] ^= 1;
+        fs::write(&log, corrupt).expect("write log");
+        let output = swarm_db(&["verify", path_text(temp.path())]);
+        assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
+        assert!(stdout(&output).contains(advice), "{}", stdout(&output));
+    }
+}
+
+#[test]
 fn each_corrupt_file_is_reported() {
     let temp = tempfile::tempdir().expect("create temp dir");
     create_member(temp.path());

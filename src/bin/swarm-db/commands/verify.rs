@@ -15,7 +15,7 @@ use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::{error_chain, table};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::OpenError;
-use swarm_manager::storage::inspect::verify::{Part, PartSummary, Verification};
+use swarm_manager::storage::inspect::verify::{Fault, Part, PartSummary, Verification};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -29,6 +29,10 @@ Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened.";
 const ADVICE: &str = "to recover, keep a copy of the directory, then run `swarmd --rejoin` if \
      there are other managers; otherwise restore a backup, or start with `--accept-log-loss` if \
      only the log is corrupt";
+
+/// The remedy if only log entries that the database already holds are corrupt.
+const ADVICE_START: &str = "the corrupt log entries are already applied and no data is lost: start \
+     the manager as usual, and it drops them";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -110,7 +114,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let clean = verification.is_clean() && index_is_clean;
     print::to_stdout(|out| match arguments.format.format {
         Format::Table => {
-            print_text(out, &verification)?;
+            print_text(out, &verification, &inspection)?;
             if let Some(index) = &index {
                 write!(out, "\n{}", check::text(index))?;
             }
@@ -147,7 +151,11 @@ fn docker_verification(summary: &Summary) -> Verification {
     verification
 }
 
-fn print_text(out: &mut impl Write, report: &Verification) -> anyhow::Result<()> {
+fn print_text(
+    out: &mut impl Write,
+    report: &Verification,
+    inspection: &Directory,
+) -> anyhow::Result<()> {
     let rows = report.parts.iter().map(|part| {
         let (name, unit) = part.part.name_and_unit();
         let faults = report.faults.iter().filter(|fault| fault.part == part.part);
@@ -172,10 +180,16 @@ fn print_text(out: &mut impl Write, report: &Verification) -> anyhow::Result<()>
         }
     }
     let listed = report.faults.len() as u64;
+    let is_in_log = |fault: &Fault| matches!(fault.part, Part::LogFiles | Part::LogEntries);
     match (report.fault_count, report.fault_count - listed) {
         (0, _) => writeln!(out, "no corruption found")?,
         (1, 0) if report.faults[0].part == Part::NodeFiles => {
             writeln!(out, "1 fault; the raft data is intact")?
+        }
+        (faults, 0)
+            if report.faults.iter().all(is_in_log) && inspection.report().startup.usable =>
+        {
+            writeln!(out, "{faults} faults; {ADVICE_START}")?
         }
         (faults, 0) => writeln!(out, "{faults} faults; {ADVICE}")?,
         (faults, more) => writeln!(out, "{faults} faults, {more} of them not listed; {ADVICE}")?,
