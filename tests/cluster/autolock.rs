@@ -9,10 +9,12 @@ use crate::leave::{failure_stderr, leave};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
+use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::HealthCheckRequest;
 use swarm_manager::api::types::health_check_response::ServingStatus;
 use swarm_manager::api::types::health_client::HealthClient;
 use swarm_manager::identity::{DekHeaders, Kek, ParsedKeyFile, UnlockKey};
+use swarm_manager::storage::backup::Backup;
 
 /// The error that a locked manager returns for requests that need its state.
 const LOCKED: &str = "node is locked, and needs a valid unlock key";
@@ -474,4 +476,39 @@ fn update_prints_both_a_new_unlock_key_and_new_tokens() {
     let json = node.ctl_json(&update("--rotate-unlock-key"));
     assert_eq!(json["unlockKey"], *fetch_unlock_key(&node, &[]).text());
     assert_eq!(json["worker"], node.token("worker"));
+}
+
+#[test]
+fn restore_with_a_rotated_key_identifies_the_key_of_the_backup() {
+    let mut nodes = [Swarmd::start(NO_EXECUTOR)];
+    let old = enable_autolock(&nodes);
+    let node = &mut nodes[0];
+    let backups = node.dir.path().join("backups").display().to_string();
+    let info = node.ctl_json(&["backup", "create", "--dir", &backups]);
+    let backup = info["path"].as_str().expect("the backup's path");
+    let new = fetch_unlock_key(node, &["--rotate"]);
+    node.kill();
+
+    let restore = |key| {
+        Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+            .args(["restore", backup])
+            .arg(node.dir.path().join("restored"))
+            .args(write_unlock_key(node, key))
+            .env_remove("SWARM_UNLOCK_KEY")
+            .output()
+            .expect("swarm-db runs")
+    };
+    let opened = Backup::open(backup.as_ref(), None).expect("open the backup");
+    let expected = format!(
+        "valid at {}, when the backup was made (fingerprint {},",
+        rfc3339_secs(opened.header().created_unix_s),
+        old.fingerprint()
+    );
+    let error = failure_stderr(&restore(&new));
+    assert!(
+        error.contains("the unlock key is wrong") && error.contains(&expected),
+        "{error}"
+    );
+    let output = restore(&old);
+    assert!(output.status.success(), "{output:?}");
 }
