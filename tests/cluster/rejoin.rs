@@ -208,6 +208,34 @@ async fn rolled_back_disk_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn manager_rolled_back_to_a_group_of_one_stops_leading() {
+    let mut nodes = start_managers(1);
+    nodes[0].stop();
+    let alone = clone_node(&nodes[0]);
+    nodes[0].restart();
+    let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
+    let flags = [
+        &["--join-addr", &address, "--join-token", &token],
+        NO_EXECUTOR,
+    ]
+    .concat();
+    nodes.extend([Swarmd::start(&flags), Swarmd::start(&flags)]);
+    wait_converged(&nodes);
+    create_config(&nodes[0], "kept").await;
+    nodes[0].kill();
+    roll_back(&nodes[0], &alone);
+    nodes[0].spawn();
+    wait_status(&nodes[0], "disk was rolled back");
+    wait_status(&nodes[1], "disk was rolled back");
+
+    nodes[0].kill();
+    let flags = ["--rejoin", "--join-addr", &nodes[1].remote()].map(str::to_owned);
+    nodes[0].flags.extend(flags);
+    nodes[0].restart_manager();
+    wait_config(&nodes[0], "kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn member_without_raft_data_joins_again() {
     let mut nodes = start_managers(3);
     create_config(&nodes[0], "kept").await;

@@ -15,6 +15,7 @@
 mod compaction;
 mod disk_space;
 mod election;
+mod first_election;
 mod leadership;
 mod read_index;
 mod rollback;
@@ -42,6 +43,7 @@ use compaction::{Compactor, PeerLimits};
 use crossbeam_channel::{Receiver, TryRecvError};
 use disk_space::DiskSpace;
 use election::ElectionTimer;
+use first_election::FirstElection;
 use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
@@ -100,6 +102,8 @@ pub(super) struct Node<L: LogStore> {
     apply: ApplyQueue,
     timer: ElectionTimer,
     rollback: RollbackGuard,
+    /// `None` once this member has caught up with a leader.
+    first_election: Option<FirstElection>,
     leader_state: LeaderState,
     transfer: LeaderTransfer,
     reads: ReadIndex,
@@ -147,6 +151,7 @@ impl<L: LogStore> Node<L> {
             apply,
             timer: ElectionTimer::new(config, now),
             rollback: RollbackGuard::load(log.log(), applied.index)?,
+            first_election: Some(FirstElection::new(config.election_timeout())),
             leader_state: LeaderState::new(log.log().hard_state().term),
             transfer: LeaderTransfer::default(),
             reads: ReadIndex::default(),
@@ -244,6 +249,11 @@ impl<L: LogStore> Node<L> {
         for message in batch.messages {
             self.step_message(message, now);
         }
+        if self.rollback.has_diverged() {
+            // This also resets the election timer, so that a sole voter does not elect itself.
+            let term = self.raw.raft.term;
+            self.raw.raft.become_follower(term, raft::INVALID_ID);
+        }
         let ticked = self
             .timer
             .tick_if_due(&mut self.raw, |id| self.outbox.is_engine(id), now);
@@ -269,6 +279,7 @@ impl<L: LogStore> Node<L> {
         if self
             .timer
             .should_campaign(&self.raw.raft, &self.members, now)
+            && !self.rollback.has_diverged()
         {
             self.raw.campaign()?;
         }
@@ -348,6 +359,13 @@ impl<L: LogStore> Node<L> {
     /// Steps a peer's message, unless it is unsafe or would make raft-rs panic.
     fn step_message(&mut self, message: Message, now: Instant) {
         let (kind, from) = (message.get_msg_type(), message.from);
+        if self.is_sole_voter()
+            && self.is_leader()
+            && self.leader_state.is_announced()
+            && !self.members.is_removed(from)
+        {
+            self.rollback.check_no_other_leader(&message);
+        }
         // A sole voter is the only possible leader; an unknown peer must not depose it.
         let is_unknown_peer = self.is_sole_voter() && self.members.member(from).is_none();
         if is_unknown_peer || (kind == MessageType::MsgSnapshot && !self.apply.accepts_snapshots())
@@ -357,6 +375,11 @@ impl<L: LogStore> Node<L> {
         let last_index = self.raw.raft.raft_log.last_index();
         self.rollback.check_leader_log(&message, &self.raw.raft);
         if !self.rollback.allows(&message, last_index, now) {
+            return;
+        }
+        if let Some(filter) = &mut self.first_election
+            && !filter.allows(&message, &self.raw.raft, &self.members, &*self.outbox, now)
+        {
             return;
         }
         if self.is_leader() && message.term == self.raw.raft.term {
@@ -611,7 +634,8 @@ impl<L: LogStore> Node<L> {
             }
         }
         for message in &mut messages {
-            self.rollback.attach_term_starts(message);
+            self.rollback
+                .attach_history(message, self.raw.raft.raft_log.committed);
         }
         // SwarmKit's forced recovery panics on an entry that adds a learner. Withhold it from
         // Engines and compact the log, so that they get a snapshot instead.
@@ -782,6 +806,9 @@ impl<L: LogStore> Node<L> {
             if let Some(counter) = &*LEADER_CHANGES {
                 counter.inc();
             }
+        }
+        if self.leader().is_some() && self.raw.raft.raft_log.term(last_index) == Ok(term) {
+            self.first_election = None;
         }
         self.shared.set_known_leader(self.leader());
         Ok(())

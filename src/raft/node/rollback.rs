@@ -73,11 +73,31 @@ impl RollbackGuard {
         }
     }
 
-    /// Puts `term_starts` in a snapshot message's `context`, which raft leaves unused.
-    pub fn attach_term_starts(&self, message: &mut Message) {
-        if message.get_msg_type() == MessageType::MsgSnapshot {
-            message.context = serde_json::json!(*self.term_starts).to_string().into();
+    /// Adds this leader's history to fields that raft leaves unused: `term_starts` to a snapshot,
+    /// and the commit index to a heartbeat.
+    pub fn attach_history(&self, message: &mut Message, committed: u64) {
+        match message.get_msg_type() {
+            MessageType::MsgSnapshot => {
+                message.context = serde_json::json!(*self.term_starts).to_string().into();
+            }
+            MessageType::MsgHeartbeat => message.index = committed,
+            _ => {}
         }
+    }
+
+    /// Isolates a leader that is the sole voter if another leader has committed entries. This
+    /// member's disk then dates from before the group grew. Engines and version 0.1 report no
+    /// commit index; they are ignored, because they may belong to another epoch.
+    pub fn check_no_other_leader(&mut self, message: &Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat && message.index != 0 {
+            self.lost = DIVERGED;
+            tracing::error!(error = self.error(), "group has another leader");
+        }
+    }
+
+    /// Returns whether this member's log contradicts the group's.
+    pub fn has_diverged(&self) -> bool {
+        self.lost == DIVERGED
     }
 
     pub fn term_starts(&self) -> Arc<TermStarts> {
@@ -194,7 +214,7 @@ impl RollbackGuard {
     pub fn error(&self) -> Option<String> {
         if self.lost == DIVERGED {
             return Some(
-                "holds committed entries that the leader lacks, so another manager's disk was \
+                "holds committed entries that the leader lacks, so a manager's disk was \
                  rolled back; back it up, then start it with --rejoin"
                     .to_owned(),
             );

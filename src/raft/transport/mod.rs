@@ -245,6 +245,10 @@ impl Outbox for Transport {
         Some(self.shared.reachable.lock().get(&raft_id) == Some(&true))
     }
 
+    fn is_connecting(&self, raft_id: u64) -> bool {
+        !self.shared.reachable.lock().contains_key(&raft_id)
+    }
+
     fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
         self.shared.capabilities.lock().get(&raft_id)?.clone()
     }
@@ -266,6 +270,11 @@ pub trait Outbox: Send + 'static {
     /// Returns whether a peer is reachable, if known.
     fn is_reachable(&self, _raft_id: u64) -> Option<bool> {
         None
+    }
+
+    /// Returns whether the first attempt to reach a peer has neither succeeded nor failed yet.
+    fn is_connecting(&self, _raft_id: u64) -> bool {
+        false
     }
 
     /// Returns whether a peer is a Docker Engine. This is known before any message is sent to it.

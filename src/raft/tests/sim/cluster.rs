@@ -26,7 +26,7 @@ use crate::raft::membership::start_mode::{
 use crate::raft::node::{Applied, Node};
 use crate::raft::storage::LogView;
 use crate::raft::transport::admission::{JoinPlan, plan_join};
-use crate::raft::transport::handshake::{PeerDirectory, Rejection};
+use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
 use crate::storage::quarantine::COPIES_MAX;
 use crate::storage::safety::{EpochHistory, FlagState};
@@ -50,6 +50,7 @@ pub enum Mechanism {
     Handshake,
     EpochHistory,
     OneShotFlags,
+    FirstElectionRule,
 }
 
 /// A broken invariant.
@@ -78,11 +79,19 @@ pub fn name(host: usize) -> String {
 }
 
 #[derive(Clone, Default)]
-struct SimOutbox(Arc<Mutex<Vec<raftpb::Message>>>);
+struct SimOutbox {
+    messages: Arc<Mutex<Vec<raftpb::Message>>>,
+    /// The capabilities that each connected peer reported when the connection opened, by raft ID.
+    peers: Arc<Mutex<BTreeMap<u64, Arc<Capabilities>>>>,
+}
 
 impl Outbox for SimOutbox {
     fn send(&mut self, messages: Vec<raftpb::Message>) {
-        self.0.lock().extend(messages);
+        self.messages.lock().extend(messages);
+    }
+
+    fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
+        self.peers.lock().get(&raft_id).cloned()
     }
 }
 
@@ -778,6 +787,33 @@ impl Cluster {
         listed.or_else(|| at(&sender.directory.announced_addr(raft_id)?))
     }
 
+    /// Opens and closes a leaderless member's connections to the voters, as its transport would.
+    fn update_connections(&self, host: usize) {
+        let Some(member) = self.member(host) else {
+            return;
+        };
+        let has_leader = member.handle.shared.status.lock().leader.is_some();
+        if has_leader || self.disabled == Some(Mechanism::FirstElectionRule) {
+            return;
+        }
+        let mut peers = member.outbox.peers.lock();
+        for raft_id in member.handle.configuration().voters() {
+            let is_voter = |peer: &usize| self.handle(*peer).map(Handle::raft_id) == Some(raft_id);
+            let Some(peer) = self.route(host, raft_id).filter(is_voter) else {
+                peers.remove(&raft_id);
+                continue;
+            };
+            peers.entry(raft_id).or_insert_with(|| {
+                let last = self.hosts[peer].disk.lock().data.last();
+                Arc::new(Capabilities {
+                    last_index: last.index,
+                    last_term: last.term,
+                    ..Capabilities::default()
+                })
+            });
+        }
+    }
+
     fn send(&mut self, from: usize, mut message: raftpb::Message) {
         let is_lost = self.rng.random_bool(self.loss_probability);
         let sender = self.member(from).unwrap();
@@ -846,6 +882,7 @@ impl Cluster {
                 self.deliver(packet);
             }
             for host in 0..HOSTS {
+                self.update_connections(host);
                 self.step_member(host)?;
                 if let Process::Joining(joiner) = &self.hosts[host].process
                     && self.step.is_multiple_of(STEPS_PER_TICK)
@@ -881,7 +918,7 @@ impl Cluster {
         while !self.rng.random_bool(self.loss_probability)
             && applier.step().unwrap() == ApplyStep::Progressed
         {}
-        let messages = std::mem::take(&mut *outbox.0.lock());
+        let messages = std::mem::take(&mut *outbox.messages.lock());
         for message in messages {
             self.send(host, message);
         }

@@ -247,3 +247,48 @@ fn one_shot_flag_acts_twice_if_its_use_is_not_recorded() {
             .any(|violation| matches!(violation, Violation::FlagActedTwice(_)))
     );
 }
+
+/// Acknowledges writes on a bare majority, rolls back one disk of that majority, and restarts all
+/// hosts after a power cut.
+fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
+    let mut cluster = Cluster::new(seed, disabled);
+    let hosts = cluster.rng.random_range(3..=HOSTS);
+    for host in 0..hosts {
+        cluster.start(host, Request::None)?;
+        cluster.run(3 * SECOND)?;
+    }
+    let quorum = hosts / 2 + 1;
+    let victim = cluster.rng.random_range(0..quorum);
+    let earlier = cluster.hosts[victim].disk.lock().data.clone();
+    for host in quorum..hosts {
+        perform(&mut cluster, Action::Kill, host)?;
+    }
+    if cluster.rng.random() {
+        // Restart the leader, so that the rollback also undoes a vote.
+        cluster.start(0, Request::None)?;
+    }
+    cluster.check_liveness()?;
+    for host in 0..quorum {
+        perform(&mut cluster, Action::CutPower, host)?;
+    }
+    cluster.run(SECOND)?;
+    cluster.roll_back(victim, earlier);
+    for host in 0..hosts {
+        cluster.start(host, Request::None)?;
+    }
+    cluster.check_liveness()
+}
+
+#[test]
+fn rolled_back_disk_loses_no_write_while_the_other_hosts_run() {
+    for seed in 0..SEEDS {
+        assert_eq!(roll_back_one_disk(seed, None), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn rolled_back_disk_loses_writes_without_the_first_election_rule() {
+    let disabled = Some(Mechanism::FirstElectionRule);
+    let mut results = (0..SEEDS).map(|seed| roll_back_one_disk(seed, disabled));
+    assert!(results.any(|result| matches!(result, Err(Violation::LostWrite { .. }))));
+}

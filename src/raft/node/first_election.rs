@@ -1,0 +1,73 @@
+//! A stricter voting rule for the first election after a start.
+//!
+//! Raft lets a member vote for any log that is as up-to-date as its own. A member that has just
+//! started may run on a rolled-back disk, so its own log proves nothing. Until it has caught up
+//! with a leader, it therefore supports only a candidate whose log is also as up-to-date as that of
+//! every voter that it can reach. One reachable copy of a write is then enough to keep it.
+
+use std::time::{Duration, Instant};
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{Raft, Storage};
+
+use crate::raft::membership::Members;
+use crate::raft::transport::Outbox;
+
+/// The number of election timeouts for which other candidates are ignored. The voter with the most
+/// up-to-date log may be unable to win, for example because it reaches too few others.
+const ELECTION_TIMEOUTS_MAX: u32 = 5;
+
+/// A filter for vote messages, used until the member has caught up with a leader.
+pub(super) struct FirstElection {
+    election_timeout: Duration,
+    /// The end of the rule. Set when it first holds back a candidate.
+    deadline: Option<Instant>,
+}
+
+impl FirstElection {
+    pub fn new(election_timeout: Duration) -> FirstElection {
+        FirstElection {
+            election_timeout,
+            deadline: None,
+        }
+    }
+
+    /// Returns whether the member may step `message`.
+    pub fn allows<S: Storage>(
+        &mut self,
+        message: &Message,
+        raft: &Raft<S>,
+        members: &Members,
+        outbox: &dyn Outbox,
+        now: Instant,
+    ) -> bool {
+        // Logs are ordered by last term, then by last index (Raft thesis, section 3.6.1).
+        let candidate_log = match message.get_msg_type() {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                (message.log_term, message.index)
+            }
+            // A granted vote: this member is the candidate.
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
+                if !message.reject =>
+            {
+                (raft.raft_log.last_term(), raft.raft_log.last_index())
+            }
+            _ => return true,
+        };
+        let may_have_later_log = |voter| {
+            if outbox.is_reachable(voter) == Some(false) {
+                return outbox.is_connecting(voter);
+            }
+            let capabilities = outbox.capabilities(voter);
+            capabilities.is_some_and(|peer| (peer.last_term, peer.last_index) > candidate_log)
+        };
+        let mut others = members
+            .voters()
+            .filter(|id| *id != raft.id && *id != message.from);
+        if !others.any(may_have_later_log) {
+            return true;
+        }
+        let timeout = self.election_timeout * ELECTION_TIMEOUTS_MAX;
+        now >= *self.deadline.get_or_insert(now + timeout)
+    }
+}
