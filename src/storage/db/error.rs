@@ -35,6 +35,8 @@ pub enum DbError {
     },
     #[error("the database {path} has no record {record}; {ADVICE_CORRUPT}")]
     MissingRecord { path: String, record: String },
+    #[error("the database {0} has lost some writes, but holds later ones; {ADVICE_CORRUPT}")]
+    LostWrites(String),
     #[error(
         "the database {path} has layout {found}, this release knows layout {supported}; start the \
          release that wrote it"
@@ -58,7 +60,9 @@ impl DbError {
         match self {
             DbError::RocksDb { kind, .. } => *kind,
             DbError::Record { error, .. } => error.kind(),
-            DbError::Sealed { .. } | DbError::MissingRecord { .. } => FailureKind::Corruption,
+            DbError::Sealed { .. } | DbError::MissingRecord { .. } | DbError::LostWrites(_) => {
+                FailureKind::Corruption
+            }
             DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
         }
     }

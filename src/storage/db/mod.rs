@@ -8,6 +8,9 @@
 //! flushes a family, it syncs the WAL files with that data and records their sizes in its manifest.
 //! If such a file is later missing or corrupt, the database does not open.
 //!
+//! RocksDB can still lose writes and keep later ones, for example if its manifest is truncated. So
+//! each batch puts a numbered key and deletes that of its predecessor: a gap leaves two such keys.
+//!
 //! Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB compression is
 //! enabled only for indexes.
 
@@ -23,8 +26,11 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{Cache, CompactOptions, DB, WriteBatch, WriteOptions};
+use rocksdb::{
+    Cache, CompactOptions, DB, IteratorMode, PrefixRange, ReadOptions, WriteBatch, WriteOptions,
+};
 use serde::{Deserialize, Serialize};
 
 use super::codec::{self, CodecError, Record};
@@ -54,6 +60,8 @@ pub mod meta {
     pub(crate) const COUNTS: &[u8] = b"counts";
     /// The indexes of committed entries that were discarded as invalid.
     pub(crate) const DISCARDED: &[u8] = b"discarded";
+    /// The prefix of a key that ends in the number of the last write batch, as a big-endian `u64`.
+    pub(super) const BATCH: &[u8] = b"batch/";
     /// Random public salt of this database, raw bytes.
     pub(crate) const SALT: &[u8] = b"salt";
     /// The sealed key for index hashes.
@@ -129,6 +137,8 @@ pub struct Db {
     /// The failure of a WAL append. RocksDB 7.8 aborts if that file is written or synced again, so
     /// the database must be reopened.
     wal_error: OnceLock<DbError>,
+    /// The number of the last write batch. Locked during a write.
+    last_batch: Mutex<u64>,
     /// The first corruption that a read has found.
     corruption: OnceLock<String>,
     sealer: Arc<Sealer>,
@@ -188,6 +198,7 @@ impl Db {
             path: path.to_owned(),
             read_only: false,
             wal_error: OnceLock::new(),
+            last_batch: Mutex::new(0),
             corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
@@ -214,7 +225,9 @@ impl Db {
         let db =
             DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
                 .map_err(|error| rocksdb_error("open", path, error))?;
-        Db::from_open(lease, db, path, ring, cache, options, false)
+        let db = Db::from_open(lease, db, path, ring, cache, options, false)?;
+        *db.last_batch.lock() = db.check_batches()?;
+        Ok(db)
     }
 
     /// Opens a database without modifying its directory, even on a read-only mount. RocksDB's info
@@ -269,6 +282,7 @@ impl Db {
             path: path.to_owned(),
             read_only,
             wal_error: OnceLock::new(),
+            last_batch: Mutex::new(0),
             corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
@@ -278,6 +292,26 @@ impl Db {
             cleanup: DirCleanup::default(),
             _lease: lease,
         })
+    }
+
+    /// Returns the number of the last write batch. Fails if earlier batches have been lost.
+    pub(super) fn check_batches(&self) -> Result<u64, DbError> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(PrefixRange(meta::BATCH));
+        let family = self.family(ColumnFamily::Meta);
+        let mut numbers = Vec::new();
+        for row in self
+            .db
+            .iterator_cf_opt(family, options, IteratorMode::Start)
+        {
+            let (key, _) = row.map_err(|error| self.read_error("scan", error))?;
+            numbers.extend(key.last_chunk().copied().map(u64::from_be_bytes));
+        }
+        if numbers.len() > 1 {
+            return Err(DbError::LostWrites(self.path.display().to_string()));
+        }
+        // Version 0.1 did not number its batches.
+        Ok(numbers.pop().unwrap_or(0))
     }
 
     pub fn path(&self) -> &Path {
@@ -594,13 +628,17 @@ impl Changes<'_> {
         self.write(true)
     }
 
-    fn write(self, sync: bool) -> Result<(), DbError> {
+    fn write(mut self, sync: bool) -> Result<(), DbError> {
         fail::fail_point!("db::write", |_| Err(DbError::Files(
             "injected failure of a database write".into()
         )));
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         fail::fail_point!("db::before_write");
+        let mut last_batch = self.db.last_batch.lock();
+        let batch_key = |number: u64| [meta::BATCH, &number.to_be_bytes()].concat();
+        self.delete(ColumnFamily::Meta, &batch_key(*last_batch));
+        self.put(ColumnFamily::Meta, &batch_key(*last_batch + 1), b"");
         self.db.check_wal()?;
         if let Err(error) = self.db.db.write_opt(self.batch, &options) {
             let in_wal = error.as_ref().contains(".log: ");
@@ -610,6 +648,7 @@ impl Changes<'_> {
             }
             return Err(error);
         }
+        *last_batch += 1;
         fail::fail_point!("db::after_write");
         Ok(())
     }

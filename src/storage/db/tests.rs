@@ -100,6 +100,8 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
     for index in 0..30 {
         put_in_all_families(&db, index);
         match index {
+            // A manifest that ends before this flush lacks the first five batches.
+            4 => db.flush().unwrap(),
             9 => db.db.flush_cf(db.family(ColumnFamily::Obj)).unwrap(),
             19 => db.db.flush_cf(db.family(ColumnFamily::Meta)).unwrap(),
             _ => {}

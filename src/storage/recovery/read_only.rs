@@ -148,6 +148,7 @@ fn check_startup(
     let copy_error = |error: &OpenError| OpenError::Other(error.to_string());
     let log = log.as_mut().map_err(|error| copy_error(error))?;
     let db = db.as_ref().map_err(copy_error)?;
+    db.check_batches()?;
     let watermark = super::read_watermark(dir);
     super::check_owner(dir, db, log, &watermark, options)?;
     let disk = read_disk_state(db, log, watermark, options)?;
