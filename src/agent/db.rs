@@ -30,6 +30,7 @@ use tokio::sync::oneshot;
 use super::key::WorkerKey;
 use crate::api::types::{Task, TaskStatus};
 use crate::storage::crypto::seal::{SealError, Sealer, new_salt};
+use crate::storage::failure::FailureKind;
 
 const META: &str = "meta";
 const TASK: &str = "task";
@@ -355,6 +356,8 @@ impl Disk {
         options.set_max_total_wal_size(WAL_BYTES_MAX);
         options.set_max_open_files(64);
         options.set_keep_log_file_num(2);
+        // RocksDB 7.8 with assertions aborts if its info log hits a full disk.
+        options.set_log_level(rocksdb::LogLevel::Header);
         options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
         options.set_max_background_jobs(2);
         let db = DB::open_cf_descriptors(&options, path, families)
@@ -511,8 +514,8 @@ fn family_options() -> Options {
 }
 
 fn rocks_error(action: &'static str, path: &Path, error: &rocksdb::Error) -> DbError {
-    match error.kind() {
-        rocksdb::ErrorKind::Corruption => DbError::Corrupt {
+    match FailureKind::of_rocksdb(error) {
+        FailureKind::Corruption => DbError::Corrupt {
             path: path.to_owned(),
             reason: error.to_string(),
         },
@@ -704,6 +707,17 @@ mod tests {
         assert!(stored.is_empty());
         assert!(fixture.dir.path().join("tasks.damaged").exists());
         db.assign(assignments(&["b"], &[])).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn database_without_manifest_is_quarantined() {
+        let fixture = Fixture::new();
+        drop(fixture.open());
+        let path = fixture.path();
+        let manifest = std::fs::read_to_string(path.join("CURRENT")).unwrap();
+        std::fs::remove_file(path.join(manifest.trim_end())).unwrap();
+        TaskDb::open_or_quarantine(&path, &fixture.key, fixture.on_status.clone()).unwrap();
+        assert!(path.with_extension("damaged").exists());
     }
 
     #[tokio::test]

@@ -35,7 +35,7 @@ impl FailureKind {
         }
     }
 
-    pub(super) fn of_rocksdb(error: &rocksdb::Error) -> FailureKind {
+    pub(crate) fn of_rocksdb(error: &rocksdb::Error) -> FailureKind {
         use rocksdb::ErrorKind::{Corruption, InvalidArgument, NotFound, NotSupported};
         match error.kind() {
             Corruption | InvalidArgument | NotFound | NotSupported => FailureKind::Corruption,
