@@ -464,7 +464,10 @@ fn verify_rejects_what_a_start_rejects() {
                 "{verb} {file}"
             );
         }
-        start_error(&mut node);
+        let error = start_error(&mut node);
+        if file == root {
+            assert_contains(&error, "swarm-db renew-certs");
+        }
         std::fs::remove_file(&path).unwrap();
         if existed {
             std::fs::rename(&saved, &path).unwrap();

@@ -48,11 +48,14 @@ pub enum StartError {
         path: PathBuf,
         source: SecurityError,
     },
-    #[error("invalid root CA in {path}: {source}", path = path.display())]
+    #[error(
+        "invalid root CA in {path}: {source}; copy the file from another node or, on a manager, \
+         run `swarm-db renew-certs` on the state directory"
+    )]
     Root { path: PathBuf, source: RootCaError },
     #[error(
-        "{dir} holds raft data, but the node certificate is missing; if the node key still \
-         exists, run `swarm-db renew-certs`. Otherwise restore a backup into an empty \
+        "{dir} holds raft data, but the node or root CA certificate is missing; if the node key \
+         still exists, run `swarm-db renew-certs`. Otherwise restore a backup into an empty \
          directory with `swarm-db restore`, or start with an empty one",
         dir = .0.display()
     )]

@@ -78,6 +78,8 @@ const ADVICE_CORRUPT: &str = "its files are corrupt: examine them with `swarm-db
      restore a backup with `swarm-db restore` or rejoin the cluster";
 const ADVICE_FULL: &str = "free space on the file system";
 const ADVICE_IO: &str = "check the disk and the file permissions";
+const ADVICE_LOST_FILE: &str = "check the disk; if the file is lost, run `swarmd --rejoin` or, on \
+     a single manager, restore a backup";
 const ADVICE_RETRY: &str = "try again";
 
 /// Wraps a RocksDB error with the operation, path and remedy.
@@ -85,6 +87,7 @@ pub(super) fn rocksdb_error(operation: &str, path: &Path, error: rocksdb::Error)
     let kind = FailureKind::of_rocksdb(&error);
     let advice = match kind {
         FailureKind::NoSpace => ADVICE_FULL,
+        FailureKind::Corruption if error.kind() == ErrorKind::IOError => ADVICE_LOST_FILE,
         _ if error.kind() == ErrorKind::IOError => ADVICE_IO,
         FailureKind::Corruption => ADVICE_CORRUPT,
         FailureKind::Inaccessible => ADVICE_RETRY,

@@ -6,7 +6,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Result, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fail::fail_point;
@@ -22,7 +22,24 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub struct Disk;
 
 /// A real, open log file.
-pub struct DiskFile(File);
+pub struct DiskFile {
+    file: File,
+    path: PathBuf,
+}
+
+impl DiskFile {
+    fn open(path: &Path, options: &OpenOptions) -> Result<DiskFile> {
+        Ok(DiskFile {
+            file: options.open(path)?,
+            path: path.to_owned(),
+        })
+    }
+
+    fn sync_data(&self) -> Result<()> {
+        fail_point!("log::sync", |_| Err(Error::other("injected sync error")));
+        self.file.sync_data()
+    }
+}
 
 impl FileSystem for Disk {
     type Handle = DiskFile;
@@ -31,22 +48,14 @@ impl FileSystem for Disk {
 
     fn create<P: AsRef<Path>>(&self, path: P) -> Result<DiskFile> {
         fail_point!("log::create", |_| Err(no_space()));
-        OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(FILE_MODE)
-            .open(path)
-            .map(DiskFile)
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        DiskFile::open(path.as_ref(), options.mode(FILE_MODE))
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> Result<DiskFile> {
-        OpenOptions::new()
-            .read(true)
-            .write(permission == Permission::ReadWrite)
-            .open(path)
-            .map(DiskFile)
+        let writable = permission == Permission::ReadWrite;
+        DiskFile::open(path.as_ref(), OpenOptions::new().read(true).write(writable))
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> Result<()> {
@@ -76,22 +85,22 @@ pub trait RandomAccess: Handle {
 impl RandomAccess for DiskFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
         fail_point!("log::read", |_| Err(Error::other("injected read error")));
-        self.0.read_at(buffer, offset)
+        self.file.read_at(buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<usize> {
         fail_point!("log::write::no_space", |_| Err(no_space()));
         fail_point!("log::write::short", |_| {
             // Half of the bytes get through before the disk is full.
-            self.0.write_all_at(&bytes[..bytes.len() / 2], offset)?;
+            self.file.write_all_at(&bytes[..bytes.len() / 2], offset)?;
             Err(no_space())
         });
-        self.0.write_at(bytes, offset)
+        self.file.write_at(bytes, offset)
     }
 
     fn preallocate(&self, offset: u64, bytes: u64) -> Result<()> {
         let mode = rustix::fs::FallocateFlags::empty();
-        match rustix::fs::fallocate(&self.0, mode, offset, bytes) {
+        match rustix::fs::fallocate(&self.file, mode, offset, bytes) {
             Err(rustix::io::Errno::OPNOTSUPP) => return Ok(()),
             result => result?,
         }
@@ -101,7 +110,7 @@ impl RandomAccess for DiskFile {
         let mut at = offset;
         while at < end {
             let zeros = &ZEROS[..ZEROS.len().min((end - at) as usize)];
-            self.0.write_all_at(zeros, at)?;
+            self.file.write_all_at(zeros, at)?;
             at += zeros.len() as u64;
         }
         Ok(())
@@ -110,16 +119,23 @@ impl RandomAccess for DiskFile {
 
 impl Handle for DiskFile {
     fn truncate(&self, size: usize) -> Result<()> {
-        self.0.set_len(size as u64)
+        self.file.set_len(size as u64)
     }
 
     fn file_size(&self) -> Result<usize> {
-        Ok(self.0.metadata()?.len() as usize)
+        Ok(self.file.metadata()?.len() as usize)
     }
 
     fn sync(&self) -> Result<()> {
-        fail_point!("log::sync", |_| Err(Error::other("injected sync error")));
-        self.0.sync_data()
+        // raft-engine would panic on the error too, but without the file or a remedy.
+        if let Err(error) = self.sync_data() {
+            panic!(
+                "cannot sync the raft log file {}: {error}; check the disk, then start the \
+                 manager again",
+                self.path.display()
+            );
+        }
+        Ok(())
     }
 }
 

@@ -485,7 +485,12 @@ mod failpoints {
         let appended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             log.append(&entries(10..=10, 1), None)
         }));
-        assert!(appended.is_err(), "the append returned");
+        let panic = appended.expect_err("the append returned");
+        let text = panic.downcast_ref::<String>().unwrap();
+        assert!(
+            text.contains(".raftlog: injected sync error; check the disk"),
+            "{text}"
+        );
         scenario.teardown();
     }
 }

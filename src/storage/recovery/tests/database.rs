@@ -40,7 +40,7 @@ fn opens_after_corruption(
                 text.contains("raft/db") || text.contains("/raft "),
                 "{case}: {text}"
             );
-            let advice_words = ["backup", "rejoin", "disk", "release"];
+            let advice_words = ["backup", "rejoin", "release"];
             assert!(
                 advice_words.iter().any(|word| text.contains(word)),
                 "{case}: {text}"
