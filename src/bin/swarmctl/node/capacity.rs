@@ -28,7 +28,7 @@ fn usage_line(
     let show = |value: i128| amount(&resource, value);
     let mut holders: Vec<(i64, &Task)> = Vec::new();
     for task in tasks {
-        let reserved = reservations(task).map_or(0, amount_of);
+        let reserved = amount_of(reservations(task));
         let is_live = (TaskState::Assigned..=TaskState::Running).contains(&observed(task));
         if is_live && reserved > 0 {
             holders.push((reserved, task));

@@ -277,7 +277,7 @@ impl ConvergenceTracker {
                 summary.failed = summary.failed.or(exited);
             }
             // With limited restart attempts, keep waiting until they are used up.
-            let is_unlimited = task::restart_attempts_max(task.spec.as_ref()) == 0;
+            let is_unlimited = task.spec().restart().max_attempts == 0;
             if seen.len() > CRASH_LOOP_RESTARTS && is_unlimited && !is_stable(task) {
                 summary.looping.get_or_insert(exited.unwrap_or(task));
             }
@@ -307,7 +307,7 @@ fn has_exited(task: &Task) -> bool {
 /// Returns true if the task has exited and its restart policy may forbid a replacement.
 fn may_stay_stopped(task: &Task) -> bool {
     let always_restarts = task::restart_condition(task) == RestartCondition::Any
-        && task::restart_attempts_max(task.spec.as_ref()) == 0;
+        && task.spec().restart().max_attempts == 0;
     has_exited(task) && !always_restarts
 }
 
