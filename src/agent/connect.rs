@@ -31,6 +31,11 @@ pub enum DialError {
 pub trait Dialer: Send + Sync + 'static {
     /// Connects eagerly to `addr` (`host:port`).
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>>;
+
+    /// Returns the recovery epoch that a remote manager must belong to, if any.
+    fn epoch(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// An error obtaining a manager connection.
@@ -80,6 +85,7 @@ impl Broker {
             return Ok(Connection {
                 channel,
                 remote: None,
+                epoch: None,
             });
         }
         let remote = self.remotes.select(&[])?;
@@ -89,6 +95,7 @@ impl Broker {
                 return Ok(Connection {
                     channel,
                     remote: Some(remote),
+                    epoch: self.dialer.epoch(),
                 });
             }
             Ok(Err(error)) => error,
@@ -117,6 +124,8 @@ pub struct Connection {
     pub channel: Channel,
     /// `None` for the local control socket.
     pub remote: Option<Remote>,
+    /// See [`Dialer::epoch`].
+    pub epoch: Option<u64>,
 }
 
 impl Connection {

@@ -27,6 +27,7 @@ use crate::api::types::{
     AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, ListenSubscriptionsRequest,
     NodeDescription, NodeTlsInfo, SessionMessage, SessionRequest,
 };
+use crate::identity::auth::epoch;
 
 /// Timeout for the first session message.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,7 +110,7 @@ impl Session {
             description: Some(description.clone()),
             session_id: previous_id.to_owned(),
         };
-        let opening = open(client.clone(), request);
+        let opening = open(client.clone(), epoch::request(request, connection.epoch));
         let opened = tokio::time::timeout(REGISTRATION_TIMEOUT, opening)
             .await
             .unwrap_or_else(|_| Err(failure("session initiation timed out")));
@@ -170,7 +171,7 @@ impl Session {
 /// Opens the stream and waits for the message that confirms the registration.
 async fn open(
     mut client: DispatcherClient<Channel>,
-    request: SessionRequest,
+    request: tonic::Request<SessionRequest>,
 ) -> Result<(SessionMessage, Streaming<SessionMessage>), SessionEnd> {
     let mut messages = client
         .session(request)

@@ -92,6 +92,10 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
         mode => mode?,
     };
     tracing::info!(?mode, "starting raft member");
+    if let StartMode::Rejoin(JoinTarget::Peer { epoch, .. }) = mode {
+        // That epoch holds the whole log, so it may demote this node instead of admitting it.
+        config.security.set_epoch(Some(epoch));
+    }
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
         StartMode::Join(target) => join(config, data?, target, &history).await?,
@@ -503,6 +507,7 @@ async fn store_admission(
 ) -> Result<OpenData, ManagerError> {
     store_raft_id(config, &mut data.log, admission.raft_id)?;
     data.log.set_epoch(&admission.epoch)?;
+    config.security.set_epoch(Some(admission.epoch.id));
     if config.allow_engine_managers {
         let members = admission.members.iter();
         let addrs: BTreeMap<_, _> = members.map(|peer| (peer.raft_id, &peer.addr)).collect();
@@ -594,6 +599,7 @@ async fn launch(
         raft_id,
         config.advertise.to_string(),
     ));
+    config.security.set_epoch(Some(directory.epoch().id));
     // Engines and version 0.1 do not announce their address, so start with the listed ones.
     for member in &members {
         directory.record_address(member.raft_id, &member.addr);

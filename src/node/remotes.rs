@@ -67,6 +67,10 @@ impl Managers for NodeManagers {
 pub struct NodeDialer(pub Arc<SecurityConfig>);
 
 impl Dialer for NodeDialer {
+    fn epoch(&self) -> Option<u64> {
+        self.0.epoch()
+    }
+
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>> {
         let (security, addr) = (self.0.clone(), addr.to_owned());
         Box::pin(async move {

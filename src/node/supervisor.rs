@@ -113,6 +113,7 @@ impl Supervisor {
         if self.security.current().role() != Role::Worker {
             return Ok(());
         }
+        self.security.set_epoch(None);
         let (state_dir, key_file) = (self.state_dir.clone(), self.security.key_file().clone());
         blocking(move || {
             if state_dir.has_raft_data() {
@@ -383,6 +384,7 @@ impl Supervisor {
             quarantine::create(&state_dir, kind)
         })
         .await?;
+        self.security.set_epoch(None);
         Ok(())
     }
 }

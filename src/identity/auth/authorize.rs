@@ -21,6 +21,7 @@ use tonic::{Code, Status};
 use tower::Service;
 
 use super::audit::Audit;
+use super::epoch::{self, METADATA_EPOCH};
 use super::forwarded::{self, Forwarded};
 use crate::api::roles::{self, MethodAuth, Role};
 use crate::api::types::NodeRole;
@@ -53,7 +54,7 @@ impl Authorizer {
         }
     }
 
-    /// Sets the recovery epoch that is reported to removed nodes; see [`removal_epoch`].
+    /// Sets the recovery epoch, which callers must match and which is reported to removed nodes.
     #[must_use]
     pub fn with_epoch(self, epoch: u64) -> Authorizer {
         Authorizer { epoch, ..self }
@@ -91,6 +92,7 @@ impl Authorizer {
         if connection.local {
             return Ok(self.local_caller());
         }
+        epoch::check(headers, self.epoch)?;
         let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
         match self.identify(method, connection, headers) {
             // Open methods treat a caller that fails authentication as anonymous, unless a retry
@@ -257,8 +259,6 @@ fn removed_error(node_id: &str) -> Status {
 
 /// The end of SwarmKit's error text for a removed node.
 const REMOVED_SUFFIX: &str = "was removed from swarm";
-/// The metadata key for the recovery epoch of the manager that reports a removal.
-const METADATA_EPOCH: &str = "swarm-epoch";
 
 fn is_removal(status: &Status) -> bool {
     status.code() == Code::PermissionDenied && status.message().ends_with(REMOVED_SUFFIX)

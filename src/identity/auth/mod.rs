@@ -2,4 +2,5 @@
 
 pub(super) mod audit;
 pub mod authorize;
+pub(crate) mod epoch;
 pub mod forwarded;

@@ -27,6 +27,7 @@ use crate::api::types::{
     GetRootCaCertificateRequest, GetUnlockKeyRequest, IssueNodeCertificateRequest,
     NodeCertificateStatusRequest, NodeCertificateStatusResponse,
 };
+use crate::identity::auth::epoch;
 use crate::identity::clock::Clock;
 use crate::identity::keys::key_file::{CertAndKey, Kek, KeyFileError};
 use crate::identity::pki::cert::{CertError, Certificate, Digest, sha256};
@@ -169,7 +170,7 @@ pub async fn download_root(
     clock: &Clock,
 ) -> Result<RootCa, JoinError> {
     let transport = TransportSecurity::unverified(clock)?;
-    let roots = (|| request_root(managers, transport.clone()))
+    let roots = (|| request_root(managers, transport.clone(), None))
         .retry(RETRY)
         .when(|error| !error.is_permanent())
         .notify(|error, _| tracing::warn!(%error, "failed to download root CA"))
@@ -194,6 +195,15 @@ pub enum JoinCredential {
     },
     /// A node that has already joined, authenticated by its current certificate.
     Certificate(Arc<SecurityConfig>),
+}
+
+impl JoinCredential {
+    fn epoch(&self) -> Option<u64> {
+        match self {
+            JoinCredential::Token { .. } => None,
+            JoinCredential::Certificate(security) => security.epoch(),
+        }
+    }
 }
 
 /// A newly issued certificate with its key, and the key encryption key (KEK) under which to store
@@ -241,7 +251,9 @@ pub async fn obtain_certificate(
         key,
     };
     let kek = match subject.role {
-        Some(Role::Manager) => fetch_kek(managers, root, &cert_and_key, clock).await?,
+        Some(Role::Manager) => {
+            fetch_kek(managers, root, &cert_and_key, credential.epoch(), clock).await?
+        }
         _ => Kek::default(),
     };
     Ok(IssuedCertificate {
@@ -265,17 +277,23 @@ pub async fn fetch_current_root(
     managers: &dyn Managers,
     security: &SecurityConfig,
 ) -> Result<RootCa, JoinError> {
-    let roots = request_root(managers, TransportSecurity::node(security)).await?;
+    let roots = request_root(
+        managers,
+        TransportSecurity::node(security),
+        security.epoch(),
+    )
+    .await?;
     Ok(RootCa::from_roots(&roots, security.clock().now())?)
 }
 
 async fn request_root(
     managers: &dyn Managers,
     transport: TransportSecurity,
+    epoch: Option<u64>,
 ) -> Result<Vec<u8>, JoinError> {
     let (address, channel) = connect_any(managers, Scope::Remote, &transport).await?;
     let response = CaClient::new(channel)
-        .get_root_ca_certificate(with_timeout(GetRootCaCertificateRequest {}))
+        .get_root_ca_certificate(ca_request(GetRootCaCertificateRequest {}, epoch))
         .await;
     let response =
         response.map_err(|status| call_error(&address, "GetRootCACertificate", status))?;
@@ -349,7 +367,7 @@ impl CertificateRequest<'_> {
             ..Default::default()
         };
         let node_id = NodeCaClient::new(channel.clone())
-            .issue_node_certificate(with_timeout(request))
+            .issue_node_certificate(ca_request(request, self.credential.epoch()))
             .await
             .map_err(|status| {
                 self.managers.record_failure(&address);
@@ -374,11 +392,11 @@ impl CertificateRequest<'_> {
         loop {
             tokio::time::sleep(POLL_BACKOFF.delay(polls)).await;
             polls += 1;
-            let request = with_timeout(NodeCertificateStatusRequest {
+            let request = NodeCertificateStatusRequest {
                 node_id: node_id.to_owned(),
-            });
+            };
             let response = NodeCaClient::new(channel.clone())
-                .node_certificate_status(request)
+                .node_certificate_status(ca_request(request, self.credential.epoch()))
                 .await;
             match response {
                 Ok(response) => {
@@ -428,6 +446,7 @@ async fn fetch_kek(
     managers: &dyn Managers,
     root: &RootCa,
     cert_and_key: &CertAndKey,
+    epoch: Option<u64>,
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
     let chain = pem::blocks(&cert_and_key.certificate_pem)
@@ -438,7 +457,7 @@ async fn fetch_kek(
     let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Ca);
     let fetch = || async {
         let (address, channel) = connect_any(managers, Scope::Any, &transport).await?;
-        match request_kek(channel, RPC_TIMEOUT).await {
+        match request_kek(channel, epoch, RPC_TIMEOUT).await {
             // The manager does not support autolock.
             Err(status) if status.code() == Code::Unimplemented => Ok(Kek::default()),
             response => response.map_err(|status| call_error(&address, "GetUnlockKey", status)),
@@ -450,8 +469,12 @@ async fn fetch_kek(
         .await
 }
 
-pub async fn request_kek(channel: Channel, timeout: Duration) -> Result<Kek, Status> {
-    let mut request = Request::new(GetUnlockKeyRequest {});
+pub async fn request_kek(
+    channel: Channel,
+    epoch: Option<u64>,
+    timeout: Duration,
+) -> Result<Kek, Status> {
+    let mut request = epoch::request(GetUnlockKeyRequest {}, epoch);
     request.set_timeout(timeout);
     let response = CaClient::new(channel).get_unlock_key(request).await?;
     let response = response.into_inner();
@@ -460,8 +483,8 @@ pub async fn request_kek(channel: Channel, timeout: Duration) -> Result<Kek, Sta
     Ok(Kek::new(&key, version))
 }
 
-fn with_timeout<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
+fn ca_request<T>(message: T, epoch: Option<u64>) -> Request<T> {
+    let mut request = epoch::request(message, epoch);
     request.set_timeout(RPC_TIMEOUT);
     request
 }

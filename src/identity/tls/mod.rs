@@ -408,6 +408,7 @@ pub struct SecurityConfig {
     ca_passphrases: Arc<CaPassphrases>,
     server: Arc<rustls::ServerConfig>,
     client: Arc<rustls::ClientConfig>,
+    epoch: Mutex<Option<u64>>,
 }
 
 impl std::fmt::Debug for SecurityConfig {
@@ -439,6 +440,7 @@ impl SecurityConfig {
             key_file,
             clock,
             ca_passphrases: Arc::default(),
+            epoch: Mutex::default(),
         })
     }
 
@@ -459,6 +461,15 @@ impl SecurityConfig {
     /// Returns the passphrases for the CA key in the cluster object.
     pub fn ca_passphrases(&self) -> &Arc<CaPassphrases> {
         &self.ca_passphrases
+    }
+
+    /// Returns the recovery epoch whose managers this node obeys, or `None` if it has no raft data.
+    pub(crate) fn epoch(&self) -> Option<u64> {
+        *self.epoch.lock()
+    }
+
+    pub(crate) fn set_epoch(&self, epoch: Option<u64>) {
+        *self.epoch.lock() = epoch;
     }
 
     /// Returns the current credentials.

@@ -456,6 +456,14 @@ impl JoinClient<'_> {
         {
             return Err(JoinGroupError::OwnAddress(address.to_owned()));
         }
+        let epoch = peer
+            .as_ref()
+            .map(|peer| peer.epoch.clone().unwrap_or_default());
+        if let Some(epoch) = &epoch
+            && !(self.accepts_epoch)(epoch.id)
+        {
+            return Err(JoinGroupError::OtherEpoch(address.to_owned()));
+        }
         let may_have_engines = self.allow_engine_managers
             || peer
                 .as_ref()
@@ -493,12 +501,9 @@ impl JoinClient<'_> {
                 });
             }
         }
-        let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
+
         let mut hello = self.hello.cloned();
         if let Some(epoch) = &epoch {
-            if !(self.accepts_epoch)(epoch.id) {
-                return Err(JoinGroupError::OtherEpoch(address.to_owned()));
-            }
             // The request may be forwarded, so the leader checks the epoch again.
             hello.get_or_insert_default().epoch = epoch.id;
         }
@@ -671,7 +676,7 @@ async fn request_unlock_key(
     address: &str,
 ) -> Result<Kek, JoinGroupError> {
     let channel = connect_manager(security, address).await?;
-    let kek = request_kek(channel, JOIN_TIMEOUT).await;
+    let kek = request_kek(channel, security.epoch(), JOIN_TIMEOUT).await;
     kek.map_err(|status| JoinGroupError::UnlockKey {
         address: address.to_owned(),
         status: Box::new(status),

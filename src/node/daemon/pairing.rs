@@ -360,7 +360,7 @@ impl Pairing {
     /// once joined through. If no manager is there, the Engine restarts its node and forgets the
     /// unlock key.
     async fn unlock(&self, manager: Channel) -> anyhow::Result<SwarmInfo> {
-        let kek = request_kek(manager, RPC_TIMEOUT).await?;
+        let kek = request_kek(manager, None, RPC_TIMEOUT).await?;
         if Settings::load(&self.state_dir)?.engine_id.is_some()
             && let Some(key) = kek.key().and_then(UnlockKey::from_bytes)
         {

@@ -18,6 +18,7 @@ use tower::{Service as _, ServiceExt as _};
 
 use super::lookup::{LeaderLookup, Peer};
 use crate::identity::SecurityConfig;
+use crate::identity::auth::epoch::METADATA_EPOCH;
 use crate::identity::tls::connect::connect_manager;
 use crate::identity::tls::connect::root_cause;
 
@@ -68,7 +69,12 @@ impl LeaderLink {
     }
 
     /// Sends one request to `peer`, the presumed leader.
-    pub async fn send(&self, peer: &Peer, request: Request<Body>) -> SendOutcome {
+    pub async fn send(&self, peer: &Peer, mut request: Request<Body>) -> SendOutcome {
+        // The leader may have been restarted in a new epoch at the same address.
+        if let Some(epoch) = self.security.epoch() {
+            let headers = request.headers_mut();
+            headers.entry(METADATA_EPOCH).or_insert(epoch.into());
+        }
         let connection = match self.connection(peer).await {
             Ok(connection) => connection,
             Err(reason) => return SendOutcome::NotDelivered(reason),
