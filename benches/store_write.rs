@@ -297,6 +297,7 @@ fn start_manager(
         force_new_cluster: false,
         discard_uncommitted: false,
         rejoin: false,
+        claimed_flag: None,
         keys: Default::default(),
         executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
     };

@@ -13,6 +13,7 @@ use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::Listener;
+use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::StateDir;
 
 /// The settings and resources of one manager.
@@ -55,6 +56,8 @@ pub struct ManagerConfig {
     pub discard_uncommitted: bool,
     /// Whether to quarantine the raft data and join under a new raft ID. A one-shot flag.
     pub rejoin: bool,
+    /// The one-shot flag that acts in this start even if it is recorded as disarmed.
+    pub claimed_flag: Option<OneShotFlag>,
     /// Whether a sole manager may start although its raft log lost entries. A one-shot flag.
     pub accept_log_loss: bool,
     /// The backup schedule.

@@ -193,11 +193,10 @@ fn requested_recovery(
     config: &ManagerConfig,
     data: Option<&mut OpenData>,
 ) -> Result<Request, ManagerError> {
-    let mut restored = false;
-    if let Some(data) = data {
-        move_used_flag_markers(config, &mut data.log)?;
-        restored = data.log.marker(RESTORED_MARKER)?.is_some();
-    }
+    let just_used = match data {
+        Some(data) => move_used_flag_markers(config, &mut data.log)?,
+        None => Vec::new(),
+    };
     let (request, flag) = if config.force_new_cluster {
         (Request::ForceNewCluster, OneShotFlag::ForceNewCluster)
     } else if config.rejoin {
@@ -205,14 +204,18 @@ fn requested_recovery(
     } else {
         return Ok(Request::None);
     };
-    // A used flag acts again on a restored backup: restoring is a new decision by the operator.
-    let is_armed = restored || !flag.is_disarmed(&config.state_dir)?;
+    let is_claimed = config.claimed_flag == Some(flag) && !just_used.contains(&flag);
+    let is_armed = is_claimed || !flag.is_disarmed(&config.state_dir)?;
     Ok(if is_armed { request } else { Request::None })
 }
 
 /// Moves records of used flags from the log, where they are written atomically with their effect,
-/// to the `safety/` directory, which outlives the log.
-fn move_used_flag_markers(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), ManagerError> {
+/// to the `safety/` directory, which outlives the log. Returns those flags.
+fn move_used_flag_markers(
+    config: &ManagerConfig,
+    log: &mut RaftLog,
+) -> Result<Vec<OneShotFlag>, ManagerError> {
+    let mut used = Vec::new();
     for (marker, flag, is_given) in [
         (
             FORCED_MARKER,
@@ -227,9 +230,10 @@ fn move_used_flag_markers(config: &ManagerConfig, log: &mut RaftLog) -> Result<(
                 flag.mark_omitted(&config.state_dir)?;
             }
             log.set_marker(marker, None)?;
+            used.push(flag);
         }
     }
-    Ok(())
+    Ok(used)
 }
 
 /// Returns the condition of the raft data and the addresses to probe.
@@ -450,6 +454,10 @@ async fn rejoin(
         quarantine::create(&dir, kind)
     })
     .await?;
+    if is_requested {
+        // From here on, a start that ignores the flag completes the join.
+        OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
+    }
     fail::fail_point!("join::quarantined");
     store_admission(config, open(config).await?, admission).await
 }
@@ -464,7 +472,7 @@ fn join_addrs(
     match target {
         JoinTarget::Peer { addr, .. } => vec![addr.clone()],
         JoinTarget::JoinAddr => Vec::from_iter(config.join_addr.clone()),
-        JoinTarget::Known => {
+        JoinTarget::Known | JoinTarget::Epoch(_) => {
             let mut seen = BTreeSet::from([config.advertise.to_string()]);
             let candidates = config.managers.iter().chain(history.join_addr());
             candidates

@@ -60,6 +60,9 @@ pub struct NodeConfig {
     pub discard_uncommitted: bool,
     /// Moves the raft data aside and fetches a new copy from the other managers.
     pub rejoin: bool,
+    /// The flag that acts in this start whatever the state directory records; see
+    /// [`claim_flag`](super::daemon::claim_flag).
+    pub claimed_flag: Option<OneShotFlag>,
     /// Key-encryption settings.
     pub keys: NodeKeys,
     pub executor: ExecutorFactory,

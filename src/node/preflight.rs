@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::config::NodeConfig;
 use crate::api::roles::Role;
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::node_ca_client::NodeCaClient;
@@ -42,8 +43,8 @@ pub enum PreflightError {
     #[error("cannot use {0}: this node is a worker; start without the flag")]
     Worker(OneShotFlag),
     #[error(
-        "cannot use {flag} (raft data unchanged): it was already used or refused on this node; \
-         start without the flag, or run `{rearm}` to let it act"
+        "cannot use {flag} (raft data unchanged): it was already used or refused on this node, or \
+         its start was interrupted; start without the flag, or run `{rearm}` to let it act"
     )]
     AlreadyUsed { flag: OneShotFlag, rearm: String },
     #[error(
@@ -75,11 +76,11 @@ pub enum IdentityState {
 /// flag was omitted in a later start and is now given again.
 pub fn pending_flag(
     dir: &StateDir,
-    flags: [(OneShotFlag, bool); 3],
+    config: &NodeConfig,
 ) -> Result<Option<OneShotFlag>, PreflightError> {
-    let mut pending = None;
-    for (flag, given) in flags {
-        if !given {
+    let mut pending = config.claimed_flag;
+    for (flag, given) in config.one_shot_flags() {
+        if !given || config.claimed_flag == Some(flag) {
             continue;
         }
         let rearm = flag.rearm_command(dir.path());

@@ -248,7 +248,7 @@ async fn checked_identity(
     state_dir: &StateDir,
 ) -> Result<(Arc<SecurityConfig>, bool), NodeError> {
     quarantine::resume(state_dir)?;
-    let pending = preflight::pending_flag(state_dir, config.one_shot_flags())?;
+    let pending = preflight::pending_flag(state_dir, config)?;
     if !has_certificate(state_dir.path()) {
         // A one-shot flag implies existing state, so fail if there is none. The exception is an
         // already used flag together with `--join-addr`, since a join cannot create a new cluster.

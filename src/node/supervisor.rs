@@ -206,6 +206,7 @@ impl Supervisor {
             force_new_cluster: config.force_new_cluster && is_node_start,
             discard_uncommitted: config.discard_uncommitted,
             rejoin: config.rejoin && is_node_start,
+            claimed_flag: config.claimed_flag,
             autolock: config.keys.autolock,
             renew: self.renew.clone(),
             stop: self.cancel.clone(),

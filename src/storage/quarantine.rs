@@ -142,10 +142,12 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
         dir.certificates(),
         dir.node_json(),
         dir.join_pending(),
-        dir.safety(),
     ] {
         erase(&path)?;
     }
+    // The records of used flags stay, because the flags may still be in the unit file.
+    EpochHistory::erase(dir)?;
+    remove_if_empty(&dir.safety());
     sync_dir(dir.path())
 }
 

@@ -33,8 +33,8 @@ pub(crate) enum FlagState {
     Armed,
     /// The flag has acted and was given at every start since. It is ignored.
     Used,
-    /// The flag has acted and was omitted later, or a forced recovery failed. A start with the flag
-    /// is refused, because a deliberate second use looks the same as restoring an old unit file.
+    /// The flag has acted and was omitted later, or an earlier start claimed it. A start with the
+    /// flag is refused, because a deliberate second use looks the same as an old unit file.
     Withdrawn,
 }
 

@@ -102,6 +102,7 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             force_new_cluster: false,
             discard_uncommitted: false,
             rejoin: false,
+            claimed_flag: None,
             keys: Default::default(),
             executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
         })

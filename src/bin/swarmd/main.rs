@@ -33,10 +33,10 @@ use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
-use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig, disarm_force_new_cluster};
+use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig, claim_flag};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::safety::OneShotFlag;
 
 /// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -116,23 +116,22 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 eprintln!("Error: {}", error_chain(&error));
                 return Ok(ExitCode::from(EXIT_USAGE));
             }
-            let forced_dir = cli
-                .node
-                .force_new_cluster
-                .then(|| cli.node.state_dir.clone());
-            let result = backup_options(cli.backups).and_then(|backups| {
-                let daemon = daemon_config(&cli.node)?;
-                build_runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
-            });
-            // A failed start uses up `--force-new-cluster`, even if the daemon never ran.
-            if result.as_ref().ok() != Some(&ExitCode::SUCCESS)
-                && let Some(dir) = forced_dir.filter(|dir| dir.exists())
-                && let Ok(dir) = StateDir::open(dir)
-            {
-                disarm_force_new_cluster(&dir);
-            }
-            result
+            let claimed_flag = claim_recovery_flag(&cli.node)?;
+            let backups = backup_options(cli.backups)?;
+            let daemon = daemon_config(&cli.node)?;
+            build_runtime()?.block_on(run_node(daemon, cli.node, claimed_flag, backups, cli.keys))
         }
+    }
+}
+
+/// Claims a flag that can abandon acknowledged writes. `--rejoin` can only with `--join-addr`.
+fn claim_recovery_flag(flags: &NodeFlags) -> anyhow::Result<Option<OneShotFlag>> {
+    if flags.force_new_cluster {
+        claim_flag(&flags.state_dir, OneShotFlag::ForceNewCluster)
+    } else if flags.rejoin && flags.join_addr.is_some() {
+        claim_flag(&flags.state_dir, OneShotFlag::Rejoin)
+    } else {
+        Ok(None)
     }
 }
 
@@ -176,11 +175,13 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
 async fn run_node(
     daemon: DaemonConfig,
     flags: NodeFlags,
+    claimed_flag: Option<OneShotFlag>,
     backups: BackupOptions,
     keys: KeyFlags,
 ) -> anyhow::Result<ExitCode> {
-    let is_forced_recovery = flags.force_new_cluster;
+    let is_one_shot = flags.force_new_cluster || claimed_flag.is_some();
     let config = NodeConfig {
+        claimed_flag,
         backups,
         keys: NodeKeys {
             autolock: keys.autolock,
@@ -199,8 +200,8 @@ async fn run_node(
     };
     let has_started = !status.borrow().id.is_empty();
     match result {
-        // `--force-new-cluster` acts only once, so a restart by systemd would only fail again.
-        Err(error) if is_forced_recovery && !has_started => {
+        // The flag acts only once, so a restart by systemd would only fail again.
+        Err(error) if is_one_shot && !has_started => {
             eprintln!("Error: {}", error_chain(&error));
             Ok(ExitCode::from(EXIT_USAGE))
         }
@@ -296,6 +297,7 @@ fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         force_new_cluster: flags.force_new_cluster,
         discard_uncommitted: flags.discard_uncommitted,
         rejoin: flags.rejoin,
+        claimed_flag: None,
         keys: NodeKeys::default(),
     })
 }

@@ -96,7 +96,7 @@ pub enum JoinGroupError {
     OtherEpoch(String),
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("manager {address} rejected the join request: {status}", status = .status.message())]
+    #[error("manager {address} rejected the join request: {}", reason(.status))]
     Refused {
         address: String,
         status: Box<Status>,
@@ -126,12 +126,22 @@ pub enum JoinGroupError {
          cluster status` there"
     )]
     NoQuorum(String),
+    #[error("manager {0} is itself joining; use --rejoin on one manager at a time")]
+    AlsoJoining(String),
     #[error("configuration change failed: {0}")]
     Change(RaftError),
     #[error(transparent)]
     Serve(#[from] ServeError),
     #[error("node is stopping")]
     Stopped,
+}
+
+/// Returns the message of `status`, or describes its code if it has none.
+fn reason(status: &Status) -> &str {
+    match status.message() {
+        "" => status.code().description(),
+        message => message,
+    }
 }
 
 impl JoinGroupError {

@@ -13,7 +13,6 @@ use crate::identity::JoinToken;
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_socket_addr};
 use crate::storage::safety::OneShotFlag;
-use crate::storage::state_dir::StateDir;
 
 /// Docker clients send this when the user gives no listen address.
 const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =
@@ -35,6 +34,7 @@ impl Launch {
         config.force_new_cluster = false;
         config.discard_uncommitted = false;
         config.rejoin = false;
+        config.claimed_flag = None;
         config.accept_log_loss = false;
         config.join_addr = None;
         config.join_token = None;
@@ -71,17 +71,15 @@ impl Launch {
     }
 
     /// Applies the options of `docker swarm init --force-new-cluster`.
-    pub fn force_new_cluster(&self, node: NodeOptions, dir: &StateDir) -> Result<Launch> {
+    pub fn force_new_cluster(&self, node: NodeOptions) -> Result<Launch> {
         let mut launch = self.clone().without_one_shot_options();
         launch.set_node_options(node)?;
         launch.check_advertise_addr()?;
         launch.settings.join_addr = None;
         launch.config.force_new_cluster = true;
         // The command-line flag acts only once, because it may stay in a systemd unit. An API
-        // request must always act, so clear the record of an earlier use.
-        OneShotFlag::ForceNewCluster
-            .rearm(dir)
-            .map_err(|error| Error::internal(error.to_string()))?;
+        // request must always act.
+        launch.config.claimed_flag = Some(OneShotFlag::ForceNewCluster);
         Ok(launch)
     }
 

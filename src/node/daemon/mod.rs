@@ -116,18 +116,21 @@ enum StopReason {
     Restart(Phase),
 }
 
-/// Disarms `--force-new-cluster` after a start with it has failed. Left in a unit file, the flag
-/// would otherwise act at a reboot during which the peers are down.
-pub fn disarm_force_new_cluster(dir: &StateDir) {
-    let flag = OneShotFlag::ForceNewCluster;
-    if flag.is_disarmed(dir).unwrap_or_default() || !locked::has_node(dir) {
-        return;
+/// Durably disarms `flag` and returns it if it was armed, so that it can act only in this process.
+/// Left in a unit file after a failure or a crash, it would otherwise act at a later reboot, when
+/// other peers are up than the operator saw.
+pub fn claim_flag(dir: &Path, flag: OneShotFlag) -> anyhow::Result<Option<OneShotFlag>> {
+    if !dir.exists() {
+        return Ok(None);
     }
+    let dir = StateDir::open(dir)?;
+    if flag.is_disarmed(&dir)? || !locked::has_node(&dir) {
+        return Ok(None);
+    }
+    flag.disarm(&dir)?;
     let rearm = flag.rearm_command(dir.path());
-    match flag.disarm(dir) {
-        Ok(()) => tracing::error!(%flag, rearm, "start failed; rearm the flag to use it again"),
-        Err(error) => tracing::error!(%flag, %error, "cannot disarm the flag; remove it"),
-    }
+    tracing::warn!(%flag, rearm, "flag applies to this start only; rearm it to try again");
+    Ok(Some(flag))
 }
 
 /// The owner of a process's node.
@@ -351,13 +354,7 @@ impl Daemon {
         launch.settings.apply(&mut launch.config, &self.state_dir);
         let cancel = CancellationToken::new();
         let started = {
-            let mut starting = pin!(async {
-                let started = self.start_node(&mut launch, &cancel).await;
-                if started.is_err() && launch.config.force_new_cluster {
-                    disarm_force_new_cluster(&self.state_dir);
-                }
-                started
-            });
+            let mut starting = pin!(self.start_node(&mut launch, &cancel));
             tokio::select! {
                 started = &mut starting => started,
                 leave = self.wait_for_forced_leave() => {
@@ -373,6 +370,7 @@ impl Daemon {
                 }
             }
         };
+        launch.config.claimed_flag = None;
         let error = match started {
             Ok(node) => {
                 // Unlocking must not wait for a quorum: the other managers may still be locked.
@@ -426,14 +424,7 @@ impl Daemon {
             }
             OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
             OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
-            OnFailure::Resume(previous) => {
-                // The failed request cleared the record that the flag was used. Restore it, or the
-                // flag on the command line would act at the next start.
-                if self.config.force_new_cluster {
-                    OneShotFlag::ForceNewCluster.mark_used(&self.state_dir)?;
-                }
-                Phase::start(*previous, None, OnFailure::Keep)
-            }
+            OnFailure::Resume(previous) => Phase::start(*previous, None, OnFailure::Keep),
             // Keep the state: the group may already count this manager as a voter.
             OnFailure::Erase
                 if launch.config.join_token.is_some() && self.state_dir.has_raft_data() =>
@@ -493,7 +484,7 @@ impl Daemon {
                     return self.leave_while_stopped(reply).await;
                 }
                 Some((Command::ForceNewCluster(options), reply)) => {
-                    match launch.force_new_cluster(options, &self.state_dir) {
+                    match launch.force_new_cluster(options) {
                         Ok(forced) => {
                             let resume = OnFailure::Resume(launch.into());
                             return Ok(Phase::start(forced, Some(reply), resume));
@@ -585,7 +576,7 @@ impl Daemon {
                 },
                 Command::ForceNewCluster(options) if is_manager => {
                     let launches = self.plan_restart(node, launch).and_then(|current| {
-                        let forced = current.force_new_cluster(options, &self.state_dir)?;
+                        let forced = current.force_new_cluster(options)?;
                         Ok((forced, current))
                     });
                     match launches {

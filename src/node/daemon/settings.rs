@@ -52,7 +52,8 @@ impl Settings {
         if self.advertise_addr.is_some() {
             config.advertise_remote.clone_from(&self.advertise_addr);
         }
-        if config.join_addr.is_none() && !dir.state_json().exists() {
+        // With `--rejoin`, an address would count as the choice of a side.
+        if config.join_addr.is_none() && !config.rejoin && !dir.state_json().exists() {
             config.join_addr.clone_from(&self.join_addr);
         }
     }

@@ -66,6 +66,12 @@ pub struct PeerReport {
     pub peer_addrs: Vec<String>,
 }
 
+impl PeerReport {
+    fn has_later_log(&self, log: &LocalLog) -> bool {
+        (self.last.term, self.last.index) > (log.last.term, log.last.index)
+    }
+}
+
 /// A peer's knowledge of this manager's removal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Removal {
@@ -118,6 +124,8 @@ pub enum StartMode {
 pub enum JoinTarget {
     /// The group of any known manager, unless this manager has left that group's epoch.
     Known,
+    /// The group of any known manager in this epoch.
+    Epoch(u64),
     /// The group that the operator named with `--rejoin --join-addr`.
     JoinAddr,
     /// The group of a probed manager, if it is still in the same epoch.
@@ -137,7 +145,7 @@ impl JoinTarget {
         match self {
             JoinTarget::Known => !history.has_left(peer_epoch),
             JoinTarget::JoinAddr => true,
-            JoinTarget::Peer { epoch, .. } => *epoch == peer_epoch,
+            JoinTarget::Epoch(epoch) | JoinTarget::Peer { epoch, .. } => *epoch == peer_epoch,
         }
     }
 }
@@ -186,6 +194,19 @@ pub enum StartError {
          of a split brain; choose one with --join-addr"
     )]
     AmbiguousRejoin(String, String),
+    /// `--rejoin` without `--join-addr`, and the epoch at this address does not cover the log.
+    #[error(
+        "cannot rejoin (raft data unchanged): the manager at {0} is on another side of a forced \
+         recovery and may lack writes that this one has; start without the flag, or add \
+         --join-addr {0} to give them up"
+    )]
+    OtherSide(String),
+    /// The data says that this is the only manager, but its group continues at this address.
+    #[error(
+        "the raft data was rolled back or copied: it lists no other manager, but the manager at \
+         {0} has a leader and later entries; start with --rejoin --join-addr {0}"
+    )]
+    RolledBack(String),
     /// `--rejoin` without another manager.
     #[error(
         "cannot rejoin (raft data unchanged): this is the only manager of its group; restore a \
@@ -222,7 +243,12 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
             Ok(StartMode::Join(join_target(facts)?))
         }
         (RaftData::Empty, Request::ForceNewCluster) => Err(StartError::NothingToRecover),
-        (RaftData::Corrupt, Request::Rejoin) => Ok(StartMode::Rejoin(join_target(facts)?)),
+        (RaftData::Corrupt, Request::Rejoin) => {
+            match (join_target(facts)?, facts.history.current()) {
+                (JoinTarget::Known, Some(epoch)) => Ok(StartMode::Rejoin(JoinTarget::Epoch(epoch))),
+                (target, _) => Ok(StartMode::Rejoin(target)),
+            }
+        }
         (RaftData::Corrupt, Request::None | Request::ForceNewCluster) => Err(StartError::Corrupt),
         (RaftData::Intact(log), Request::None) => resume(&log, facts.peers, facts.history),
         (RaftData::Intact(log), Request::ForceNewCluster) => force(&log, facts.peers),
@@ -301,7 +327,14 @@ fn resume(
     if let Some(peer) = peers.iter().find(|peer| peer.raft_id == log.raft_id) {
         return Err(StartError::Duplicate(peer.addr.clone()));
     }
-    if peers_with_leader(log, peers).any(|peer| peer.epoch.id == log.epoch) {
+    let own_group = || peers_with_leader(log, peers).filter(|peer| peer.epoch.id == log.epoch);
+    // A sole member would elect itself beside that leader.
+    if log.sole_member
+        && let Some(peer) = own_group().find(|peer| peer.has_later_log(log))
+    {
+        return Err(StartError::RolledBack(peer.addr.clone()));
+    }
+    if own_group().next().is_some() {
         return Ok(StartMode::Resume);
     }
     let successor = peers_with_leader(log, peers)
@@ -315,7 +348,7 @@ fn resume(
 fn force(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError> {
     let is_ahead = |peer: &&PeerReport| {
         (peer.epoch.id == log.epoch || peer.epoch.covers(log.epoch, log.last))
-            && (peer.last.term, peer.last.index) > (log.last.term, log.last.index)
+            && peer.has_later_log(log)
     };
     match peers_with_leader(log, peers).next() {
         None => match peers.iter().find(is_ahead) {
@@ -331,11 +364,19 @@ fn rejoin(log: &LocalLog, facts: &StartFacts<'_>) -> Result<StartMode, StartErro
     if join_target(facts)? == JoinTarget::JoinAddr {
         return Ok(StartMode::Rejoin(JoinTarget::JoinAddr));
     }
-    // If only managers of another epoch respond, `--rejoin` abandons the local epoch for theirs.
-    match peers_with_leader(log, facts.peers).find(|peer| peer.epoch.id != log.epoch) {
-        Some(peer) => Ok(StartMode::Rejoin(JoinTarget::of(peer))),
+    // After an interrupted rejoin, the history already names the side that was chosen.
+    let chosen = facts
+        .history
+        .current()
+        .filter(|_| facts.history.has_left(log.epoch));
+    let epoch = chosen.unwrap_or(log.epoch);
+    match peers_with_leader(log, facts.peers).next() {
+        Some(peer) if peer.epoch.covers(log.epoch, log.last) => {
+            Ok(StartMode::Rejoin(JoinTarget::of(peer)))
+        }
+        Some(peer) if peer.epoch.id != epoch => Err(StartError::OtherSide(peer.addr.clone())),
         None if log.sole_member => Err(StartError::SoleMember),
-        None => Ok(StartMode::Rejoin(JoinTarget::Known)),
+        _ => Ok(StartMode::Rejoin(JoinTarget::Epoch(epoch))),
     }
 }
 
@@ -396,6 +437,7 @@ mod tests {
         let idle = PeerReport { addr: addr(), epoch: Epoch::new(7), raft_id: 2, ..Default::default() };
         let live = PeerReport { leader: Some(2), ..idle.clone() };
         let longer = PeerReport { last: at(11), ..idle.clone() };
+        let grown = PeerReport { last: at(11), ..live.clone() };
         let stale = PeerReport { leader: Some(1), ..idle.clone() };
         let copy = PeerReport { raft_id: 1, ..stale.clone() };
         // Epochs 8 and 6 fork from the local epoch 7 at index 10. This manager has left epoch 6.
@@ -409,7 +451,7 @@ mod tests {
         let plain = Request::None;
         let force = |detached| Ok(StartMode::Force { detached });
         let join = || Ok(StartMode::Join(JoinTarget::Known));
-        let rejoin = || Ok(StartMode::Rejoin(JoinTarget::Known));
+        let rejoin = || Ok(StartMode::Rejoin(JoinTarget::Epoch(7)));
         let rejoin_via = |peer| Ok(StartMode::Rejoin(JoinTarget::of(peer)));
         let alive = || Err(StartError::ClusterAlive(addr()));
         let ambiguous = || Err(StartError::AmbiguousRejoin(addr(), addr()));
@@ -447,7 +489,12 @@ mod tests {
             (member,   Rejoin,          vec![&successor, &idle], ambiguous()),
             (member,   Rejoin,          vec![&denies],           removed()),
             (sole,     Rejoin,          vec![],                  Err(StartError::SoleMember)),
-            (sole,     Rejoin,          vec![&unrelated],        rejoin_via(&unrelated)),
+            (sole,     Rejoin,          vec![&unrelated],        Err(StartError::OtherSide(addr()))),
+            (ahead,    Rejoin,          vec![&successor],        Err(StartError::OtherSide(addr()))),
+            (member,   Rejoin,          vec![&successor],        rejoin_via(&successor)),
+            (sole,     Rejoin,          vec![&grown],            rejoin()),
+            (sole,     plain,           vec![&grown],            Err(StartError::RolledBack(addr()))),
+            (sole,     plain,           vec![&live, &longer],    Ok(StartMode::Resume)),
             (restored, plain,           vec![],                  Err(StartError::Restored)),
             (restored, ForceNewCluster, vec![],                  force(false)),
             (restored, ForceNewCluster, vec![&live],             alive()),

@@ -569,7 +569,7 @@ impl Cluster {
             join_via, history, ..
         } = &self.hosts[host];
         let is_target = |peer: &usize| match &joiner.target {
-            JoinTarget::Known => true,
+            JoinTarget::Known | JoinTarget::Epoch(_) => true,
             JoinTarget::JoinAddr => *join_via == Some(*peer),
             JoinTarget::Peer { addr, .. } => *addr == self.hosts[*peer].addr,
         };
