@@ -1,47 +1,66 @@
 //! Probing other managers for their leader, their epoch (the ID of their raft history) and whether
 //! they have removed this manager.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error as _;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tonic::Code;
 
 use crate::api::admin::CapabilitiesRequest;
 use crate::api::admin::peer_client::PeerClient;
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::removal_epoch;
-use crate::identity::tls::connect::connect_manager;
+use crate::identity::tls::connect::{claimed_subject, connect_manager};
 use crate::raft::membership::epoch::Epoch;
-use crate::raft::membership::start_mode::{PeerReport, Removal};
+use crate::raft::membership::start_mode::{OpaquePeer, PeerReport, Removal};
 use crate::raft::transport::handshake::{self, Hello};
 use crate::storage::log::LogPosition;
 
 /// The most addresses taken from one peer's response.
 const PEER_ADDRS_MAX: usize = 64;
+/// The first feature level with epochs and the handshake.
+const HANDSHAKE_LEVEL: u32 = 2;
 
-/// Probes `addrs` concurrently, and returns the members that respond within `timeout`.
+/// The managers that responded to a round of probes.
+#[derive(Default)]
+pub struct Responses {
+    pub peers: Vec<PeerReport>,
+    /// By address. Version 0.1 is also among the `peers`.
+    pub opaque: BTreeMap<String, OpaquePeer>,
+}
+
+enum Response {
+    Report(PeerReport),
+    OldVersion(PeerReport),
+    Opaque(OpaquePeer),
+}
+
+/// Probes `addrs` concurrently, and returns the managers that respond within `timeout`.
 pub async fn probe_all(
     security: &SecurityConfig,
     hello: &Hello,
     addrs: &BTreeSet<String>,
     timeout: Duration,
-) -> Vec<PeerReport> {
-    let probes = addrs.iter().map(|addr| probe(security, hello, addr));
-    collect_within(timeout, probes.collect()).await
-}
-
-/// Returns those of `addrs` at which a Docker Engine manager responds within `timeout`.
-pub async fn find_engines(
-    security: &SecurityConfig,
-    addrs: &BTreeSet<String>,
-    timeout: Duration,
-) -> Vec<String> {
-    let probes = addrs.iter().map(|addr| async move {
-        let channel = connect_manager(security, addr).await.ok()?;
-        let capabilities = handshake::fetch_capabilities(channel).await.ok()?;
-        capabilities.is_none().then(|| addr.clone())
-    });
-    collect_within(timeout, probes.collect()).await
+) -> Responses {
+    let probes = addrs
+        .iter()
+        .map(|addr| async move { Some((addr.clone(), probe(security, hello, addr).await?)) });
+    let mut responses = Responses::default();
+    for (addr, response) in collect_within(timeout, probes.collect()).await {
+        match response {
+            Response::Report(report) => responses.peers.push(report),
+            Response::OldVersion(report) => {
+                responses.peers.push(report);
+                responses.opaque.insert(addr, OpaquePeer::OldVersion);
+            }
+            Response::Opaque(peer) => {
+                responses.opaque.insert(addr, peer);
+            }
+        }
+    }
+    responses
 }
 
 /// Runs `probes` concurrently, and returns the `Some` results that arrive within `timeout`.
@@ -58,31 +77,41 @@ pub async fn collect_within<T>(
     results.into_iter().flatten().flatten().collect()
 }
 
-async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<PeerReport> {
+async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<Response> {
     if addr.is_empty() {
         return None;
     }
-    let mut client = PeerClient::new(connect_manager(security, addr).await.ok()?);
+    let mut client = match connect_manager(security, addr).await {
+        Ok(channel) => PeerClient::new(channel),
+        Err(error) if error.is_refused() => return None,
+        Err(error) if error.is_locked() => return Some(Response::Opaque(OpaquePeer::Locked)),
+        Err(_) => return probe_unverified(security, addr).await,
+    };
     let peer = match client
         .capabilities(hello.request(CapabilitiesRequest {}))
         .await
     {
         Ok(response) => response.into_inner(),
+        Err(status) if status.code() == Code::Unimplemented => {
+            return Some(Response::Opaque(OpaquePeer::Engine));
+        }
+        // In TLS 1.3, a rejected client certificate shows as a transport error of the first call.
+        Err(status) if status.source().is_some() => return probe_unverified(security, addr).await,
         // An error yields a report only if it says that this node was removed from the cluster.
         Err(status) => {
-            return Some(PeerReport {
+            return Some(Response::Report(PeerReport {
                 addr: addr.to_owned(),
                 epoch: Epoch::new(removal_epoch(&status)?),
                 removal: Removal::Node,
                 ..PeerReport::default()
-            });
+            }));
         }
     };
     // A joining manager has no history yet, and an old address may lead back to this process.
     if peer.last_index == 0 || peer.instance == handshake::instance_id() {
         return None;
     }
-    Some(PeerReport {
+    let report = PeerReport {
         addr: addr.to_owned(),
         epoch: peer.epoch.unwrap_or_default(),
         raft_id: peer.raft_id,
@@ -97,5 +126,18 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         } else {
             Removal::None
         },
+    };
+    Some(if peer.feature_level < HANDSHAKE_LEVEL {
+        Response::OldVersion(report)
+    } else {
+        Response::Report(report)
     })
+}
+
+/// Checks whether a manager of this cluster runs at an address where mutual TLS has failed. The
+/// address may have been reused by another cluster or program.
+async fn probe_unverified(security: &SecurityConfig, addr: &str) -> Option<Response> {
+    let subject = claimed_subject(addr).await.ok()?;
+    let is_own_cluster = subject.organization == security.current().cluster_id();
+    is_own_cluster.then_some(Response::Opaque(OpaquePeer::Untrusted))
 }

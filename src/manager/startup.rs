@@ -14,13 +14,13 @@ use tokio::time::Instant;
 use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::join::{self, ADMITTED_MARKER, Admission, Joiner, RaftIdPolicy};
-use super::probe::{find_engines, probe_all};
+use super::probe::{Responses, probe_all};
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::membership::recovery::members_at;
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, RaftData, Request, StartError, StartFacts, StartMode,
+    self, JoinTarget, LocalLog, OpaquePeer, RaftData, Request, StartError, StartFacts, StartMode,
 };
 use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
 use crate::raft::{self, ForcePlan, Handle, ROLLBACK_MARKER, Transport};
@@ -294,21 +294,17 @@ async fn choose_mode(
     } else {
         RECOVERY_PROBE_TIMEOUT
     };
-    let mut possible_engine_addrs = BTreeSet::new();
-    if request == Request::ForceNewCluster {
-        let listed = members.iter().map(|member| member.addr.clone());
-        possible_engine_addrs.extend(listed.filter(|addr| addrs.contains(addr)));
-    }
+    let is_member = |addr: &str| members.iter().any(|member| member.addr == addr);
     let hello = Hello::default();
     // Peers need up to two election timeouts to notice that they have lost the quorum.
     let election_timeout_max = config.raft_tick * config.election_ticks * 2;
     let start = Instant::now();
     loop {
         let elapsed = start.elapsed();
-        let (peers, engines) = tokio::join!(
-            probe_all(&config.security, &hello, &addrs, timeout),
-            find_engines(&config.security, &possible_engine_addrs, timeout),
-        );
+        let Responses { peers, mut opaque } =
+            probe_all(&config.security, &hello, &addrs, timeout).await;
+        // An Engine must not count towards the quorum again under another address.
+        opaque.retain(|addr, peer| *peer != OpaquePeer::Engine || is_member(addr));
         let facts = StartFacts {
             request,
             data,
@@ -323,7 +319,7 @@ async fn choose_mode(
             Ok(StartMode::Force { detached: false })
                 if peers.len() > members.len() / 2 && elapsed < election_timeout_max * 2 => {}
             Ok(StartMode::Force { detached: false }) => {
-                return start_mode::check_force_against_engines(&facts, &engines, members.len());
+                return start_mode::check_force_against_opaque(&facts, &opaque, members.len());
             }
             result => return result,
         }
@@ -569,6 +565,7 @@ async fn force_new_cluster(
     }
     let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
     let mut data = blocking(move || -> Result<OpenData, ManagerError> {
+        fail::fail_point!("manager::force");
         let plan = ForcePlan::new(
             &data.log,
             &data.store.membership(),

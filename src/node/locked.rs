@@ -1,18 +1,22 @@
 //! Autolock: a manager whose keys are encrypted with the unlock key.
 //!
-//! A wrong key at startup is an error. Without a key the node waits: the remote port stays closed,
+//! A wrong key at startup is an error. Without a key the node waits: the remote port refuses TLS,
 //! health reports NOT_SERVING, the metrics report the lock, and the control socket serves only
 //! `Admin.Status`, `Admin.Unlock` and `Monitoring`. Flags such as `--force-new-cluster` act after
 //! unlocking.
 //!
 //! A forced leave needs no key and quarantines the encrypted state: it is moved aside, not deleted.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
@@ -25,15 +29,21 @@ use crate::api::admin::*;
 use crate::identity::enroll::start::{certificates_dir, has_certificate};
 use crate::identity::keys::key_file::NoMatchingKey;
 use crate::identity::pki::cert::{Certificate, Subject};
+use crate::identity::tls::connect::LOCKED_ALERT;
 use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::runtime::blocking;
 use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
+use crate::services::server::{Listener, bind_remote};
 use crate::storage::files::disk_usage;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
+
+/// The limits on connections to the remote port of a locked manager.
+const REFUSALS_MAX: usize = 64;
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 const LOCKED_MESSAGE: &str =
     "node is locked, and needs a valid unlock key; give it with `swarmctl unlock`";
@@ -115,15 +125,20 @@ fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
     }
 }
 
-/// The control socket and monitoring ports of a locked node.
+/// The control socket, remote port and monitoring ports of a locked node.
 pub(super) struct LockedServer {
     keys: mpsc::Receiver<UnlockKey>,
     control: LocalServer,
     monitoring: JoinHandle<()>,
+    remote: JoinHandle<Option<()>>,
 }
 
 impl LockedServer {
-    pub fn start(config: &NodeConfig, dir: &StateDir) -> Result<LockedServer, NodeError> {
+    pub fn start(
+        config: &NodeConfig,
+        remote: SocketAddr,
+        dir: &StateDir,
+    ) -> Result<LockedServer, NodeError> {
         let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
         let socket = ControlSocket::bind(&config.control_socket, config.control_group)
             .map_err(|error| NodeError::Manager(error.into()))?;
@@ -137,6 +152,11 @@ impl LockedServer {
         let control = LocalServer::start(socket, security, routes.add_service(collector.server()));
         let binding = Listeners::bind(config.metrics, config.ui);
         let cancel = control.stopping.clone();
+        let remote = tokio::spawn(
+            cancel
+                .clone()
+                .run_until_cancelled_owned(refuse_peers(remote)),
+        );
         let monitoring = tokio::spawn(async move {
             match binding.await {
                 Ok(listeners) => listeners.serve(collector, cancel).await,
@@ -152,6 +172,7 @@ impl LockedServer {
             keys,
             control,
             monitoring,
+            remote,
         })
     }
 
@@ -164,7 +185,30 @@ impl LockedServer {
     pub async fn stop(self) {
         self.control.stop().await;
         let _ = self.monitoring.await;
+        let _ = self.remote.await;
     }
+}
+
+/// Responds to every connection with [`LOCKED_ALERT`], so that peers do not take this manager for
+/// lost.
+async fn refuse_peers(address: SocketAddr) {
+    let Ok(Listener::Remote(listener)) = bind_remote(address).await else {
+        tracing::warn!(%address, "cannot listen on the remote port while locked");
+        return;
+    };
+    let refuse = |mut stream: TcpStream| async move {
+        stream.write_all(&LOCKED_ALERT).await?;
+        // Closing with unread data would reset the connection, and the alert could be lost.
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    TcpListenerStream::new(listener)
+        .for_each_concurrent(REFUSALS_MAX, |accepted| async move {
+            match accepted {
+                Ok(stream) => drop(tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream)).await),
+                Err(_) => tokio::time::sleep(REFUSAL_TIMEOUT).await,
+            }
+        })
+        .await;
 }
 
 fn routes(locked: LockedAdmin) -> Routes {

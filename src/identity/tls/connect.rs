@@ -13,6 +13,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use hyper_util::rt::TokioIo;
+use rustls::AlertDescription::AccessDenied;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -31,6 +32,11 @@ use crate::identity::tls;
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default port of a manager's remote API.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
+
+/// The response of a locked manager to every connection: a TLS record with the fatal alert
+/// `access_denied`. A stand-in certificate would look like another cluster's, which is fatal for a
+/// joining node.
+pub(crate) const LOCKED_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
 
 /// The address of a manager.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -112,6 +118,7 @@ pub struct ConnectError {
     reason: String,
     untrusted: bool,
     refused: bool,
+    locked: bool,
 }
 
 impl ConnectError {
@@ -124,6 +131,7 @@ impl ConnectError {
                 None => root_cause(error),
             },
             untrusted: matches!(tls_failure, Some(rustls::Error::InvalidCertificate(_))),
+            locked: tls_failure == Some(&rustls::Error::AlertReceived(AccessDenied)),
             refused: causes(error)
                 .filter_map(|cause| cause.downcast_ref::<io::Error>())
                 .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused),
@@ -133,6 +141,11 @@ impl ConnectError {
     /// Returns whether the connection was refused, which means that the process is not running.
     pub(crate) fn is_refused(&self) -> bool {
         self.refused
+    }
+
+    /// Returns whether the manager claims to wait for its unlock key.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.locked
     }
 
     /// Returns whether this node rejected the server's certificate, such as another cluster's.
@@ -165,6 +178,25 @@ pub(crate) async fn connect_with_on_close(
 ) -> Result<Channel, ConnectError> {
     let transport = TransportSecurity::node(security);
     open(&Address::tcp(address), transport, Some(on_close)).await
+}
+
+/// Returns the identity that the server at `address` claims, without verifying it. Has no timeout.
+pub(crate) async fn claimed_subject(address: &str) -> Result<Subject, ConnectError> {
+    let address = Address::tcp(address);
+    let handshake = async {
+        let config = tls::unverified_client_config(&Clock::system())?;
+        let name = ServerName::try_from(PeerName::Manager.as_str())?;
+        let stream = TcpStream::connect(address.to_string()).await?;
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let leaf = chain.first().ok_or(CertError::NoCertificates)?;
+        anyhow::Ok(Certificate::from_der(leaf)?.node_subject()?)
+    };
+    handshake
+        .await
+        .map_err(|error| ConnectError::new(&address, &*error))
 }
 
 /// Connects to a `swarmd` control socket.
@@ -307,6 +339,7 @@ fn describe_tls_error(tls_failure: &rustls::Error) -> String {
         rustls::Error::InvalidCertificate(NotValidYetContext { time, not_before }) => {
             (time, "before", not_before)
         }
+        rustls::Error::AlertReceived(AccessDenied) => return "the manager is locked".to_owned(),
         other => return other.to_string(),
     };
     let text = |time: &UnixTime| {

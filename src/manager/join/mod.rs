@@ -439,6 +439,10 @@ impl JoinClient<'_> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status: Status| {
             let address = address.to_owned();
+            // The stub server of another joiner has no `Join`.
+            if status.code() == tonic::Code::Unimplemented {
+                return JoinGroupError::AlsoJoining(address);
+            }
             // Replace the peer's text: it advises a forced recovery of "this manager", which the
             // operator would take to mean the joiner.
             if status.message().starts_with(NO_LEADER)

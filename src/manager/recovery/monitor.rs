@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::api::admin::SplitBrainPeer;
 use crate::identity::SecurityConfig;
-use crate::manager::probe::probe_all;
+use crate::manager::probe::{Responses, probe_all};
 use crate::raft::membership::start_mode::{
     self, JoinTarget, LocalLog, PeerReport, RaftData, Removal, Request, StartError, StartFacts,
     StartMode,
@@ -62,13 +62,10 @@ impl Monitor {
         let mut reported_addrs = Vec::new();
         loop {
             let targets = self.targets(round, std::mem::take(&mut reported_addrs));
-            let peers = probe_all(
-                &self.security,
-                self.directory.hello(),
-                &targets,
-                PROBE_TIMEOUT,
-            )
-            .await;
+            let hello = self.directory.hello();
+            let Responses { peers, opaque } =
+                probe_all(&self.security, hello, &targets, PROBE_TIMEOUT).await;
+            self.directory.set_opaque_peers(opaque);
             let epoch = self.directory.epoch().id;
             for peer in peers.iter().filter(|peer| peer.epoch.id == epoch) {
                 if let Removal::Member(term_starts) = &peer.removal {
@@ -105,6 +102,7 @@ impl Monitor {
                 .into_iter()
                 .map(|peer| peer.addr),
         );
+        targets.extend(self.directory.opaque_peers().into_keys());
         if round.is_multiple_of(FORMER_MEMBER_ROUNDS) {
             let former = &self.directory.epoch().former_members;
             targets.extend(former.iter().map(|member| member.addr.clone()));

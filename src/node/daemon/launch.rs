@@ -10,6 +10,7 @@ use crate::api::network::DEFAULT_SUBNET_SIZE;
 use crate::docker_api::lifecycle::{ClusterOptions, NodeOptions};
 use crate::docker_api::{Error, Result};
 use crate::identity::JoinToken;
+use crate::identity::tls::connect::claimed_subject;
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_socket_addr};
 use crate::storage::safety::OneShotFlag;
@@ -171,7 +172,12 @@ fn check_data_path_addr(text: &str) -> Result<()> {
     }
 }
 
-/// Returns the first manager that accepts a connection, and our source address on the route to it.
+async fn is_locked(manager: &str) -> bool {
+    let response = tokio::time::timeout(CONNECT_TIMEOUT, claimed_subject(manager)).await;
+    matches!(response, Ok(Err(error)) if error.is_locked())
+}
+
+/// Returns the first reachable, unlocked manager, and our source address on the route to it.
 pub(super) async fn first_reachable(managers: &[String]) -> Result<(String, IpAddr)> {
     let mut failures = Vec::new();
     for manager in managers.iter().take(MAX_JOIN_ADDRS) {
@@ -185,6 +191,7 @@ pub(super) async fn first_reachable(managers: &[String]) -> Result<(String, IpAd
                 .local_addr()
         };
         match connect.await {
+            Ok(_) if is_locked(&addr).await => failures.push(format!("{addr}: it is locked")),
             Ok(source) => return Ok((addr, source.ip())),
             Err(error) => failures.push(format!("{addr}: {error}")),
         }

@@ -303,7 +303,8 @@ impl Daemon {
 
     async fn while_locked(&self, mut launch: Launch) -> anyhow::Result<Phase> {
         self.set_state(NodeState::Locked);
-        let mut server = LockedServer::start(&launch.config, &self.state_dir)?;
+        let mut server =
+            LockedServer::start(&launch.config, launch.listen_addr(), &self.state_dir)?;
         let unlocked = move |key, reply| {
             tracing::info!("node unlocked");
             launch.config.keys.unlock_key = Some(key);

@@ -2,6 +2,8 @@
 //! responses of its peers. `docs/design/membership.md` shows the same rules as a table. The
 //! glossary in `ARCHITECTURE.md` defines epoch, fork point and quarantine.
 
+use std::collections::BTreeMap;
+
 use super::epoch::Epoch;
 use super::quorum;
 use crate::raft::storage::TermStarts;
@@ -70,6 +72,19 @@ impl PeerReport {
     fn has_later_log(&self, log: &LocalLog) -> bool {
         (self.last.term, self.last.index) > (log.last.term, log.last.index)
     }
+}
+
+/// A running manager whose log cannot be compared with the local one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OpaquePeer {
+    /// A Docker Engine.
+    Engine,
+    /// Version 0.1, which would give up its data for a forced manager.
+    OldVersion,
+    /// A manager that waits for its unlock key.
+    Locked,
+    /// A manager that claims this cluster's ID, but with which mutual TLS fails.
+    Untrusted,
 }
 
 /// A peer's knowledge of this manager's removal.
@@ -175,12 +190,31 @@ pub enum StartError {
          outdated, or stop the other managers first"
     )]
     ClusterAlive(String),
-    /// `--force-new-cluster` although a quorum that includes these Docker Engines is running.
+    /// `--force-new-cluster` although a quorum that includes this Docker Engine is running.
     #[error(
         "cannot force a new cluster (raft data unchanged): a quorum of managers is running, \
-         including Docker Engines at {0}; start without the flag, or stop them first"
+         including a Docker Engine at {0}; start without the flag, or stop them first"
     )]
     EngineQuorum(String),
+    /// `--force-new-cluster` although a locked manager runs at this address.
+    #[error(
+        "cannot force a new cluster (raft data unchanged): the manager at {0} is locked, not lost; \
+         unlock it and start without the flag. To give up its data, stop it first"
+    )]
+    PeerLocked(String),
+    /// `--force-new-cluster` although a manager that fails mutual TLS runs at this address.
+    #[error(
+        "cannot force a new cluster (raft data unchanged): a manager of this cluster runs at {0}, \
+         but TLS fails because a certificate has expired or predates a root CA rotation; run \
+         `swarmctl cluster status` there. To give up its data, stop it first"
+    )]
+    PeerUntrusted(String),
+    /// `--force-new-cluster` although version 0.1 runs at this address.
+    #[error(
+        "cannot force a new cluster (raft data unchanged): the manager at {0} runs version 0.1; \
+         stop it first, and upgrade it before it starts again"
+    )]
+    PeerTooOld(String),
     /// `--force-new-cluster` although the manager at this address has a more up-to-date log.
     #[error(
         "cannot force a new cluster (raft data unchanged): the manager at {0} has entries that \
@@ -256,21 +290,25 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     }
 }
 
-/// Checks a forced start against the Docker Engines that responded. `members` is the group size.
+/// Checks a forced start against the `opaque` peers, by address. `members` is the group size.
 /// Engines report no leader, so a running quorum is assumed to have one.
-pub fn check_force_against_engines(
+pub fn check_force_against_opaque(
     facts: &StartFacts<'_>,
-    engines: &[String],
+    opaque: &BTreeMap<String, OpaquePeer>,
     members: usize,
 ) -> Result<StartMode, StartError> {
-    if engines.is_empty() || engines.len() + facts.peers.len() < quorum(members) {
-        return Ok(StartMode::Force { detached: false });
-    }
-    match facts.data {
-        RaftData::Intact(log) if log.restored && log.new_address => {
-            Ok(StartMode::Force { detached: true })
-        }
-        _ => Err(StartError::EngineQuorum(engines.join(", "))),
+    let has_quorum = opaque.len() + facts.peers.len() >= quorum(members);
+    let obstacle = opaque.iter().find_map(|(addr, peer)| match peer {
+        OpaquePeer::Engine => has_quorum.then(|| StartError::EngineQuorum(addr.clone())),
+        OpaquePeer::OldVersion => Some(StartError::PeerTooOld(addr.clone())),
+        OpaquePeer::Locked => Some(StartError::PeerLocked(addr.clone())),
+        OpaquePeer::Untrusted => Some(StartError::PeerUntrusted(addr.clone())),
+    });
+    let is_drill = matches!(facts.data, RaftData::Intact(log) if log.restored && log.new_address);
+    match obstacle {
+        None => Ok(StartMode::Force { detached: false }),
+        Some(_) if is_drill => Ok(StartMode::Force { detached: true }),
+        Some(error) => Err(error),
     }
 }
 
@@ -413,8 +451,10 @@ mod tests {
         for (engines, members, refused) in
             [(0, 1, false), (1, 3, true), (1, 4, false), (2, 5, true)]
         {
-            let engines = vec!["m3:2377".to_owned(); engines];
-            let result = check_force_against_engines(&facts, &engines, members);
+            let engines = (0..engines)
+                .map(|n| (format!("e{n}:2377"), OpaquePeer::Engine))
+                .collect();
+            let result = check_force_against_opaque(&facts, &engines, members);
             assert_eq!(result.is_err(), refused, "{engines:?} of {members}");
         }
     }

@@ -23,6 +23,7 @@ use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_client::HealthClient;
 use crate::raft::error::RaftError;
 use crate::raft::membership::Members;
+use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::storage::TermStarts;
 
 pub use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
@@ -137,6 +138,7 @@ pub struct PeerDirectory {
     /// Addresses of callers from other epochs that have not been probed yet.
     other_epoch_addrs: Mutex<BTreeSet<String>>,
     split_brain: Mutex<Vec<SplitBrainPeer>>,
+    opaque_peers: Mutex<BTreeMap<String, OpaquePeer>>,
 }
 
 impl PeerDirectory {
@@ -231,6 +233,15 @@ impl PeerDirectory {
     /// Returns and clears the addresses of callers from other epochs.
     pub fn take_other_epoch_addrs(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.other_epoch_addrs.lock())
+    }
+
+    /// Returns the managers that responded to the last probe without a handshake, by address.
+    pub(crate) fn opaque_peers(&self) -> BTreeMap<String, OpaquePeer> {
+        self.opaque_peers.lock().clone()
+    }
+
+    pub(crate) fn set_opaque_peers(&self, peers: BTreeMap<String, OpaquePeer>) {
+        *self.opaque_peers.lock() = peers;
     }
 
     /// Returns the managers that are known to run in another epoch.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::api::types::{Node, NodeRole};
+use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Leadership, QuorumStatus};
 use crate::services::bootstrap::default_cluster;
@@ -15,7 +16,12 @@ use crate::storage::Store;
 /// The start of the warning about a split brain.
 pub const SPLIT_BRAIN_PREFIX: &str = "split brain";
 /// The end of the warning about an unreachable manager in an autolocked cluster.
-pub const MAYBE_LOCKED_SUFFIX: &str = "unreachable, and may be locked; run `swarmctl unlock` there";
+pub const UNREACHABLE_SUFFIX: &str = "unreachable; start it, then run `swarmctl unlock` there";
+/// The end of the warning about a locked manager.
+pub const LOCKED_SUFFIX: &str = "is locked; run `swarmctl unlock` there";
+/// The end of the warning about a manager with which mutual TLS fails.
+pub const UNTRUSTED_SUFFIX: &str = "is running, but TLS fails because a certificate has expired or \
+    predates a root CA rotation; compare `swarmctl cluster status` there";
 
 /// A view of the raft group that warns of a split brain, faulty or locked managers and deferred
 /// demotions.
@@ -90,14 +96,19 @@ impl Group for Diagnostics {
             ));
         }
         let status = self.member.status();
+        let mut opaque = self.directory.opaque_peers();
         for member in &status.members {
+            let probed = opaque.remove(&member.addr);
             let fault = if member.raft_id == status.raft_id {
                 status.storage_error.as_deref()
             } else if member.reachable {
                 member.capabilities.as_ref().map(|peer| peer.fault.as_str())
+            } else if probed == Some(OpaquePeer::Locked) {
+                Some(LOCKED_SUFFIX)
+            } else if probed == Some(OpaquePeer::Untrusted) {
+                Some(UNTRUSTED_SUFFIX)
             } else if !other_side.contains(&member.addr) && self.autolock_enabled() == Some(true) {
-                // A locked manager has no usable TLS key, so it looks like one that is down.
-                Some(MAYBE_LOCKED_SUFFIX)
+                Some(UNREACHABLE_SUFFIX)
             } else {
                 None
             };
@@ -106,6 +117,12 @@ impl Group for Diagnostics {
                     "manager {} at {}: {fault}",
                     member.node_id, member.addr
                 ));
+            }
+        }
+        // These may be the other side of a split brain, or members that joined later.
+        for (addr, peer) in opaque {
+            if peer == OpaquePeer::Untrusted {
+                warnings.push(format!("manager at {addr}: {UNTRUSTED_SUFFIX}"));
             }
         }
         let voters = status.members.iter().filter(|member| !member.learner);

@@ -12,7 +12,9 @@ use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
-use crate::services::admin::diagnostics::{MAYBE_LOCKED_SUFFIX, SPLIT_BRAIN_PREFIX};
+use crate::services::admin::diagnostics::{
+    LOCKED_SUFFIX, SPLIT_BRAIN_PREFIX, UNREACHABLE_SUFFIX, UNTRUSTED_SUFFIX,
+};
 
 pub(super) const WARNING: &str = "warning";
 pub(super) const CRITICAL: &str = "critical";
@@ -121,6 +123,13 @@ impl Checks<'_> {
         self.findings
     }
 
+    /// Returns whether the status has the warning `suffix` about the manager at `addr`.
+    fn has_warning(&self, addr: &str, suffix: &str) -> bool {
+        let end = format!(" at {addr}: {suffix}");
+        let warnings = &self.facts.local.status.warnings;
+        warnings.iter().any(|warning| warning.ends_with(&end))
+    }
+
     fn quorum(&mut self) {
         let raft = self.facts.raft_status();
         let Quorum {
@@ -131,7 +140,15 @@ impl Checks<'_> {
         if voters == 0 || raft.leader_raft_id != 0 {
             return;
         }
-        let fix = if reachable < needed {
+        let any_member = |suffix| {
+            let mut members = raft.members.iter();
+            members.any(|member| self.has_warning(&member.addr, suffix))
+        };
+        let fix = if any_member(LOCKED_SUFFIX) {
+            "run `swarmctl unlock` on the locked managers"
+        } else if any_member(UNTRUSTED_SUFFIX) {
+            "compare `swarmctl cluster status` on all managers"
+        } else if reachable < needed {
             "start the missing managers; if they are lost for good, restart this one with \
              `swarmd --force-new-cluster`"
         } else if raft.leaderless_seconds > LEADERLESS_SECS_MAX {
@@ -153,12 +170,14 @@ impl Checks<'_> {
             .filter(|member| !member.learner)
         {
             let (id, name) = (&member.node_id, facts.node_name(&member.node_id));
-            if !member.reachable {
-                let mut message = format!("manager {name} at {} is unreachable", member.addr);
+            if self.has_warning(&member.addr, LOCKED_SUFFIX) {
+                let message = format!("manager {name} at {} is locked", member.addr);
+                let fix = "run `swarmctl unlock` there";
+                self.add("manager_unreachable", WARNING, name, message, fix);
+            } else if !member.reachable && !self.has_warning(&member.addr, UNTRUSTED_SUFFIX) {
+                let message = format!("manager {name} at {} is unreachable", member.addr);
                 let mut fix = "run `systemctl start swarmd` there".to_owned();
-                // A locked manager has no usable TLS key, so it looks like one that is down.
                 if facts.workload.autolock {
-                    message += " and may be locked";
                     fix += ", then `swarmctl unlock`";
                 }
                 if facts.raft_status().leader_raft_id != 0 {
@@ -207,8 +226,10 @@ impl Checks<'_> {
             );
         }
         for warning in &facts.local.status.warnings {
-            // Split brain and possibly locked managers have their own checks.
-            if !warning.starts_with(SPLIT_BRAIN_PREFIX) && !warning.ends_with(MAYBE_LOCKED_SUFFIX) {
+            let is_about_unreachable_member =
+                warning.ends_with(UNREACHABLE_SUFFIX) || warning.ends_with(LOCKED_SUFFIX);
+            // Split brain and unreachable members have their own checks.
+            if !warning.starts_with(SPLIT_BRAIN_PREFIX) && !is_about_unreachable_member {
                 self.add(
                     "manager_unhealthy",
                     WARNING,
