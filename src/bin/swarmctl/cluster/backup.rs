@@ -103,7 +103,11 @@ pub async fn create(
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
     let status = admin.status(StatusRequest {}).await?.into_inner();
-    if status.leader_raft_id == 0 && !status.locked {
+    // A manager keeps naming a lost leader until its election timeout.
+    let reachable = || super::voters(&status).filter(|member| member.reachable);
+    let has_leader = reachable().any(|member| member.raft_id == status.leader_raft_id)
+        && reachable().count() >= super::quorum_size(&status);
+    if !has_leader && !status.locked {
         let since = time::now()
             .seconds
             .saturating_sub_unsigned(status.leaderless_seconds);
