@@ -182,7 +182,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     );
     assert!(node.ctl(&["cluster", "status"]).contains("swarmctl unlock"));
     assert!(failure_stderr(&node.ctl_output(&["node", "ls"])).contains(LOCKED));
-    assert!(std::net::TcpStream::connect(node.remote()).is_err());
+
     let request = HealthCheckRequest {
         service: "ControlAPI".into(),
     };

@@ -1,5 +1,6 @@
 //! Online backup and restore.
 
+use crate::harness::members::rearm;
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::{Swarmd, swarmctl};
 use crate::harness::{TIMEOUT, pace_writer, scaled, wait_for};
@@ -514,6 +515,7 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
                 (attempt * 60 + round as u64 * 17) % 200,
             ));
             restored.kill();
+            rearm(&restored, "force-new-cluster");
         }
         // Without the flag, the manager either starts as the only member or asks for the flag.
         restored.flags.retain(|flag| flag != "--force-new-cluster");

@@ -101,6 +101,7 @@ async fn recovery_at_a_new_address_survives_kills() {
         // The recovery takes less than half a second.
         tokio::time::sleep(Duration::from_millis(kill * 600 / kills)).await;
         survivor.kill();
+        rearm(&survivor, "force-new-cluster");
     }
     let started = Instant::now();
     survivor.restart();

@@ -2,7 +2,8 @@
 
 use crate::failpoints::{assert_store_consistent, kill_at_failpoint};
 use crate::harness::members::{
-    clone_node, config_count, create_config, id_of, start_managers, wait_applied, wait_converged,
+    clone_node, config_count, create_config, id_of, rearm, start_managers, wait_applied,
+    wait_converged,
 };
 use crate::harness::scaled;
 use std::os::unix::process::ExitStatusExt as _;
@@ -51,6 +52,7 @@ async fn recovery_is_atomic() {
             }
             assert_store_consistent(&copy, &context);
             copy.env.clear();
+            rearm(&copy, "force-new-cluster");
             copy.restart();
             wait_converged(std::slice::from_ref(&copy));
             assert_eq!(

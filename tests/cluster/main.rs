@@ -54,6 +54,7 @@ mod roles;
 mod root_rotation;
 mod secrecy;
 mod service_modes;
+mod split_brain;
 mod stack;
 #[cfg(feature = "failpoints")]
 mod streams;

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use crate::autolock::{enable_autolock, write_unlock_key};
 use crate::forced::start_error;
 use crate::harness::members::{
     NO_EXECUTOR, config_count, create_config, id_of, kill_together, leader_of, raft_ids, rearm,
@@ -18,7 +19,7 @@ use swarm_manager::storage::files::disk_usage;
 
 const FORCE: &str = "--force-new-cluster";
 
-fn set_flags(node: &mut Swarmd, flags: &[&str]) {
+pub fn set_flags(node: &mut Swarmd, flags: &[&str]) {
     node.flags = NO_EXECUTOR
         .iter()
         .chain(flags)
@@ -26,7 +27,7 @@ fn set_flags(node: &mut Swarmd, flags: &[&str]) {
         .collect();
 }
 
-fn set_join_flags(node: &mut Swarmd, via: &Swarmd, role: &str) {
+pub fn set_join_flags(node: &mut Swarmd, via: &Swarmd, role: &str) {
     set_flags(
         node,
         &[
@@ -38,7 +39,7 @@ fn set_join_flags(node: &mut Swarmd, via: &Swarmd, role: &str) {
     );
 }
 
-fn join(via: &Swarmd, role: &str) -> Swarmd {
+pub fn join(via: &Swarmd, role: &str) -> Swarmd {
     let mut node = Swarmd::prepare(&[]);
     set_join_flags(&mut node, via, role);
     node.restart();
@@ -88,11 +89,11 @@ pub fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
         .collect()
 }
 
-fn assert_contains(text: &str, expected: &str) {
+pub fn assert_contains(text: &str, expected: &str) {
     assert!(text.contains(expected), "expected {expected:?} in: {text}");
 }
 
-fn back_up(node: &Swarmd) -> PathBuf {
+pub fn back_up(node: &Swarmd) -> PathBuf {
     let dir = node.dir.path().join("backups");
     let info = node.ctl_json(&["backup", "create", "--dir", dir.to_str().unwrap()]);
     info["path"].as_str().unwrap().into()
@@ -126,7 +127,8 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     wait_config(&nodes[1], "acked");
 
     nodes[2].kill();
-    set_flags(&mut nodes[2], &["--rejoin"]);
+    let majority = nodes[0].remote();
+    set_flags(&mut nodes[2], &["--rejoin", "--join-addr", &majority]);
     nodes[2].restart_manager();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
@@ -417,14 +419,45 @@ fn raft_directory_may_be_a_mount_point() {
 
 #[test]
 fn locked_peers_are_not_mistaken_for_lost_ones() {
+    let mut nodes = start_managers(3);
+    let key = enable_autolock(&nodes);
+    let [key_flag, key_file] = write_unlock_key(&nodes[0], &key);
+    let unlock = ["unlock", &key_flag, &key_file];
+    kill_together(&mut nodes);
+    for node in &mut nodes {
+        node.spawn();
+        node.wait_line("node is locked");
+    }
+    nodes[0].ctl(&unlock);
+    for peer in &nodes[1..] {
+        let text = wait_status(&nodes[0], &format!("{}: is locked", peer.remote()));
+        assert!(!text.contains(FORCE), "{text}");
+    }
+    for command in [&["node", "ls"][..], &["doctor"]] {
+        wait_for("advice to unlock instead of forcing", TIMEOUT, || {
+            let text = output_text(&nodes[0].ctl_output(command));
+            (text.contains("swarmctl unlock") && !text.contains(FORCE))
+                .then_some(())
+                .ok_or(text)
+        });
+    }
+    nodes[2].kill();
+    wait_status(&nodes[0], &format!("{}: unreachable", nodes[2].remote()));
+
+    nodes[0].kill();
+    set_flags(&mut nodes[0], &[FORCE, &key_flag, &key_file]);
+    assert_contains(&start_error(&mut nodes[0]), "is locked, not lost");
+    set_flags(&mut nodes[0], &[&key_flag, &key_file]);
+    nodes[0].restart_manager();
+    nodes[1].ctl(&unlock);
+    wait_status(&nodes[0], "2 of 3 reachable");
+}
+
+#[test]
+fn backup_without_a_quorum_warns_before_the_election_timeout() {
     let mut nodes = start_managers(2);
-    nodes[0].ctl(&["cluster", "update", "--autolock"]);
     nodes[1].kill();
-    wait_status(&nodes[0], "may be locked");
-    assert!(!wait_status(&nodes[0], "no leader").contains(FORCE));
-    let error = output_text(&nodes[0].ctl_output(&["node", "ls"]));
-    assert_contains(&error, "swarmctl unlock");
-    assert!(!error.contains(FORCE), "{error}");
+    wait_status(&nodes[0], "1 of 2 reachable");
     let dir = nodes[0].dir.path().join("backups");
     let backup = nodes[0].ctl_output(&["backup", "create", "--dir", dir.to_str().unwrap()]);
     // The "2" is the first digit of a timestamp.

@@ -3,7 +3,7 @@
 
 use crate::harness::engine::Engine;
 use crate::harness::lan::Lan;
-use crate::harness::members::{NO_EXECUTOR, id_of};
+use crate::harness::members::{NO_EXECUTOR, id_of, rearm};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
@@ -103,6 +103,7 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         third.spawn();
         third.wait_line("old raft ID");
         assert!(!third.wait_exit().success());
+        rearm(&third, "rejoin");
     }
     third.flags = join_flags;
     third.restart();
