@@ -50,7 +50,7 @@ pub use restore::restore;
 pub use retention::prune;
 pub(crate) use retention::{PartialLock, remove_partials};
 pub(super) use write::read_checkpoint_info;
-pub(crate) use write::{CompletedBackup, SmallFile, read_small_files};
+pub(crate) use write::{CompletedBackup, read_small_files};
 pub use write::{Plan, SourceInfo, prepare_directory, write};
 
 /// A backup or restore error.

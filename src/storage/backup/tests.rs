@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use zeroize::Zeroizing;
 
+use super::write::SmallFile;
 use super::*;
 use crate::api::types::{Annotations, Node, NodeSpec};
 use crate::storage::Table;
