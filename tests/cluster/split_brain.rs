@@ -193,15 +193,25 @@ async fn forced_start_is_refused_beside_an_old_version_or_an_expired_certificate
 async fn disk_from_the_time_as_sole_manager_is_refused() {
     let mut first = Swarmd::start(NO_EXECUTOR);
     first.kill();
-    let mut copy = clone_node(&first);
+    let earlier = clone_node(&first);
     first.restart();
     let mut nodes = [join(&first, "manager"), join(&first, "manager"), first];
     wait_converged(&nodes);
     nodes[2].kill();
     create_config(&nodes[0], "acked").await;
 
-    set_flags(&mut copy, &["--join-addr", &nodes[0].remote()]);
-    assert_contains(&start_error(&mut copy), "rolled back or copied");
+    // The check needs a leader, so repeat it if an election intervenes.
+    let mut copy = wait_for("the start is refused", TIMEOUT, || {
+        let mut copy = clone_node(&earlier);
+        set_flags(&mut copy, &["--join-addr", &nodes[0].remote()]);
+        copy.spawn();
+        copy.wait_any_line(&["it lists no other manager", "starting raft member"]);
+        copy.kill();
+        let log = copy.log_lines.join("\n");
+        log.contains("--rejoin --join-addr")
+            .then_some(copy)
+            .ok_or(log)
+    });
     copy.flags.push("--rejoin".to_owned());
     copy.restart_manager();
     wait_config(&copy, "acked");

@@ -439,10 +439,6 @@ impl JoinClient<'_> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status: Status| {
             let address = address.to_owned();
-            // The stub server of another joiner has no `Join`.
-            if status.code() == tonic::Code::Unimplemented {
-                return JoinGroupError::AlsoJoining(address);
-            }
             // Replace the peer's text: it advises a forced recovery of "this manager", which the
             // operator would take to mean the joiner.
             if status.message().starts_with(NO_LEADER)
@@ -469,6 +465,13 @@ impl JoinClient<'_> {
             && peer.node_id == self.security.current().node_id()
         {
             return Err(JoinGroupError::OwnAddress(address.to_owned()));
+        }
+        // The stub server of another joiner reports neither an epoch nor entries.
+        if let Some(peer) = &peer
+            && peer.epoch.is_none()
+            && peer.last_index == 0
+        {
+            return Err(JoinGroupError::AlsoJoining(address.to_owned()));
         }
         let epoch = peer
             .as_ref()
