@@ -13,17 +13,17 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use super::batching::Pacer;
-use super::counters::{Counters, add};
+use super::counters::Counters;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
-    AGENT_TIMEOUT, PeriodInUse, RECONNECT_TIME, RECONNECT_TIME_PER_NODE, Settings, extra_grace,
-    heartbeat_period, jittered_period,
+    AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, PeriodInUse, RECONNECT_TIME,
+    RECONNECT_TIME_PER_NODE, Settings, extra_grace, heartbeat_period, jittered_period,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -32,7 +32,7 @@ use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, EncryptionKey, Node, WeightedPeer};
 use crate::services::leader::Term;
 use crate::storage::{
-    Action, By, Change, Interest, RecvError, Store, StoreError, Subscription, Table,
+    Action, AnyObject, By, Change, Interest, RecvError, Store, StoreError, Subscription, Table,
 };
 
 /// Node status message after a leadership change.
@@ -44,6 +44,9 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of assignment streams that read their node's tasks at the same time.
 const ASSIGNMENT_LOADS_MAX: usize = 8;
+
+/// Maximum number of concurrent registrations.
+const REGISTRATIONS_MAX: usize = 2_000;
 
 /// The fields of the cluster object that sessions use.
 #[derive(Clone, PartialEq)]
@@ -67,7 +70,7 @@ impl ClusterInfo {
 /// The state shared by all RPCs of a term.
 pub struct ActiveTerm {
     pub store: Store,
-    pub settings: Settings,
+    pub settings: Arc<Settings>,
     pub registry: Arc<Mutex<Registry>>,
     pub writer: Writer,
     pub cluster_info: watch::Sender<Arc<ClusterInfo>>,
@@ -93,27 +96,19 @@ impl ActiveTerm {
     /// Builds the state from the store. Also returns the subscription and nodes that `run` needs.
     pub fn load(
         term: &Term,
-        settings: Settings,
+        settings: Arc<Settings>,
         managers: watch::Receiver<Vec<WeightedPeer>>,
         counters: Arc<Counters>,
     ) -> anyhow::Result<(Arc<ActiveTerm>, Subscription, Vec<Arc<Node>>)> {
         let (loaded, events) = read_and_watch(&term.store, &term.cluster_id);
         let (cluster, nodes) = loaded.context("cannot read cluster and nodes")?;
-        let Some(cluster) = cluster else {
-            bail!("cluster {} not found", term.cluster_id);
-        };
+        let cluster = cluster.with_context(|| format!("cluster {} not found", term.cluster_id))?;
         let registry = Arc::new(Mutex::new(Registry::default()));
-        let writer = Writer::new(
-            term.store.clone(),
-            settings.clone(),
-            term.node_id.clone(),
-            Arc::clone(&registry),
-            Arc::clone(&counters),
-        );
+        let writer = Writer::new(term, Arc::clone(&registry), settings.queued_reports_max);
         let active = ActiveTerm {
             store: term.store.clone(),
             assignment_loads: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
-            registrations: Arc::new(Semaphore::new(settings.registrations_max)),
+            registrations: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
             settings,
             registry,
@@ -140,57 +135,33 @@ impl ActiveTerm {
     ) -> anyhow::Result<()> {
         self.fill_registry(&nodes);
         let mut tasks = JoinSet::new();
-        let result = self
-            .run_background_tasks(&mut tasks, events, nodes, start_serving)
-            .await;
-        tasks.shutdown().await;
-        result
-    }
-
-    async fn run_background_tasks(
-        self: &Arc<ActiveTerm>,
-        tasks: &mut JoinSet<anyhow::Result<()>>,
-        events: Subscription,
-        nodes: Vec<Arc<Node>>,
-        start_serving: impl FnOnce(),
-    ) -> anyhow::Result<()> {
         let active = Arc::clone(self);
         tasks.spawn(async move { active.writer.run(active.cancel.clone()).await });
         let active = Arc::clone(self);
         tasks.spawn(async move { active.watch_store(events).await });
 
-        tokio::select! {
-            () = self.cancel.cancelled() => return Ok(()),
-            ended = tasks.join_next() => return background_result(ended),
-            () = self.mark_nodes_unknown(&nodes) => {}
-        }
-        drop(nodes);
-        let grace = self.reconnect_grace();
-        self.registry
-            .lock()
-            .extend_deadlines(Instant::now() + grace);
-        let active = Arc::clone(self);
-        tasks.spawn(async move { active.run_timers().await });
-        start_serving();
-        tokio::select! {
+        let serve = async {
+            self.mark_nodes_unknown(nodes).await;
+            let deadline = Instant::now() + self.reconnect_grace();
+            self.registry.lock().extend_deadlines(deadline);
+            start_serving();
+            self.run_timers().await
+        };
+        let result = tokio::select! {
             () = self.cancel.cancelled() => Ok(()),
-            ended = tasks.join_next() => background_result(ended),
-        }
+            Some(ended) = tasks.join_next() => ended.context("dispatcher task failed").flatten(),
+            result = serve => result,
+        };
+        tasks.shutdown().await;
+        result
     }
 
-    /// Ends all sessions and waits for their handlers.
-    pub async fn shut_down(&self) {
-        self.cancel.cancel();
-        self.registry.lock().end_all();
+    /// Waits for the calls and streams of the ended term.
+    pub async fn wait_for_handlers(&self) {
         self.tracker.close();
-        if tokio::time::timeout(STOP_WAIT_MAX, self.tracker.wait())
-            .await
-            .is_err()
-        {
-            warn!(
-                left = self.tracker.len(),
-                "timed out waiting for agent RPCs to finish"
-            );
+        if timeout(STOP_WAIT_MAX, self.tracker.wait()).await.is_err() {
+            let left = self.tracker.len();
+            warn!(left, "timed out waiting for agent RPCs to finish");
         }
     }
 
@@ -200,15 +171,14 @@ impl ActiveTerm {
 
     /// Returns the deadline for a node that just sent a heartbeat, if the next is due in `period`.
     pub fn heartbeat_deadline(&self, period: Duration) -> Instant {
-        Instant::now() + period * self.settings.grace_periods
+        Instant::now() + period * GRACE_PERIODS
     }
 
     /// Returns the time that nodes have to register after they all lost their sessions.
     fn reconnect_grace(&self) -> Duration {
         let period = self.jittered_period();
         let nodes = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
-        let base =
-            (period * self.settings.grace_periods_after_election).max(period + RECONNECT_TIME);
+        let base = (period * GRACE_PERIODS_AFTER_ELECTION).max(period + RECONNECT_TIME);
         base + RECONNECT_TIME_PER_NODE * nodes
     }
 
@@ -249,20 +219,12 @@ impl ActiveTerm {
     }
 
     /// Marks all nodes that are not down as unknown, and waits for the commit.
-    async fn mark_nodes_unknown(&self, nodes: &[Arc<Node>]) {
-        let acks: Vec<_> = nodes
-            .iter()
-            .filter(|node| !is_down(node))
-            .map(|node| {
-                let update = NodeUpdate {
-                    state: NodeState::Unknown,
-                    message: MESSAGE_UNKNOWN,
-                    ..Default::default()
-                };
-                self.writer
-                    .update_node_with_ack(Arc::from(node.id.as_str()), update)
-            })
-            .collect();
+    async fn mark_nodes_unknown(&self, nodes: Vec<Arc<Node>>) {
+        let mut acks = Vec::new();
+        for node in nodes.iter().filter(|node| !is_down(node)) {
+            let update = NodeUpdate::new(NodeState::Unknown, MESSAGE_UNKNOWN);
+            acks.push(self.writer.update_node_with_ack(&node.id, update));
+        }
         // Errors for nodes removed in the meantime are irrelevant.
         join_all(acks).await;
     }
@@ -271,10 +233,7 @@ impl ActiveTerm {
     async fn watch_store(&self, mut events: Subscription) -> anyhow::Result<()> {
         loop {
             match events.recv().await {
-                Ok(batch) => batch
-                    .changes
-                    .iter()
-                    .for_each(|change| self.handle_change(change)),
+                Ok(batch) => self.handle_changes(&batch.changes),
                 Err(RecvError::Lagged(_)) => events = self.resync()?,
                 Err(RecvError::Closed) if self.cancel.is_cancelled() => return Ok(()),
                 Err(error) => bail!("cannot watch nodes: {error}"),
@@ -282,16 +241,15 @@ impl ActiveTerm {
         }
     }
 
-    fn handle_change(&self, change: &Change) {
-        if let Some(cluster) = change.get::<Cluster>()
-            && change.action != Action::Remove
-        {
-            self.set_cluster_info(cluster);
-        }
-        if let Some(node) = change.get::<Node>()
-            && change.action == Action::Remove
-        {
-            self.registry.lock().remove(&node.id);
+    fn handle_changes(&self, changes: &[Arc<Change>]) {
+        for change in changes {
+            match (&change.object, change.action) {
+                (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
+                    self.set_cluster_info(cluster)
+                }
+                (AnyObject::Node(node), Action::Remove) => self.registry.lock().remove(&node.id),
+                _ => {}
+            }
         }
     }
 
@@ -362,7 +320,7 @@ impl ActiveTerm {
     fn mark_late_nodes(&self, period_in_use: &mut PeriodInUse) {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
-        let period = period_in_use.update(configured, self.settings.grace_periods, now);
+        let period = period_in_use.update(configured, now);
         // A node within 1.2 periods of its deadline has been silent for 1.8 of its three periods.
         let limit = now + period * 6 / 5;
         self.with_registry(|registry| {
@@ -375,11 +333,7 @@ impl ActiveTerm {
     /// Queues a node state. The caller must hold the registry lock, so that a later registration is
     /// also written later.
     fn queue_node_state(&self, node_id: &Arc<str>, state: NodeState, message: &'static str) {
-        let update = NodeUpdate {
-            state,
-            message,
-            ..Default::default()
-        };
+        let update = NodeUpdate::new(state, message);
         self.writer.update_node(Arc::clone(node_id), update);
     }
 
@@ -387,22 +341,15 @@ impl ActiveTerm {
     /// its `heartbeat-grace` label, `RECONNECT_TIME` if the follower that forwards its calls has
     /// failed, and the time left until `grace_until`.
     fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
-        let node = self.store.view(|tx| tx.get::<Node>(node_id));
-        let mut extra_grace = node
-            .ok()
-            .flatten()
-            .map_or(Duration::ZERO, |node| extra_grace(&node));
-        let heartbeat_timeout = self.jittered_period() * self.settings.grace_periods;
-        if registry.has_lost_forwarder(node_id, Instant::now(), heartbeat_timeout) {
-            extra_grace = extra_grace.max(RECONNECT_TIME);
+        let now = Instant::now();
+        let mut grace = self.grace_until.lock().saturating_duration_since(now);
+        if let Ok(Some(node)) = self.store.view(|tx| tx.get::<Node>(node_id)) {
+            grace = grace.max(extra_grace(&node));
         }
-        let cluster_wide = self
-            .grace_until
-            .lock()
-            .saturating_duration_since(Instant::now());
-        extra_grace
-            .max(cluster_wide)
-            .min(self.settings.orphan_tasks_after)
+        if registry.has_lost_forwarder(node_id, now, self.jittered_period() * GRACE_PERIODS) {
+            grace = grace.max(RECONNECT_TIME);
+        }
+        grace.min(self.settings.orphan_tasks_after)
     }
 
     fn handle_deadlines(&self) {
@@ -424,7 +371,7 @@ impl ActiveTerm {
             match expiry {
                 Expiry::HeartbeatTimeout { node_id, message } => {
                     info!(node = %node_id, message, "node is down");
-                    add(&self.counters.heartbeat_timeouts, 1);
+                    self.counters.heartbeat_timeouts.add(1);
                 }
                 Expiry::DownTooLong { node_id } => {
                     info!(node = %node_id, "node was down too long; orphaning its tasks");
@@ -452,15 +399,4 @@ fn read_and_watch(
 
 fn is_down(node: &Node) -> bool {
     node.status().state() == NodeState::Down
-}
-
-/// Converts the result of a background task into the result of the term.
-fn background_result(
-    ended: Option<Result<anyhow::Result<()>, tokio::task::JoinError>>,
-) -> anyhow::Result<()> {
-    match ended {
-        Some(Ok(result)) => result,
-        Some(Err(error)) => Err(error).context("dispatcher task failed"),
-        None => Ok(()),
-    }
 }

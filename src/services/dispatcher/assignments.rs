@@ -20,16 +20,14 @@ use twox_hash::XxHash3_64;
 
 use super::active::ActiveTerm;
 use super::batching::BatchTimer;
-use super::counters::add;
 use super::driver_secrets::{DriverSecrets, item_of};
 use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
-use super::writes::observed_state;
+use super::settings::ASSIGNMENT_EVENTS_MAX;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     Assignment, AssignmentChange, AssignmentsMessage, Config, Node, ResourceType, Secret, Task,
     TaskState,
@@ -77,6 +75,7 @@ const STOPPED_TASKS_BYTES_MAX: usize = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 3 << 20;
 
 /// A task that has been sent to the agent.
+#[derive(Default)]
 struct SentTask {
     fingerprint: Fingerprint,
     dependencies: BTreeSet<Key>,
@@ -100,46 +99,34 @@ impl AssignmentSet {
         task: &Arc<Task>,
         source: &impl DependencySource,
     ) -> Result<bool, StoreError> {
-        let state = observed_state(task);
+        let state = task.status().state;
         if state < TaskState::Assigned as i32 {
             return Ok(false);
         }
         let encoded = task.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
         let live = state <= TaskState::Running as i32;
-        let Some((id, mut sent)) = self.tasks.remove_entry(task.id.as_str()) else {
-            return self
-                .add(task, encoded, fingerprint, live, source)
-                .map(|()| true);
-        };
-        let unchanged = sent.fingerprint == fingerprint;
+        let (id, sent) = self.tasks.remove_entry(task.id.as_str()).unzip();
+        let id = id.unwrap_or_else(|| task.id.as_str().into());
+        let is_new = sent.is_none();
+        let mut sent = sent.unwrap_or_default();
+        let changed = is_new || sent.fingerprint != fingerprint;
         // Agents do not need status changes, which they reported themselves. `ASSIGNED` is the
         // exception: the scheduler sets it.
-        let resend = !unchanged || state == TaskState::Assigned as i32;
+        let resend = changed || state == TaskState::Assigned as i32;
         if resend {
             let pending = PendingChange::Task(encoded);
             self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         }
-        let mut unused = BTreeSet::new();
-        if !unchanged {
-            let dependencies = dependencies(task);
-            unused = sent
-                .dependencies
-                .difference(&dependencies)
-                .cloned()
-                .collect();
-            sent = SentTask {
-                fingerprint,
-                dependencies,
-            };
+        if changed {
+            sent.fingerprint = fingerprint;
+            let previous = std::mem::replace(&mut sent.dependencies, dependencies(task));
+            self.release(&id, &(&previous - &sent.dependencies));
+            if live {
+                self.acquire(&id, &sent.dependencies, source)?;
+            }
         }
-        if live && !unchanged {
-            self.acquire(&id, &sent.dependencies, source)?;
-        }
-        let mut released = self.release(&id, &unused);
-        if !live {
-            released |= self.release(&id, &sent.dependencies);
-        }
+        let released = !live && !is_new && self.release(&id, &sent.dependencies);
         self.tasks.insert(id, sent);
         Ok(resend || released)
     }
@@ -161,12 +148,8 @@ impl AssignmentSet {
         source: &impl DependencySource,
     ) -> Result<(), StoreError> {
         let present: HashSet<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
-        let sent_ids = self.tasks.keys();
-        let gone: Vec<Arc<str>> = sent_ids
-            .filter(|id| !present.contains(&***id))
-            .cloned()
-            .collect();
-        for id in gone {
+        let gone = self.tasks.keys().filter(|id| !present.contains(&***id));
+        for id in gone.cloned().collect::<Vec<_>>() {
             self.remove(&id);
         }
         for task in tasks {
@@ -191,29 +174,6 @@ impl AssignmentSet {
                 .map(|(key, pending)| to_wire_change(key, pending))
                 .collect::<Result<_, _>>()?,
         })
-    }
-
-    fn add(
-        &mut self,
-        task: &Arc<Task>,
-        encoded: Vec<u8>,
-        fingerprint: Fingerprint,
-        live: bool,
-        source: &impl DependencySource,
-    ) -> Result<(), StoreError> {
-        let id: Arc<str> = Arc::from(task.id.as_str());
-        let dependencies = dependencies(task);
-        if live {
-            self.acquire(&id, &dependencies, source)?;
-        }
-        let pending = PendingChange::Task(encoded);
-        self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
-        let sent = SentTask {
-            fingerprint,
-            dependencies,
-        };
-        self.tasks.insert(id, sent);
-        Ok(())
     }
 
     /// Adds a task as a user of its dependencies, and queues those that had no user.
@@ -268,9 +228,7 @@ fn fetch(key: &Key, source: &impl DependencySource) -> Result<Option<PendingChan
 /// Returns the secrets and configs that a task references.
 fn dependencies(task: &Task) -> BTreeSet<Key> {
     let mut keys = BTreeSet::new();
-    let Some(spec) = &task.spec else {
-        return keys;
-    };
+    let spec = task.spec();
     for reference in &spec.resource_references {
         let kind = match reference.resource_type() {
             ResourceType::Secret => Kind::Secret,
@@ -279,20 +237,11 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
         };
         keys.insert((kind, Arc::from(reference.resource_id.as_str())));
     }
-    if let Some(Runtime::Container(container)) = &spec.runtime {
-        let secrets = container
-            .secrets
-            .iter()
-            .map(|secret| (Kind::Secret, &secret.secret_id));
-        let configs = container
-            .configs
-            .iter()
-            .map(|config| (Kind::Config, &config.config_id));
-        keys.extend(
-            secrets
-                .chain(configs)
-                .map(|(kind, id)| (kind, Arc::from(id.as_str()))),
-        );
+    for secret in &spec.container().secrets {
+        keys.insert((Kind::Secret, secret.secret_id.as_str().into()));
+    }
+    for config in &spec.container().configs {
+        keys.insert((Kind::Config, config.config_id.as_str().into()));
     }
     keys
 }
@@ -357,31 +306,25 @@ pub async fn start(
     session: OpenStream,
 ) -> Result<Feed<AssignmentsMessage>, DispatcherError> {
     let (set, events) = load(active, &session.node_id, AssignmentSet::default()).await?;
-    let stream = AssignmentStream {
+    let mut stream = AssignmentStream {
         set,
         driver_secrets: DriverSecrets::default(),
         events,
-        batching: BatchTimer::new(active.settings.assignment_events_max),
+        batching: BatchTimer::new(ASSIGNMENT_EVENTS_MAX),
         node_id: Arc::clone(&session.node_id),
         active: Arc::clone(active),
     };
     let (feed_sender, feed) = feed();
-    active.tracker.spawn(run(session, stream, feed_sender));
+    active.tracker.spawn(async move {
+        let error = tokio::select! {
+            biased;
+            () = feed_sender.closed() => return,
+            reason = session.ended() => reason.error(),
+            Err(error) = stream.send_updates(&feed_sender) => error,
+        };
+        feed_sender.end(error);
+    });
     Ok(feed)
-}
-
-async fn run(
-    session: OpenStream,
-    mut stream: AssignmentStream,
-    feed_sender: FeedSender<AssignmentsMessage>,
-) {
-    let error = tokio::select! {
-        biased;
-        () = feed_sender.closed() => return,
-        reason = session.ended() => reason.error(),
-        Err(error) = stream.send_updates(&feed_sender) => error,
-    };
-    feed_sender.end(error);
 }
 
 struct AssignmentStream {
@@ -415,15 +358,25 @@ impl AssignmentStream {
         batch: Result<EventBatch, RecvError>,
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
-        let batch = match batch {
-            Ok(batch) => batch,
-            Err(RecvError::Lagged(_)) => return self.catch_up(feed_sender).await,
-            Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
-        };
-        for change in &batch.changes {
-            if self.apply_change(change)? && self.batching.record_event(&self.active.pacer) {
-                self.send(feed_sender).await?;
+        match batch {
+            Ok(batch) => {
+                for change in &batch.changes {
+                    if self.apply_change(change)? && self.batching.record_event(&self.active.pacer)
+                    {
+                        self.send(feed_sender).await?;
+                    }
+                }
             }
+            Err(RecvError::Lagged(_)) => {
+                // Leave the pacer's queue, so that other streams do not wait for the load.
+                self.batching.reset();
+                let set = std::mem::take(&mut self.set);
+                (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
+                if !self.set.pending.is_empty() {
+                    self.send(feed_sender).await?;
+                }
+            }
+            Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
         }
         Ok(())
     }
@@ -440,21 +393,6 @@ impl AssignmentStream {
             Action::Update if is_on_node => Ok(self.set.update(task, &self.active.store)?),
             Action::Update | Action::Remove => Ok(self.set.remove(&task.id)),
         }
-    }
-
-    /// Resubscribes and sends the missed changes as one message.
-    async fn catch_up(
-        &mut self,
-        feed_sender: &FeedSender<AssignmentsMessage>,
-    ) -> Result<(), DispatcherError> {
-        // Leave the pacer's queue, so that other streams do not wait for the load.
-        self.batching.reset();
-        let set = std::mem::take(&mut self.set);
-        (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
-        if !self.set.pending.is_empty() {
-            self.send(feed_sender).await?;
-        }
-        Ok(())
     }
 
     async fn send(
@@ -478,10 +416,8 @@ impl AssignmentStream {
         };
         loop {
             let counters = &self.active.counters;
-            add(&counters.assignment_messages, 1);
-            add(&counters.assignment_bytes, message.encoded_len());
-            add(&counters.assignment_changes, message.changes.len());
-            // `run` handles a closed receiver.
+            counters.assignment_bytes.add(message.encoded_len());
+            // `start` handles a closed receiver.
             if !feed_sender.send(message).await || deferred.is_empty() {
                 return Ok(());
             }
@@ -509,7 +445,7 @@ impl AssignmentStream {
                 "splitting assignments for an old Engine"
             );
             let can_wait = |change: &mut AssignmentChange| match item_of(change) {
-                Some(Item::Task(task)) => observed_state(task) == TaskState::Assigned as i32,
+                Some(Item::Task(task)) => task.status().state == TaskState::Assigned as i32,
                 _ => true,
             };
             return message.changes.extract_if(.., can_wait).collect();
@@ -615,6 +551,7 @@ impl DependencySource for Store {
 mod tests {
 
     use super::*;
+    use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
         ConfigReference, ContainerSpec, Meta, ResourceReference, SecretReference, SecretSpec,
         TaskSpec, TaskStatus, Version,
@@ -841,7 +778,7 @@ mod tests {
             // After status-only updates: assigned tasks are resent, and dependencies used only by
             // terminal tasks are removed.
             for task in &tasks {
-                let state = TaskState::try_from(observed_state(task)).unwrap();
+                let state = TaskState::try_from(task.status().state).unwrap();
                 let relevant = update(&mut set, &with_state(task, state));
                 assert_eq!(
                     relevant,
@@ -863,7 +800,7 @@ mod tests {
 
             // After deletion: everything the agent could hold is removed.
             for task in &tasks {
-                let sent = observed_state(task) >= TaskState::Assigned as i32;
+                let sent = task.status().state >= TaskState::Assigned as i32;
                 assert_eq!(set.remove(&task.id), sent);
             }
             let mut expected = Vec::new();

@@ -1,8 +1,7 @@
-//! Dispatcher counters for metrics and inspection.
+//! Dispatcher counters for metrics.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use crate::storage::metrics::{LatencyHistogram, histogram};
 
@@ -13,59 +12,30 @@ pub(super) static SCHEDULING_DELAY: LatencyHistogram = LazyLock::new(|| {
     )
 });
 
-macro_rules! counters {
-    ($($(#[$doc:meta])* $name:ident),+ $(,)?) => {
-        /// Totals since the process started, across leadership terms.
-        #[derive(Debug, Default)]
-        pub struct Counters { $($(#[$doc])* pub(super) $name: AtomicU64),+ }
-
-        /// A snapshot of the counters.
-        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-        pub struct Totals { $($(#[$doc])* pub $name: u64),+ }
-
-        impl Counters {
-            /// Reads all counters. The snapshot is not atomic.
-            pub fn totals(&self) -> Totals {
-                Totals { $($name: self.$name.load(Ordering::Relaxed)),+ }
-            }
-        }
-    };
-}
-
-counters!(
+/// Totals since the process started, across leadership terms.
+#[derive(Default)]
+pub struct Counters {
     /// Accepted registrations and resumed sessions.
-    registrations,
+    pub registrations: Counter,
     /// Registrations rejected by the rate limit.
-    registrations_refused,
+    pub registrations_refused: Counter,
     /// Nodes marked down after a heartbeat timeout.
-    heartbeat_timeouts,
-    /// Accepted heartbeats.
-    heartbeats,
+    pub heartbeat_timeouts: Counter,
     /// Accepted task status reports.
-    task_reports,
-    /// Batches of status updates written to the store.
-    batches,
-    /// Objects in those batches.
-    batch_objects,
-    /// Time spent writing those batches, in microseconds.
-    batch_micros,
-    /// Assignment messages sent.
-    assignment_messages,
-    /// Changes in those messages.
-    assignment_changes,
-    /// The encoded size of those messages.
-    assignment_bytes,
-);
-
-impl Counters {
-    pub(super) fn record_batch(&self, objects: usize, elapsed: Duration) {
-        add(&self.batches, 1);
-        add(&self.batch_objects, objects);
-        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        self.batch_micros.fetch_add(micros, Ordering::Relaxed);
-    }
+    pub task_reports: Counter,
+    /// The encoded size of the assignment messages sent.
+    pub assignment_bytes: Counter,
 }
 
-pub(super) fn add(counter: &AtomicU64, count: usize) {
-    counter.fetch_add(count as u64, Ordering::Relaxed);
+#[derive(Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    pub(super) fn add(&self, count: usize) {
+        self.0.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
 }

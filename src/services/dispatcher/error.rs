@@ -33,7 +33,8 @@ pub enum DispatcherError {
     ForeignTask,
     /// The caller has no certificate. Repeats the authorization layer's check, as defence in depth.
     #[error(
-        "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = no client certificates in request"
+        "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
+         no client certificates in request"
     )]
     Anonymous,
     #[error("session of node {node_id} already has {open} open streams")]
@@ -58,10 +59,9 @@ pub enum DispatcherError {
     Decode(#[from] prost::DecodeError),
 }
 
-impl DispatcherError {
-    /// Returns the gRPC code.
-    pub fn code(&self) -> Code {
-        match self {
+impl From<DispatcherError> for Status {
+    fn from(error: DispatcherError) -> Status {
+        let code = match error {
             DispatcherError::Stopped | DispatcherError::MustDisconnect => Code::Aborted,
             DispatcherError::NotRegistered | DispatcherError::NodeNotFound => Code::NotFound,
             DispatcherError::SessionInvalid
@@ -75,12 +75,7 @@ impl DispatcherError {
             DispatcherError::VolumesUnsupported => Code::Unimplemented,
             DispatcherError::Store(StoreError::Closed) => Code::Aborted,
             DispatcherError::Store(_) | DispatcherError::Decode(_) => Code::Internal,
-        }
-    }
-}
-
-impl From<DispatcherError> for Status {
-    fn from(error: DispatcherError) -> Status {
-        Status::new(error.code(), error.to_string())
+        };
+        Status::new(code, error.to_string())
     }
 }

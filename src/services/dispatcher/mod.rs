@@ -54,7 +54,6 @@ use active::ActiveTerm;
 use counters::Counters;
 use error::DispatcherError;
 
-pub use counters::Totals;
 pub use error::FOREIGN_TASK;
 pub use settings::Settings;
 
@@ -65,16 +64,12 @@ pub const MANAGER_WEIGHT: i64 = 10;
 /// clone.
 #[derive(Clone)]
 pub struct Dispatcher {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
-    settings: Settings,
+    settings: Arc<Settings>,
     managers: watch::Receiver<Vec<WeightedPeer>>,
     counters: Arc<Counters>,
-    active: ArcSwapOption<ActiveTerm>,
+    active: Arc<ArcSwapOption<ActiveTerm>>,
     /// Held for the duration of a leadership term.
-    running: tokio::sync::Mutex<()>,
+    running: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Dispatcher {
@@ -83,13 +78,11 @@ impl Dispatcher {
     pub fn new(settings: Settings, managers: watch::Receiver<Vec<WeightedPeer>>) -> Dispatcher {
         std::sync::LazyLock::force(&counters::SCHEDULING_DELAY);
         Dispatcher {
-            shared: Arc::new(Shared {
-                settings,
-                managers,
-                counters: Arc::default(),
-                active: ArcSwapOption::empty(),
-                running: tokio::sync::Mutex::new(()),
-            }),
+            settings: Arc::new(settings),
+            managers,
+            counters: Arc::default(),
+            active: Arc::default(),
+            running: Arc::default(),
         }
     }
 
@@ -111,22 +104,14 @@ impl Dispatcher {
         )
     }
 
-    /// Returns the counters since the process started.
-    pub fn totals(&self) -> Totals {
-        self.shared.counters.totals()
+    pub fn counters(&self) -> &Counters {
+        &self.counters
     }
 
     /// Returns the number of nodes with a session, or `None` if this manager is not the leader.
     pub fn registered_count(&self) -> Option<usize> {
-        let active = self.shared.active.load_full()?;
+        let active = self.active.load_full()?;
         Some(active.registry.lock().registered_count())
-    }
-
-    /// Returns a node's session state and history.
-    #[cfg(test)]
-    pub fn node_report(&self, node_id: &str) -> Option<registry::NodeReport> {
-        let active = self.shared.active.load_full()?;
-        active.registry.lock().report(node_id, Instant::now())
     }
 
     /// Lets nodes that lose their session reconnect at any time in the next `grace`, without being
@@ -162,48 +147,47 @@ impl Dispatcher {
     }
 
     fn active(&self) -> Result<Arc<ActiveTerm>, DispatcherError> {
-        let active = self.shared.active.load_full();
+        let active = self.active.load_full();
         active
             .filter(|active| !active.cancel.is_cancelled())
             .ok_or(DispatcherError::Stopped)
     }
 
     async fn run_term(self, term: Term, ready: Ready) -> anyhow::Result<()> {
-        let Ok(_running) = self.shared.running.try_lock() else {
+        let Ok(_running) = self.running.try_lock() else {
             bail!("dispatcher is already running");
         };
-        let shared = &self.shared;
         let (active, events, nodes) = ActiveTerm::load(
             &term,
-            shared.settings.clone(),
-            shared.managers.clone(),
-            Arc::clone(&shared.counters),
+            self.settings.clone(),
+            self.managers.clone(),
+            Arc::clone(&self.counters),
         )?;
         // The guard also stops serving if this future is dropped or panics.
         let guard = ServingGuard {
-            shared,
+            serving: &self.active,
             active: &active,
         };
         let start_serving = || {
-            shared.active.store(Some(Arc::clone(&active)));
+            self.active.store(Some(Arc::clone(&active)));
             ready.loaded();
         };
         let result = active.run(events, nodes, start_serving).await;
         drop(guard);
-        active.shut_down().await;
+        active.wait_for_handlers().await;
         result
     }
 }
 
-/// A guard that rejects new calls and cancels pending ones when dropped.
+/// A guard that rejects new calls, cancels pending ones and ends all sessions when dropped.
 struct ServingGuard<'a> {
-    shared: &'a Shared,
+    serving: &'a ArcSwapOption<ActiveTerm>,
     active: &'a ActiveTerm,
 }
 
 impl Drop for ServingGuard<'_> {
     fn drop(&mut self) {
-        self.shared.active.store(None);
+        self.serving.store(None);
         self.active.cancel.cancel();
         self.active.registry.lock().end_all();
     }

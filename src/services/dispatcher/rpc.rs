@@ -8,10 +8,9 @@ use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::active::ActiveTerm;
-use super::counters::add;
 use super::error::DispatcherError;
 use super::feed::Feed;
-use super::registry::session::OpenStream;
+use super::registry::session::LiveSession;
 use super::session::{self, Registration};
 use super::settings::{STATUS_BYTES_MAX, STATUS_TEXT_BYTES_MAX};
 use super::writes::{NodeUpdate, TaskReport};
@@ -27,20 +26,21 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 
-/// Returns the authenticated caller, which must have a node ID.
-fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
-    let caller = Caller::of(request)?;
-    if caller.node_id.is_empty() {
-        return Err(DispatcherError::Anonymous.into());
+impl Dispatcher {
+    /// Returns the authenticated caller, which must have a node ID, and the current term.
+    fn accept<T>(&self, request: &Request<T>) -> Result<(Caller, Arc<ActiveTerm>), Status> {
+        let caller = Caller::of(request)?;
+        if caller.node_id.is_empty() {
+            return Err(DispatcherError::Anonymous.into());
+        }
+        Ok((caller, self.active()?))
     }
-    Ok(caller)
 }
 
 impl ActiveTerm {
-    /// Reserves a stream in the caller's session.
-    fn open_stream(&self, node_id: &str, session_id: &str) -> Result<OpenStream, DispatcherError> {
-        let session = self.registry.lock().session(node_id, session_id)?;
-        session.open_stream(self.settings.session_streams_max)
+    /// Returns the caller's session.
+    fn session(&self, caller: &Caller, id: &str) -> Result<Arc<LiveSession>, DispatcherError> {
+        self.registry.lock().session(&caller.node_id, id)
     }
 
     /// Validates status updates. Skips those without a status or for a deleted task, so that the
@@ -70,26 +70,6 @@ impl ActiveTerm {
             }
             Ok(reports)
         })
-    }
-
-    async fn update_task_status(
-        &self,
-        node_id: &str,
-        request: UpdateTaskStatusRequest,
-    ) -> Result<(), DispatcherError> {
-        let session = self.registry.lock().session(node_id, &request.session_id)?;
-        let reports = self.validate_reports(&session.node_id, request.updates)?;
-        let count = reports.len();
-        let queued = async {
-            tokio::select! {
-                biased;
-                reason = session.ended() => Err(reason.error()),
-                queued = self.writer.report_tasks(reports) => queued,
-            }
-        };
-        self.tracker.track_future(queued).await?;
-        add(&self.counters.task_reports, count);
-        Ok(())
     }
 }
 
@@ -132,15 +112,14 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<SessionRequest>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let caller = caller(&request)?;
-        let active = self.active()?;
+        let (caller, active) = self.accept(&request)?;
         let request = request.into_inner();
         let registration = {
             let managers = active.managers.borrow();
             Registration::new(&caller, request.session_id, request.description, &managers)?
         };
         let session = active.open_session(registration).await?;
-        let stream = session.open_stream(active.settings.session_streams_max)?;
+        let stream = session.open_stream()?;
         Ok(Response::new(session::start(&active, stream).await?))
     }
 
@@ -148,8 +127,7 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        let caller = caller(&request)?;
-        let active = self.active()?;
+        let (caller, active) = self.accept(&request)?;
         let period = active.jittered_period();
         let deadline = active.heartbeat_deadline(period);
         let session_id = &request.get_ref().session_id;
@@ -159,7 +137,6 @@ impl DispatcherApi for Dispatcher {
             }
             Ok(())
         })?;
-        add(&active.counters.heartbeats, 1);
         Ok(Response::new(HeartbeatResponse {
             period: Some(time::from_std(period)),
         }))
@@ -169,10 +146,18 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<UpdateTaskStatusRequest>,
     ) -> Result<Response<UpdateTaskStatusResponse>, Status> {
-        let caller = caller(&request)?;
-        let active = self.active()?;
+        let (caller, active) = self.accept(&request)?;
         let request = request.into_inner();
-        active.update_task_status(&caller.node_id, request).await?;
+        let session = active.session(&caller, &request.session_id)?;
+        let reports = active.validate_reports(&session.node_id, request.updates)?;
+        let count = reports.len();
+        let _tracked = active.tracker.token();
+        tokio::select! {
+            biased;
+            reason = session.ended() => return Err(reason.error().into()),
+            queued = active.writer.report_tasks(reports) => queued?,
+        }
+        active.counters.task_reports.add(count);
         Ok(Response::new(UpdateTaskStatusResponse {}))
     }
 
@@ -180,13 +165,8 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<UpdateVolumeStatusRequest>,
     ) -> Result<Response<UpdateVolumeStatusResponse>, Status> {
-        let caller = caller(&request)?;
-        let active = self.active()?;
-        let session_id = &request.get_ref().session_id;
-        active
-            .registry
-            .lock()
-            .session(&caller.node_id, session_id)?;
+        let (caller, active) = self.accept(&request)?;
+        active.session(&caller, &request.get_ref().session_id)?;
         Err(DispatcherError::VolumesUnsupported.into())
     }
 
@@ -194,9 +174,9 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<TasksRequest>,
     ) -> Result<Response<Self::TasksStream>, Status> {
-        let caller = caller(&request)?;
-        let active = self.active()?;
-        let stream = active.open_stream(&caller.node_id, &request.get_ref().session_id)?;
+        let (caller, active) = self.accept(&request)?;
+        let session = active.session(&caller, &request.get_ref().session_id)?;
+        let stream = session.open_stream()?;
         Ok(Response::new(task_stream::start(&active, stream)?))
     }
 
@@ -204,9 +184,9 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<AssignmentsRequest>,
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
-        let caller = caller(&request)?;
-        let active = self.active()?;
-        let stream = active.open_stream(&caller.node_id, &request.get_ref().session_id)?;
+        let (caller, active) = self.accept(&request)?;
+        let session = active.session(&caller, &request.get_ref().session_id)?;
+        let stream = session.open_stream()?;
         Ok(Response::new(assignments::start(&active, stream).await?))
     }
 }

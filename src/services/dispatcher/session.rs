@@ -7,7 +7,8 @@
 //! manager list is never empty and has only usable addresses, because agents replace their list
 //! with it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -15,13 +16,11 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 
 use super::active::{ActiveTerm, ClusterInfo};
-use super::counters::add;
 use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
-use super::registry::RateLimit;
 use super::registry::duplicate_node::MESSAGE_DUPLICATE;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
-use super::settings::DESCRIPTION_BYTES_MAX;
+use super::settings::{AGENT_TIMEOUT, DESCRIPTION_BYTES_MAX};
 use super::writes::NodeUpdate;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
@@ -40,7 +39,7 @@ pub async fn start(
         result = managers.wait_for(|managers| !usable_managers(managers).is_empty()) => {
             result.map_err(|_| DispatcherError::ManagersUnknown)?;
         }
-        () = tokio::time::sleep(active.settings.write_wait_max) => {
+        () = tokio::time::sleep(AGENT_TIMEOUT) => {
             return Err(DispatcherError::ManagersUnknown);
         }
     }
@@ -75,7 +74,7 @@ async fn run(
             EndReason::Stopped => DispatcherError::MustDisconnect,
             EndReason::Replaced | EndReason::Expired | EndReason::Removed => reason.error(),
         },
-        error = stream.send_updates(&feed_sender) => error,
+        Err(error) = stream.send_updates(&feed_sender) => error,
     };
     if matches!(error, DispatcherError::MustDisconnect) {
         stream.update_cluster();
@@ -110,29 +109,31 @@ impl SessionStream {
     }
 
     /// Sends the message initially and after each change, until an error occurs.
-    async fn send_updates(&mut self, feed_sender: &FeedSender<SessionMessage>) -> DispatcherError {
-        loop {
-            if !feed_sender.send(self.message()).await {
-                return DispatcherError::Stopped;
-            }
-            let mut changed = false;
-            while !changed {
-                changed = match self.next_change().await {
-                    Ok(changed) => changed,
-                    Err(error) => return error,
-                };
-            }
+    async fn send_updates(
+        &mut self,
+        feed_sender: &FeedSender<SessionMessage>,
+    ) -> Result<Infallible, DispatcherError> {
+        while feed_sender.send(self.message()).await {
+            self.wait_for_change().await?;
         }
+        Err(DispatcherError::Stopped)
     }
 
-    /// Waits for an event from any source. Returns whether the message changed.
-    async fn next_change(&mut self) -> Result<bool, DispatcherError> {
-        tokio::select! {
-            // A dropped sender only disables its branch.
-            Ok(()) = self.cluster_changes.changed() => Ok(self.update_cluster()),
-            Ok(()) = self.manager_changes.changed() => Ok(self.update_managers()),
-            batch = self.node_changes.recv() => self.update_node(batch),
+    /// Applies events until the message has changed.
+    async fn wait_for_change(&mut self) -> Result<(), DispatcherError> {
+        let mut changed = false;
+        while !changed {
+            changed = tokio::select! {
+                // A dropped sender only disables its branch.
+                Ok(()) = self.cluster_changes.changed() => self.update_cluster(),
+                Ok(()) = self.manager_changes.changed() => self.update_managers(),
+                batch = self.node_changes.recv() => {
+                    let node = self.latest_node(batch)?;
+                    std::mem::replace(&mut self.node, node) != self.node
+                }
+            };
         }
+        Ok(())
     }
 
     /// Takes the latest cluster info. Returns whether the message changed.
@@ -152,31 +153,25 @@ impl SessionStream {
         true
     }
 
-    /// Takes the latest node object. Returns whether it changed.
-    fn update_node(
+    /// Returns the node as of `batch`. The registry ends the session of a removed node.
+    fn latest_node(
         &mut self,
         batch: Result<EventBatch, RecvError>,
-    ) -> Result<bool, DispatcherError> {
-        let node = match batch {
+    ) -> Result<Arc<Node>, DispatcherError> {
+        match batch {
             Ok(batch) => {
                 let mut changes = batch.changes.iter().rev();
                 let latest = changes.find(|change| change.action != Action::Remove);
-                latest.and_then(|change| change.get::<Node>().cloned())
+                let latest = latest.and_then(|change| change.get::<Node>());
+                Ok(latest.unwrap_or(&self.node).clone())
             }
             Err(RecvError::Lagged(_)) => {
                 let (node, events) = read_and_watch_node(&self.store, &self.node.id)?;
                 self.node_changes = events;
-                Some(node)
+                Ok(node)
             }
-            Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
-        };
-        // The registry ends the session of a removed node.
-        let Some(node) = node else {
-            return Ok(false);
-        };
-        let changed = self.node != node;
-        self.node = node;
-        Ok(changed)
+            Err(RecvError::Closed) => Err(DispatcherError::Stopped),
+        }
     }
 }
 
@@ -192,10 +187,9 @@ fn read_and_watch_node(
 /// Returns the managers whose address is neither empty nor a wildcard such as `0.0.0.0`.
 fn usable_managers(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
     let usable = |manager: &&WeightedPeer| {
-        manager.peer.as_ref().is_some_and(|peer| {
-            let unspecified = |addr: SocketAddr| IpAddr::is_unspecified(&addr.ip());
-            !peer.addr.is_empty() && !peer.addr.parse().is_ok_and(unspecified)
-        })
+        let addr = &manager.peer().addr;
+        let unspecified = |addr: SocketAddr| addr.ip().is_unspecified();
+        !addr.is_empty() && !addr.parse().is_ok_and(unspecified)
     };
     managers.iter().filter(usable).cloned().collect()
 }
@@ -223,9 +217,7 @@ impl Registration {
         description: Option<NodeDescription>,
         managers: &[WeightedPeer],
     ) -> Result<Registration, DispatcherError> {
-        let bytes = description
-            .as_ref()
-            .map_or(0, |description| description.encoded_len());
+        let bytes = description.as_ref().map_or(0, NodeDescription::encoded_len);
         if bytes > DESCRIPTION_BYTES_MAX {
             return Err(DispatcherError::TooLarge {
                 what: format!("description of node {}", caller.node_id),
@@ -237,15 +229,12 @@ impl Registration {
             Some(addr) => Some(addr.ip().to_canonical().to_string()),
             None => advertised_host(&caller.node_id, managers),
         };
+        let peer = caller.remote_addr.map(|addr| addr.to_string());
         Ok(Registration {
             node_id: caller.node_id.clone(),
             session_id,
             description,
-            peer: caller
-                .remote_addr
-                .as_ref()
-                .map(SocketAddr::to_string)
-                .or(host.clone()),
+            peer: peer.or(host.clone()),
             host,
             forwarder: caller.forwarded_by.clone(),
         })
@@ -267,22 +256,19 @@ impl ActiveTerm {
         registration: Registration,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = registration.node_id.clone();
-        let active = Arc::clone(self);
-        let registered = async move {
-            let permits = Arc::clone(&active.registrations);
-            let permit = permits
-                .acquire_owned()
-                .await
-                .map_err(|_| DispatcherError::Stopped)?;
-            let tracker = active.tracker.clone();
-            let work = tracker.spawn(active.register(registration, permit));
+        let registered = async {
+            let permit = Arc::clone(&self.registrations).acquire_owned().await;
+            let permit = permit.map_err(|_| DispatcherError::Stopped)?;
+            let work = self
+                .tracker
+                .spawn(Arc::clone(self).register(registration, permit));
             work.await.map_err(|_| DispatcherError::Stopped)?
         };
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(DispatcherError::Stopped),
             result = registered => result,
-            () = tokio::time::sleep(self.settings.write_wait_max) => {
+            () = tokio::time::sleep(AGENT_TIMEOUT) => {
                 Err(DispatcherError::Busy(format!("registration of node {node_id}")))
             }
         }
@@ -300,35 +286,28 @@ impl ActiveTerm {
         let (request_number, resumes) = self.admit(&registration)?;
         let update = match self.duplicate_host(&registration).filter(|_| !resumes) {
             None => NodeUpdate {
-                state: NodeState::Ready,
                 addr: registration.host.clone(),
                 description: registration.description.clone(),
-                ..Default::default()
+                ..NodeUpdate::ready()
             },
             Some(duplicate_host) => {
                 let from = &registration.host;
                 tracing::error!(node_id, from, duplicate_host, "node is {MESSAGE_DUPLICATE}");
-                NodeUpdate {
-                    state: NodeState::Ready,
-                    message: MESSAGE_DUPLICATE,
-                    ..Default::default()
-                }
+                NodeUpdate::new(NodeState::Ready, MESSAGE_DUPLICATE)
             }
         };
-        let written = self.writer.update_node_with_ack(Arc::from(node_id), update);
+        let written = self.writer.update_node_with_ack(node_id, update);
         let written = tokio::select! {
             biased;
             () = self.cancel.cancelled() => return Err(DispatcherError::Stopped),
             written = written => written.map_err(|_| DispatcherError::Stopped)?,
         };
-        if let Err(error) = written {
-            if matches!(error, DispatcherError::NodeNotFound) {
-                self.registry.lock().remove(node_id);
-            }
-            return Err(error);
+        if matches!(written, Err(DispatcherError::NodeNotFound)) {
+            self.registry.lock().remove(node_id);
         }
+        written?;
         let session = self.establish_session(&registration, request_number, resumes)?;
-        add(&self.counters.registrations, 1);
+        self.counters.registrations.add(1);
         Ok(session)
     }
 
@@ -342,24 +321,19 @@ impl ActiveTerm {
     /// resumes the current session, which is exempt from the rate limit.
     fn admit(&self, registration: &Registration) -> Result<(u64, bool), DispatcherError> {
         let deadline = self.heartbeat_deadline(self.jittered_period());
-        let limit = RateLimit {
-            count: self.settings.rate_limit_count,
-            period: self.settings.rate_limit_period,
-        };
+        let period = self.settings.rate_limit_period;
         let node_id = registration.node_id.as_str();
         self.with_registry(|registry| {
             let request_number = registry.next_request_number();
-            if registry
+            let resumes = registry
                 .heartbeat(node_id, &registration.session_id, deadline)
-                .is_ok()
-            {
-                return Ok((request_number, true));
+                .is_ok();
+            if !resumes {
+                registry
+                    .admit(node_id, Instant::now(), period, deadline)
+                    .inspect_err(|_| self.counters.registrations_refused.add(1))?;
             }
-            let admitted = registry.admit(node_id, Instant::now(), limit, deadline);
-            if admitted.is_err() {
-                add(&self.counters.registrations_refused, 1);
-            }
-            admitted.map(|()| (request_number, false))
+            Ok((request_number, resumes))
         })
     }
 

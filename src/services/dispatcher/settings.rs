@@ -16,10 +16,11 @@ const JITTER_MAX: Duration = Duration::from_millis(500);
 
 /// Bounds of the configured period. The minimum limits 10,000 agents to 100,000 heartbeats per
 /// second; the maximum prevents deadline overflow.
-const HEARTBEAT_PERIOD_BOUNDS: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(86_400));
+const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(100);
+const HEARTBEAT_PERIOD_MAX: Duration = Duration::from_secs(86_400);
 
-/// Time after which an agent abandons a heartbeat, a dial or a registration.
+/// Time after which an agent abandons a heartbeat, a dial or a registration. It also bounds the
+/// wait to queue a status report or to complete a registration.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time that an agent may need to fail over from a hung manager, whatever the heartbeat period: a
@@ -42,35 +43,26 @@ pub const STATUS_TEXT_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of an encoded node description, which must fit in a raft entry with its node.
 pub const DESCRIPTION_BYTES_MAX: usize = 1024 * 1024;
 
+/// Number of heartbeat periods without a heartbeat after which a node is marked down.
+pub const GRACE_PERIODS: u32 = 3;
+/// The same for a node that has not registered since leadership changed.
+pub const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
+
+/// Registrations allowed per node within [`Settings::rate_limit_period`].
+pub const RATE_LIMIT_COUNT: u32 = 3;
+
+/// Number of relevant events that triggers an immediate assignment message.
+pub const ASSIGNMENT_EVENTS_MAX: usize = 100;
+
 /// Dispatcher settings. Defaults follow SwarmKit where it has an equivalent.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Number of heartbeat periods without a heartbeat after which a node is marked down.
-    pub grace_periods: u32,
-    /// The same for a node that has not registered since leadership changed.
-    pub grace_periods_after_election: u32,
-    /// Registrations allowed per node within [`Settings::rate_limit_period`].
-    pub rate_limit_count: u32,
-    /// The count resets this long after the last accepted registration. Zero disables the limit.
+    /// Time without a registration after which a node's count resets. Zero disables the limit.
     pub rate_limit_period: Duration,
     /// Time after which a down node's tasks are orphaned.
     pub orphan_tasks_after: Duration,
-    /// Maximum batching delay for status writes.
-    pub write_interval: Duration,
-    /// Number of queued task or node writes that triggers an immediate flush.
-    pub write_items_max: usize,
-    /// Queue limits for status reports, above which callers wait.
+    /// Number of queued status reports above which callers wait.
     pub queued_reports_max: usize,
-    pub queued_report_bytes_max: usize,
-    /// Maximum wait to queue a status report or to complete a registration. Agents abandon a
-    /// session request after 5 s.
-    pub write_wait_max: Duration,
-    /// Maximum number of concurrent registrations.
-    pub registrations_max: usize,
-    /// Number of relevant events that triggers an immediate assignment message.
-    pub assignment_events_max: usize,
-    /// Maximum open streams per session. An agent uses two, and briefly four when reconnecting.
-    pub session_streams_max: usize,
     /// Plugins that provide the values of driver secrets.
     pub secret_drivers: SecretDrivers,
 }
@@ -78,19 +70,9 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Settings {
-            grace_periods: 3,
-            grace_periods_after_election: 6,
-            rate_limit_count: 3,
             rate_limit_period: Duration::from_secs(8),
             orphan_tasks_after: Duration::from_secs(24 * 60 * 60),
-            write_interval: Duration::from_millis(100),
-            write_items_max: 10_000,
             queued_reports_max: 40_000,
-            queued_report_bytes_max: 64 * 1024 * 1024,
-            write_wait_max: Duration::from_secs(5),
-            registrations_max: 2_000,
-            assignment_events_max: 100,
-            session_streams_max: 8,
             secret_drivers: SecretDrivers::default(),
         }
     }
@@ -103,8 +85,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
     if period.is_zero() {
         return DEFAULT_HEARTBEAT_PERIOD;
     }
-    let (lowest, highest) = HEARTBEAT_PERIOD_BOUNDS;
-    period.clamp(lowest, highest)
+    period.clamp(HEARTBEAT_PERIOD_MIN, HEARTBEAT_PERIOD_MAX)
 }
 
 /// Returns the duration in the node's [`HEARTBEAT_GRACE_LABEL`], or zero.
@@ -133,9 +114,9 @@ impl PeriodInUse {
     }
 
     /// Records the configured period and returns the shortest one in use.
-    pub fn update(&mut self, configured: Duration, grace_periods: u32, now: Instant) -> Duration {
+    pub fn update(&mut self, configured: Duration, now: Instant) -> Duration {
         if configured != self.configured {
-            self.propagated_at = now + self.configured * grace_periods;
+            self.propagated_at = now + self.configured * GRACE_PERIODS;
             self.shortest = self.shortest.min(configured);
             self.configured = configured;
         } else if now >= self.propagated_at {

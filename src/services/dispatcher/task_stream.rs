@@ -3,6 +3,7 @@
 //! It carries no secrets or configs. Current agents use it only if `Assignments` is unavailable.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -13,7 +14,7 @@ use super::batching::BatchTimer;
 use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
-use super::writes::observed_state;
+use super::settings::ASSIGNMENT_EVENTS_MAX;
 use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
@@ -22,58 +23,45 @@ pub fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
 ) -> Result<Feed<TasksMessage>, DispatcherError> {
-    let mut stream = TaskStream::watch(active, &session.node_id);
+    let mut stream = TaskStream {
+        active: Arc::clone(active),
+        node_id: Arc::clone(&session.node_id),
+        sent: HashMap::new(),
+    };
+    // Subscribing before reading ensures that no change is missed.
+    let events = stream.watch();
     let first = stream.read()?;
     let (feed_sender, feed) = feed();
-    active
-        .tracker
-        .spawn(run(session, stream, first, feed_sender));
+    active.tracker.spawn(async move {
+        let error = tokio::select! {
+            biased;
+            () = feed_sender.closed() => return,
+            reason = session.ended() => reason.error(),
+            Err(error) = stream.send_updates(first, events, &feed_sender) => error,
+        };
+        feed_sender.end(error);
+    });
     Ok(feed)
-}
-
-async fn run(
-    session: OpenStream,
-    mut stream: TaskStream,
-    first: TasksMessage,
-    feed_sender: FeedSender<TasksMessage>,
-) {
-    let error = tokio::select! {
-        biased;
-        () = feed_sender.closed() => return,
-        reason = session.ended() => reason.error(),
-        error = stream.send_updates(first, &feed_sender) => error,
-    };
-    feed_sender.end(error);
 }
 
 struct TaskStream {
     active: Arc<ActiveTerm>,
     node_id: Arc<str>,
-    events: Subscription,
-    batching: BatchTimer,
     /// The tasks of the last message.
     sent: HashMap<String, Fingerprint>,
 }
 
 impl TaskStream {
-    /// Subscribes to the node's tasks. Subscribing before reading ensures that no change is missed.
-    fn watch(active: &Arc<ActiveTerm>, node_id: &Arc<str>) -> TaskStream {
-        TaskStream {
-            events: active
-                .store
-                .watch(&[Interest::TaskNode(node_id.to_string())]),
-            batching: BatchTimer::new(active.settings.assignment_events_max),
-            sent: HashMap::new(),
-            node_id: Arc::clone(node_id),
-            active: Arc::clone(active),
-        }
+    fn watch(&self) -> Subscription {
+        let interest = Interest::TaskNode(self.node_id.to_string());
+        self.active.store.watch(&[interest])
     }
 
     /// Reads the node's assigned tasks and records them as sent.
     fn read(&mut self) -> Result<TasksMessage, DispatcherError> {
         let by_node = By::NodeId(self.node_id.to_string());
         let mut tasks = self.active.store.view(|tx| tx.find::<Task>(by_node))?;
-        tasks.retain(|task| observed_state(task) >= TaskState::Assigned as i32);
+        tasks.retain(|task| task.status().state >= TaskState::Assigned as i32);
         self.sent = tasks
             .iter()
             .map(|task| (task.id.clone(), fingerprint(&task.encode_to_vec())))
@@ -86,34 +74,30 @@ impl TaskStream {
     async fn send_updates(
         &mut self,
         first: TasksMessage,
+        mut events: Subscription,
         feed_sender: &FeedSender<TasksMessage>,
-    ) -> DispatcherError {
-        // `run` handles a closed receiver.
+    ) -> Result<Infallible, DispatcherError> {
+        let mut batching = BatchTimer::new(ASSIGNMENT_EVENTS_MAX);
+        // `start` handles a closed receiver.
         feed_sender.send(first).await;
         loop {
             let due = tokio::select! {
                 biased;
-                () = self.batching.due() => true,
-                batch = self.events.recv() => match batch {
-                    Ok(batch) => {
-                        let relevant = batch.changes.iter().filter(|change| self.is_relevant(change));
-                        let count = relevant.count();
-                        let pacer = &self.active.pacer;
-                        (0..count).fold(false, |due, _| self.batching.record_event(pacer) || due)
-                    }
+                () = batching.due() => true,
+                batch = events.recv() => match batch {
+                    Ok(batch) => batch.changes.iter().any(|change| {
+                        self.is_relevant(change) && batching.record_event(&self.active.pacer)
+                    }),
                     Err(RecvError::Lagged(_)) => {
-                        self.events = TaskStream::watch(&self.active, &self.node_id).events;
+                        events = self.watch();
                         true
                     }
-                    Err(RecvError::Closed) => return DispatcherError::Stopped,
+                    Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
                 },
             };
             if due {
-                self.batching.reset();
-                match self.read() {
-                    Ok(message) => feed_sender.send(message).await,
-                    Err(error) => return error,
-                };
+                batching.reset();
+                feed_sender.send(self.read()?).await;
             }
         }
     }
@@ -124,7 +108,7 @@ impl TaskStream {
         };
         let sent = self.sent.get(&task.id);
         let is_on_node = task.node_id.as_str() == &*self.node_id && change.action != Action::Remove;
-        let state = observed_state(task);
+        let state = task.status().state;
         if !is_on_node || state < TaskState::Assigned as i32 {
             return sent.is_some();
         }

@@ -1,7 +1,7 @@
 //! Batched writes of node and task statuses.
 //!
 //! After an idle period the first report is written immediately. Later ones are batched for as long
-//! as the previous write took, up to [`Settings::write_interval`]. Reports for the same object are
+//! as the previous write took, up to [`BATCH_DELAY_MAX`]. Reports for the same object are
 //! merged, and callers wait when too many task reports are queued.
 //!
 //! Writes that fail transiently stay queued. The queue is dropped when the leadership term ends,
@@ -18,15 +18,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::counters::Counters;
 use super::error::DispatcherError;
 use super::registry::Registry;
-use super::settings::Settings;
-use super::writes::{NodeUpdate, Outcome, TaskReport, Write, WriteContext, observed_state};
+use super::settings::AGENT_TIMEOUT;
+use super::writes::{NodeUpdate, Outcome, TaskReport, Write, WriteContext};
 use crate::api::time;
 use crate::api::types::{Task, TaskState};
+use crate::services::leader::Term;
 use crate::storage::{By, ProposeError, Store, StoreError};
 
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(100);
+/// Number of queued task or node writes that triggers an immediate flush.
+const BATCH_WRITES_MAX: usize = 10_000;
+/// Size of the queued status reports above which callers wait.
+const QUEUED_BYTES_MAX: usize = 64 * 1024 * 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of task reports that a node update waits for: four log entries.
 const REPORTS_PER_CHUNK: usize = 800;
@@ -44,9 +49,8 @@ impl WriteQueue {
         self.tasks.is_empty() && self.nodes.is_empty() && self.nodes_to_orphan.is_empty()
     }
 
-    fn has_full_batch(&self, settings: &Settings) -> bool {
-        let items_max = settings.write_items_max;
-        self.tasks.len() >= items_max || self.nodes.len() >= items_max
+    fn has_full_batch(&self) -> bool {
+        self.tasks.len().max(self.nodes.len()) >= BATCH_WRITES_MAX
     }
 
     /// Queues a report unless one with a later state is already queued.
@@ -86,11 +90,10 @@ impl WriteQueue {
 /// The write queue and its flush loop.
 pub struct Writer {
     store: Store,
-    settings: Settings,
+    queued_reports_max: usize,
     /// This leader's node ID, recorded in task statuses.
     applied_by: String,
     registry: Arc<Mutex<Registry>>,
-    counters: Arc<Counters>,
     queued: Mutex<WriteQueue>,
     flush_needed: Notify,
     drained: Notify,
@@ -99,19 +102,12 @@ pub struct Writer {
 }
 
 impl Writer {
-    pub fn new(
-        store: Store,
-        settings: Settings,
-        applied_by: String,
-        registry: Arc<Mutex<Registry>>,
-        counters: Arc<Counters>,
-    ) -> Writer {
+    pub fn new(term: &Term, registry: Arc<Mutex<Registry>>, queued_reports_max: usize) -> Writer {
         Writer {
-            store,
-            settings,
-            applied_by,
+            store: term.store.clone(),
+            queued_reports_max,
+            applied_by: term.node_id.clone(),
             registry,
-            counters,
             queued: Mutex::default(),
             flush_needed: Notify::new(),
             drained: Notify::new(),
@@ -138,33 +134,35 @@ impl Writer {
     /// Queues a node update. The receiver completes when it is committed.
     pub(crate) fn update_node_with_ack(
         &self,
-        node_id: Arc<str>,
+        node_id: &str,
         mut update: NodeUpdate,
     ) -> oneshot::Receiver<Result<(), DispatcherError>> {
         let (sender, receiver) = oneshot::channel();
         update.waiters.push(sender);
-        self.update_node(node_id, update);
+        self.update_node(node_id.into(), update);
         receiver
     }
 
     /// Queues the orphaning of a node's tasks.
     pub(crate) fn orphan_tasks_of(&self, node_id: Arc<str>) {
-        self.with_queue(|queued| {
-            queued.nodes_to_orphan.insert(node_id);
-        });
+        self.with_queue(|queued| queued.nodes_to_orphan.insert(node_id));
     }
 
-    /// Queues all of the reports or none, waiting up to [`Settings::write_wait_max`] for capacity.
-    pub(crate) async fn report_tasks(
-        &self,
-        reports: Vec<TaskReport>,
-    ) -> Result<(), DispatcherError> {
-        let deadline = Instant::now() + self.settings.write_wait_max;
-        let mut unqueued = Some(reports);
+    /// Queues all of the reports or none, waiting up to [`AGENT_TIMEOUT`] for capacity.
+    pub async fn report_tasks(&self, mut reports: Vec<TaskReport>) -> Result<(), DispatcherError> {
+        let deadline = Instant::now() + AGENT_TIMEOUT;
+        // The queue takes all reports if it is below its limits, even if it then exceeds them.
+        let mut try_queue = |queued: &mut WriteQueue| {
+            let has_capacity = queued.tasks.len() < self.queued_reports_max
+                && queued.task_bytes < QUEUED_BYTES_MAX;
+            if has_capacity {
+                reports.drain(..).for_each(|report| queued.put_task(report));
+            }
+            has_capacity
+        };
         loop {
             let drained = self.drained.notified();
-            self.try_queue_reports(&mut unqueued);
-            if unqueued.is_none() {
+            if self.with_queue(&mut try_queue) {
                 return Ok(());
             }
             tokio::time::timeout_at(deadline, drained)
@@ -173,26 +171,13 @@ impl Writer {
         }
     }
 
-    /// Moves all reports into the queue if it is below its limits, even if it then exceeds them.
-    fn try_queue_reports(&self, unqueued: &mut Option<Vec<TaskReport>>) {
-        self.with_queue(|queued| {
-            let has_capacity = queued.tasks.len() < self.settings.queued_reports_max
-                && queued.task_bytes < self.settings.queued_report_bytes_max;
-            if has_capacity {
-                for report in unqueued.take().into_iter().flatten() {
-                    queued.put_task(report);
-                }
-            }
-        });
-    }
-
     /// Lets `change` modify the queue, and wakes the flush loop if the queue became non-empty or now
     /// holds a full batch.
     fn with_queue<R>(&self, change: impl FnOnce(&mut WriteQueue) -> R) -> R {
         let mut queued = self.queued.lock();
-        let (was_empty, was_full) = (queued.is_empty(), queued.has_full_batch(&self.settings));
+        let (was_empty, was_full) = (queued.is_empty(), queued.has_full_batch());
         let result = change(&mut queued);
-        let is_full = queued.has_full_batch(&self.settings);
+        let is_full = queued.has_full_batch();
         if is_full != was_full {
             self.backlogged.send_replace(is_full);
         }
@@ -217,7 +202,7 @@ impl Writer {
             let started = Instant::now();
             let flushed = self.flush().await;
             // Slower writes benefit from larger batches.
-            next_flush = Instant::now() + started.elapsed().min(self.settings.write_interval);
+            next_flush = Instant::now() + started.elapsed().min(BATCH_DELAY_MAX);
             if let Err(error) = flushed {
                 if matches!(error, StoreError::Closed | StoreError::Disk(..)) {
                     return Err(error).context("cannot write status reports");
@@ -234,18 +219,14 @@ impl Writer {
         loop {
             let (empty, full) = {
                 let queued = self.queued.lock();
-                (queued.is_empty(), queued.has_full_batch(&self.settings))
+                (queued.is_empty(), queued.has_full_batch())
             };
             if full || (!empty && Instant::now() >= due) {
                 return;
             }
-            if empty {
-                self.flush_needed.notified().await;
-            } else {
-                tokio::select! {
-                    () = self.flush_needed.notified() => {}
-                    () = tokio::time::sleep_until(due) => {}
-                }
+            tokio::select! {
+                () = self.flush_needed.notified() => {}
+                () = tokio::time::sleep_until(due), if !empty => {}
             }
         }
     }
@@ -282,7 +263,7 @@ impl Writer {
             .view(|tx| tx.find::<Task>(By::NodeId(node_id.to_string())));
         let writes = tasks?
             .iter()
-            .filter(|task| observed_state(task) <= TaskState::Running as i32)
+            .filter(|task| task.status().state <= TaskState::Running as i32)
             .map(|task| Write::Orphan(Arc::clone(&node_id), task.id.clone()))
             .collect();
         self.write_or_requeue(writes).await?;
@@ -294,11 +275,9 @@ impl Writer {
         if writes.is_empty() {
             return Ok(());
         }
-        let started = Instant::now();
         match self.write_batch(&writes).await {
             Ok(outcomes) => {
-                self.counters.record_batch(writes.len(), started.elapsed());
-                notify_waiters(writes, outcomes);
+                writes.into_iter().zip(outcomes).for_each(notify_waiters);
                 Ok(())
             }
             Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
@@ -328,7 +307,7 @@ impl Writer {
                 Err(error) if is_transaction_error(&error) => return Err(error),
                 Err(error) => {
                     error!(%error, write = write.describe(), "cannot store status report");
-                    outcomes.push(Outcome::Unchanged);
+                    outcomes.push(Outcome::Done);
                 }
             }
         }
@@ -351,7 +330,7 @@ impl Writer {
                         write = write.describe(),
                         "status report is too large to store"
                     );
-                    Outcome::Unchanged
+                    Outcome::Done
                 }
                 Err(error) if is_transaction_error(&error) => {
                     self.requeue(std::iter::once(write).chain(writes));
@@ -359,10 +338,10 @@ impl Writer {
                 }
                 Err(error) => {
                     error!(%error, write = write.describe(), "cannot store status report");
-                    Outcome::Unchanged
+                    Outcome::Done
                 }
             };
-            notify_waiters(vec![write], vec![outcome]);
+            notify_waiters((write, outcome));
         }
         Ok(())
     }
@@ -384,18 +363,14 @@ fn is_transaction_error(error: &StoreError) -> bool {
     )
 }
 
-fn notify_waiters(writes: Vec<Write>, outcomes: Vec<Outcome>) {
-    for (write, outcome) in writes.into_iter().zip(outcomes) {
-        let Write::Node(_, update) = write else {
-            continue;
-        };
+fn notify_waiters((write, outcome): (Write, Outcome)) {
+    if let Write::Node(_, update) = write {
         for waiter in update.waiters {
-            let result = match outcome {
-                Outcome::NotFound => Err(DispatcherError::NodeNotFound),
-                Outcome::Changed | Outcome::Unchanged => Ok(()),
-            };
             // The caller may have stopped waiting.
-            let _ = waiter.send(result);
+            let _ = waiter.send(match outcome {
+                Outcome::Done => Ok(()),
+                Outcome::NotFound => Err(DispatcherError::NodeNotFound),
+            });
         }
     }
 }

@@ -43,19 +43,21 @@ pub struct NodeUpdate {
     /// `None` keeps the stored description.
     pub description: Option<NodeDescription>,
     /// Notified after the write. At most one per pending registration.
-    pub waiters: Vec<Waiter>,
+    pub waiters: Vec<oneshot::Sender<Result<(), DispatcherError>>>,
 }
 
-/// A channel for the result of a node write.
-pub type Waiter = oneshot::Sender<Result<(), DispatcherError>>;
-
 impl NodeUpdate {
-    /// Returns an update that only marks the node ready.
-    pub fn ready() -> NodeUpdate {
+    /// Returns an update that sets only the state and its message.
+    pub fn new(state: NodeState, message: &'static str) -> NodeUpdate {
         NodeUpdate {
-            state: NodeState::Ready,
+            state,
+            message,
             ..NodeUpdate::default()
         }
+    }
+
+    pub fn ready() -> NodeUpdate {
+        NodeUpdate::new(NodeState::Ready, "")
     }
 
     /// Merges two updates. Fields set in `newer` win; waiters of both are kept unless closed.
@@ -80,9 +82,8 @@ pub enum Write {
 /// The effect of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    Changed,
-    /// The write was redundant or outdated.
-    Unchanged,
+    /// The write was applied, or skipped as redundant or outdated.
+    Done,
     /// The object no longer exists.
     NotFound,
 }
@@ -109,37 +110,30 @@ impl Write {
     /// Applies the write within a transaction.
     pub fn apply(&self, tx: &mut Tx, context: &WriteContext<'_>) -> Result<Outcome, StoreError> {
         match self {
-            Write::Node(node_id, update) => {
-                let node = tx.get::<Node>(node_id)?;
-                update_if_changed(tx, node, |node| updated_node(node, update))
+            Write::Node(id, update) => update_if_changed(tx, id, |node| updated_node(node, update)),
+            Write::Task(report) => update_if_changed(tx, &report.task_id, |task| {
+                updated_task(task, report, context)
+            }),
+            Write::Orphan(node_id, task_id) if (context.is_down)(node_id) => {
+                update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
             }
-            Write::Task(report) => {
-                let task = tx.get::<Task>(&report.task_id)?;
-                update_if_changed(tx, task, |task| updated_task(task, report, context))
-            }
-            Write::Orphan(node_id, task_id) => {
-                if !(context.is_down)(node_id) {
-                    return Ok(Outcome::Unchanged);
-                }
-                let task = tx.get::<Task>(task_id)?;
-                update_if_changed(tx, task, |task| orphaned_task(task, node_id))
-            }
+            Write::Orphan(..) => Ok(Outcome::Done),
         }
     }
 }
 
 fn update_if_changed<T: crate::storage::StoreObject>(
     tx: &mut Tx,
-    stored: Option<Arc<T>>,
+    id: &str,
     change: impl FnOnce(&T) -> Option<T>,
 ) -> Result<Outcome, StoreError> {
-    let Some(object) = stored else {
+    let Some(object) = tx.get::<T>(id)? else {
         return Ok(Outcome::NotFound);
     };
-    match change(&object) {
-        Some(changed) => tx.update(changed).map(|_| Outcome::Changed),
-        None => Ok(Outcome::Unchanged),
+    if let Some(changed) = change(&object) {
+        tx.update(changed)?;
     }
+    Ok(Outcome::Done)
 }
 
 /// Returns the updated node, or `None` if nothing changes.
@@ -166,7 +160,7 @@ pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
 /// Returns the task with the reported status, or `None` if the report is redundant, outdated or
 /// from another node. Also records the scheduling delay of a task that starts running.
 pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>) -> Option<Task> {
-    let stored_state = observed_state(task);
+    let stored_state = task.status().state;
     if task.node_id.as_str() != &*report.node_id || report.status.state < stored_state {
         return None;
     }
@@ -195,17 +189,13 @@ pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>
 /// Returns the task in state `ORPHANED`, or `None` if it is not active on the node.
 pub fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
     let active =
-        (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&observed_state(task));
+        (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&task.status().state);
     if task.node_id != node_id || !active {
         return None;
     }
     let mut task = task.clone();
     task.status.get_or_insert_default().state = TaskState::Orphaned as i32;
     Some(task)
-}
-
-pub fn observed_state(task: &Task) -> i32 {
-    task.status().state
 }
 
 #[cfg(test)]

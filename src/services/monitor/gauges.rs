@@ -271,22 +271,22 @@ impl Gauges {
     }
 
     pub fn add_dispatcher(&self, dispatcher: &Dispatcher) -> Result<()> {
-        let totals = dispatcher.totals();
+        let counters = dispatcher.counters();
         for (name, help, value) in [
-            ("registrations", "Sessions opened", totals.registrations),
+            ("registrations", "Sessions opened", &counters.registrations),
             (
                 "heartbeat_timeouts",
                 "Nodes marked down",
-                totals.heartbeat_timeouts,
+                &counters.heartbeat_timeouts,
             ),
             (
                 "assignment_bytes",
                 "Size of the assignments sent",
-                totals.assignment_bytes,
+                &counters.assignment_bytes,
             ),
         ] {
             let counter = IntCounter::new(format!("swarm_dispatcher_{name}_total"), help)?;
-            counter.inc_by(value);
+            counter.inc_by(value.get());
             self.0.register(Box::new(counter))?;
         }
         self.set(

@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime};
 use super::session::{EndReason, SessionRecord};
 
 /// Status message of a duplicated node.
-pub const MESSAGE_DUPLICATE: &str = "in use at two addresses: the state directory was copied; rejoin one of the nodes with an \
-     empty state directory";
+pub const MESSAGE_DUPLICATE: &str = "in use at two addresses: the state directory was copied; \
+    rejoin one of the nodes with an empty state directory";
 /// How long a session replacement counts as evidence.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
 
 /// Returns the host of the current session if that host and `host` have each recently replaced the
 /// other's session. `host` is registering now; `sessions` is the node's history, oldest first.
-pub fn duplicate_host(sessions: &[&SessionRecord], host: &str, now: SystemTime) -> Option<String> {
+pub fn duplicate_host(sessions: &[SessionRecord], host: &str, now: SystemTime) -> Option<String> {
     let current = sessions.last().filter(|session| session.ended.is_none())?;
     let current = host_of(current)?;
     if current == host {
@@ -27,7 +27,7 @@ pub fn duplicate_host(sessions: &[&SessionRecord], host: &str, now: SystemTime) 
         sessions.windows(2).any(|pair| {
             let recent = matches!(pair[0].ended, Some((at, EndReason::Replaced))
                 if now.duration_since(at).unwrap_or_default() < DETECTION_WINDOW);
-            let hosts = [host_of(pair[0]), host_of(pair[1])];
+            let hosts = [host_of(&pair[0]), host_of(&pair[1])];
             recent && hosts.iter().flatten().eq([one, other])
         })
     };
@@ -51,7 +51,6 @@ mod tests {
     fn sessions(peers: &[&str], now: SystemTime) -> Vec<SessionRecord> {
         let last = peers.len() - 1;
         let session = |(at, peer): (usize, &&str)| SessionRecord {
-            started_at: now,
             peer: Some(peer.to_string()),
             ended: (at < last).then_some((now, EndReason::Replaced)),
         };
@@ -62,7 +61,6 @@ mod tests {
     fn detect(peers: &[&str], host: &str, elapsed: Duration) -> Option<String> {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let sessions = sessions(peers, now);
-        let sessions: Vec<&SessionRecord> = sessions.iter().collect();
         duplicate_host(&sessions, host, now + elapsed)
     }
 
@@ -90,7 +88,6 @@ mod tests {
         let now = SystemTime::UNIX_EPOCH;
         let mut sessions = sessions(&["a:1", "b:1", "a:2"], now);
         sessions[2].ended = Some((now, EndReason::Expired));
-        let sessions: Vec<&SessionRecord> = sessions.iter().collect();
         assert_eq!(duplicate_host(&sessions, "b", now), None);
         assert_eq!(duplicate_host(&[], "b", now), None);
     }

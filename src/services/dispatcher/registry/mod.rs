@@ -7,7 +7,7 @@
 pub mod duplicate_node;
 pub mod session;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use self::session::{EndReason, LiveSession, SessionRecord};
 use super::error::DispatcherError;
+use super::settings::RATE_LIMIT_COUNT;
 
 /// Sessions remembered per node, to detect two processes that share its identity.
 pub const HISTORY_MAX: usize = 8;
@@ -45,6 +46,7 @@ enum Presence {
 
 #[derive(Default)]
 struct Entry {
+    node_id: Arc<str>,
     presence: Presence,
     deadline: Option<Instant>,
     /// Whether a missed heartbeat has been reported.
@@ -58,18 +60,81 @@ struct Entry {
     /// Registrations that count towards the rate limit.
     recent_registrations: u32,
     last_admitted_at: Option<Instant>,
-    history: VecDeque<SessionRecord>,
+    /// The latest sessions, oldest first.
+    history: Vec<SessionRecord>,
 }
 
-/// A node's session state, for inspection. Omits session IDs, which are secret.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg(test)]
-pub struct NodeReport {
-    pub registered: bool,
-    /// Time until the node is marked down or, if it is down, until its tasks are orphaned.
-    pub deadline_in: Option<Duration>,
-    /// The last eight sessions, oldest first.
-    pub sessions: Vec<SessionRecord>,
+impl Entry {
+    fn session(&self) -> Option<&LiveSession> {
+        match &self.presence {
+            Presence::Registered(session) => Some(session),
+            _ => None,
+        }
+    }
+
+    fn is_connected(&self) -> bool {
+        self.session().is_some_and(LiveSession::has_streams)
+    }
+
+    fn is_down(&self) -> bool {
+        matches!(self.presence, Presence::Down)
+    }
+
+    fn set_presence(&mut self, presence: Presence) {
+        self.presence = presence;
+        (self.late, self.grace_granted) = (false, false);
+    }
+
+    fn end_session(&mut self, reason: EndReason) {
+        if let Some(session) = self.session() {
+            session.end(reason);
+            if let Some(record) = self.history.last_mut() {
+                record.ended = Some((crate::api::time::system_now(), reason));
+            }
+        }
+    }
+}
+
+fn ensure_entry<'a>(entries: &'a mut HashMap<Arc<str>, Entry>, node_id: &str) -> &'a mut Entry {
+    let new = |node_id: &Arc<str>| Entry {
+        node_id: Arc::clone(node_id),
+        ..Entry::default()
+    };
+    entries.entry(node_id.into()).or_insert_with_key(new)
+}
+
+/// An index of the entries by deadline.
+#[derive(Default)]
+struct Deadlines {
+    queue: BTreeSet<(Instant, Arc<str>)>,
+    /// Whether the timer must be reset.
+    moved_earlier: bool,
+}
+
+impl Deadlines {
+    fn set(&mut self, entry: &mut Entry, deadline: Option<Instant>) {
+        let first = self.queue.first().map(|(first, _)| *first);
+        if let Some(old) = std::mem::replace(&mut entry.deadline, deadline) {
+            self.queue.remove(&(old, Arc::clone(&entry.node_id)));
+        }
+        if let Some(new) = deadline {
+            self.queue.insert((new, Arc::clone(&entry.node_id)));
+            self.moved_earlier |= first.is_none_or(|first| new < first);
+        }
+    }
+
+    /// Moves an existing deadline to at least `deadline`.
+    fn postpone(&mut self, entry: &mut Entry, deadline: Instant) {
+        if entry.deadline.is_some_and(|current| current < deadline) {
+            self.set(entry, Some(deadline));
+        }
+    }
+
+    /// Returns the nodes whose deadline is `limit` or earlier.
+    fn due(&self, limit: Instant) -> Vec<Arc<str>> {
+        let due = self.queue.iter().take_while(|(at, _)| *at <= limit);
+        due.map(|(_, node_id)| Arc::clone(node_id)).collect()
+    }
 }
 
 /// An expired deadline.
@@ -84,20 +149,11 @@ pub enum Expiry {
     DownTooLong { node_id: Arc<str> },
 }
 
-/// A limit of `count` registrations per `period`. A zero period disables it.
-#[derive(Debug, Clone, Copy)]
-pub struct RateLimit {
-    pub count: u32,
-    pub period: Duration,
-}
-
 /// The session state of all nodes.
 #[derive(Default)]
 pub struct Registry {
     entries: HashMap<Arc<str>, Entry>,
-    deadlines: BTreeSet<(Instant, Arc<str>)>,
-    /// Whether the timer must be reset.
-    deadline_moved_earlier: bool,
+    deadlines: Deadlines,
     /// Sequence number of the latest `Session` call of any node.
     last_request_number: u64,
 }
@@ -105,29 +161,25 @@ pub struct Registry {
 impl Registry {
     /// Adds a node that must register before `deadline`.
     pub fn add_unknown(&mut self, node_id: &str, deadline: Instant) {
-        let node_id = self.ensure_entry(node_id);
-        self.set_presence(&node_id, Presence::Unknown);
-        self.set_deadline(&node_id, Some(deadline));
+        let entry = ensure_entry(&mut self.entries, node_id);
+        entry.set_presence(Presence::Unknown);
+        self.deadlines.set(entry, Some(deadline));
     }
 
     /// Adds a down node whose tasks are orphaned at `deadline`.
     pub fn add_down(&mut self, node_id: &str, deadline: Instant) {
-        let node_id = self.ensure_entry(node_id);
-        self.set_presence(&node_id, Presence::Down);
-        self.set_deadline(&node_id, Some(deadline));
+        let entry = ensure_entry(&mut self.entries, node_id);
+        entry.set_presence(Presence::Down);
+        self.deadlines.set(entry, Some(deadline));
     }
 
     /// Returns the address of a live process, other than the caller at `host`, that uses `node_id`.
     pub fn duplicate_host(&self, node_id: &str, host: &str) -> Option<String> {
-        let entry = self.entries.get(node_id)?;
-        match &entry.presence {
-            Presence::Registered(session) if session.has_streams() => {}
-            // Without an open stream there is no second process. A changed address alone proves
-            // nothing, since each manager may see the node under a different one.
-            _ => return None,
-        }
-        let sessions: Vec<&SessionRecord> = entry.history.iter().collect();
-        duplicate_node::duplicate_host(&sessions, host, crate::api::time::system_now())
+        let entry = self.entries.get(node_id);
+        // Without an open stream there is no second process. A changed address alone proves
+        // nothing, since each manager may see the node under a different one.
+        let entry = entry.filter(|entry| entry.is_connected())?;
+        duplicate_node::duplicate_host(&entry.history, host, crate::api::time::system_now())
     }
 
     pub fn next_request_number(&mut self) -> u64 {
@@ -142,15 +194,12 @@ impl Registry {
         node_id: &str,
         request: u64,
     ) -> Result<(), DispatcherError> {
-        let key = self.ensure_entry(node_id);
-        match self.entries.get_mut(&key) {
-            Some(entry) if entry.latest_request > request => Err(DispatcherError::SessionInvalid),
-            Some(entry) => {
-                entry.latest_request = request;
-                Ok(())
-            }
-            None => Ok(()),
+        let entry = ensure_entry(&mut self.entries, node_id);
+        if entry.latest_request > request {
+            return Err(DispatcherError::SessionInvalid);
         }
+        entry.latest_request = request;
+        Ok(())
     }
 
     /// Applies the rate limit to a registration. If it is accepted, the node does not expire before
@@ -159,34 +208,28 @@ impl Registry {
         &mut self,
         node_id: &str,
         now: Instant,
-        limit: RateLimit,
+        rate_limit_period: Duration,
         deadline: Instant,
     ) -> Result<(), DispatcherError> {
-        let key = self.ensure_entry(node_id);
-        if let Some(entry) = self.entries.get_mut(&key)
-            && !limit.period.is_zero()
-        {
-            if entry
-                .last_admitted_at
-                .is_none_or(|admitted_at| now - admitted_at > limit.period)
-            {
+        let entry = ensure_entry(&mut self.entries, node_id);
+        let is_recent = |at| now - at <= rate_limit_period;
+        if !rate_limit_period.is_zero() {
+            if !entry.last_admitted_at.is_some_and(is_recent) {
                 entry.recent_registrations = 0;
             }
-            entry.recent_registrations = entry.recent_registrations.saturating_add(1);
-            if entry.recent_registrations > limit.count {
+            if entry.recent_registrations >= RATE_LIMIT_COUNT {
                 return Err(DispatcherError::TooManyRegistrations(node_id.to_owned()));
             }
+            entry.recent_registrations += 1;
             entry.last_admitted_at = Some(now);
         }
-        if let Some(entry) = self.entries.get_mut(&key) {
-            // The registration will mark the node ready.
-            entry.late = false;
+        // The registration will mark the node ready.
+        entry.late = false;
+        if entry.is_down() {
+            entry.set_presence(Presence::Registering);
+            self.deadlines.set(entry, None);
         }
-        if self.is_down(node_id) {
-            self.set_presence(&key, Presence::Registering);
-            self.set_deadline(&key, None);
-        }
-        self.postpone(&key, deadline);
+        self.deadlines.postpone(entry, deadline);
         Ok(())
     }
 
@@ -217,26 +260,22 @@ impl Registry {
         session_id: &str,
         deadline: Instant,
     ) -> Result<Option<Arc<str>>, DispatcherError> {
-        let session = self.session(node_id, session_id)?;
-        self.set_deadline(&session.node_id, Some(deadline));
-        let entry = self.entries.get_mut(&session.node_id);
-        let was_late = entry.is_some_and(|entry| {
-            entry.grace_granted = false;
-            std::mem::take(&mut entry.late)
-        });
-        Ok(was_late.then(|| Arc::clone(&session.node_id)))
+        self.session(node_id, session_id)?;
+        let entry = self.entries.get_mut(node_id);
+        let entry = entry.ok_or(DispatcherError::NotRegistered)?;
+        self.deadlines.set(entry, Some(deadline));
+        entry.grace_granted = false;
+        Ok(std::mem::take(&mut entry.late).then(|| Arc::clone(&entry.node_id)))
     }
 
-    /// Marks registered nodes that expire before `deadline` as late. Returns the newly marked ones.
+    /// Marks registered nodes that expire by `deadline` as late. Returns the newly marked ones.
     pub fn mark_late(&mut self, deadline: Instant) -> Vec<Arc<str>> {
         let mut late = Vec::new();
-        for (_, node_id) in self.deadlines.range(..(deadline, Arc::from(""))) {
-            if let Some(entry) = self.entries.get_mut(node_id)
-                && matches!(entry.presence, Presence::Registered(_))
-                && !entry.late
-            {
+        for node_id in self.deadlines.due(deadline) {
+            let entry = ensure_entry(&mut self.entries, &node_id);
+            if entry.session().is_some() && !entry.late {
                 entry.late = true;
-                late.push(Arc::clone(node_id));
+                late.push(node_id);
             }
         }
         late
@@ -250,23 +289,16 @@ impl Registry {
         peer: Option<String>,
         deadline: Instant,
     ) -> (Arc<LiveSession>, bool) {
-        let key = self.ensure_entry(node_id);
-        let session = Arc::new(LiveSession::new(Arc::clone(&key)));
-        let was_late = self.entries.get(&key).is_some_and(|entry| entry.late);
-        let was_late_or_down = was_late || self.is_down(node_id);
-        self.end_session(&key, EndReason::Replaced);
-        self.set_presence(&key, Presence::Registered(Arc::clone(&session)));
-        self.set_deadline(&key, Some(deadline));
-        if let Some(entry) = self.entries.get_mut(&key) {
-            if entry.history.len() == HISTORY_MAX {
-                entry.history.pop_front();
-            }
-            entry.history.push_back(SessionRecord {
-                started_at: crate::api::time::system_now(),
-                peer,
-                ended: None,
-            });
+        let entry = ensure_entry(&mut self.entries, node_id);
+        let session = Arc::new(LiveSession::new(Arc::clone(&entry.node_id)));
+        let was_late_or_down = entry.late || entry.is_down();
+        entry.end_session(EndReason::Replaced);
+        entry.set_presence(Presence::Registered(Arc::clone(&session)));
+        self.deadlines.set(entry, Some(deadline));
+        if entry.history.len() == HISTORY_MAX {
+            entry.history.remove(0);
         }
+        entry.history.push(SessionRecord { peer, ended: None });
         (session, was_late_or_down)
     }
 
@@ -288,9 +320,10 @@ impl Registry {
         let entry = self.entries.get(node_id);
         let forwarder = entry.and_then(|entry| self.entries.get(entry.forwarder.as_deref()?));
         forwarder.is_some_and(|forwarder| {
-            forwarder.late
-                || !matches!(&forwarder.presence, Presence::Registered(session) if session.has_streams())
-                || forwarder.last_admitted_at.is_some_and(|at| now < at + window)
+            let reconnected = forwarder
+                .last_admitted_at
+                .is_some_and(|at| now < at + window);
+            forwarder.late || !forwarder.is_connected() || reconnected
         })
     }
 
@@ -301,14 +334,9 @@ impl Registry {
         now: Instant,
         extra_grace: impl Fn(&Registry, &str) -> Duration,
     ) -> Vec<Arc<str>> {
-        let due = self.deadlines.iter();
-        let due = due.take_while(|(deadline, _)| *deadline <= now);
-        let due: Vec<Arc<str>> = due.map(|(_, node_id)| Arc::clone(node_id)).collect();
         let mut grace_granted = Vec::new();
-        for node_id in due {
-            let Some(entry) = self.entries.get(&node_id) else {
-                continue;
-            };
+        for node_id in self.deadlines.due(now) {
+            let entry = ensure_entry(&mut self.entries, &node_id);
             let awaits_heartbeat =
                 matches!(entry.presence, Presence::Registered(_) | Presence::Unknown);
             if !awaits_heartbeat || entry.grace_granted {
@@ -319,7 +347,7 @@ impl Registry {
                 && let Some(entry) = self.entries.get_mut(&node_id)
             {
                 (entry.grace_granted, entry.late) = (true, true);
-                self.set_deadline(&node_id, Some(now + grace));
+                self.deadlines.set(entry, Some(now + grace));
                 grace_granted.push(node_id);
             }
         }
@@ -330,14 +358,9 @@ impl Registry {
     /// `down_period` later.
     pub fn expire(&mut self, now: Instant, down_period: Duration) -> Vec<Expiry> {
         let mut expiries = Vec::new();
-        while let Some((deadline, node_id)) = self.deadlines.first().cloned() {
-            if deadline > now {
-                break;
-            }
-            self.set_deadline(&node_id, None);
-            let Some(entry) = self.entries.get(&node_id) else {
-                continue;
-            };
+        for node_id in self.deadlines.due(now) {
+            let entry = ensure_entry(&mut self.entries, &node_id);
+            self.deadlines.set(entry, None);
             let message = match entry.presence {
                 Presence::Registered(_) => MESSAGE_TIMEOUT,
                 Presence::Unknown => MESSAGE_TIMEOUT_UNKNOWN,
@@ -347,9 +370,11 @@ impl Registry {
                 }
                 Presence::Registering | Presence::Orphaned => continue,
             };
-            self.end_session(&node_id, EndReason::Expired);
-            self.set_presence(&node_id, Presence::Down);
-            self.set_deadline(&node_id, Some(now + down_period));
+            entry.end_session(EndReason::Expired);
+            entry.set_presence(Presence::Down);
+            // Going down resets the rate limit.
+            entry.last_admitted_at = None;
+            self.deadlines.set(entry, Some(now + down_period));
             expiries.push(Expiry::HeartbeatTimeout { node_id, message });
         }
         expiries
@@ -357,53 +382,45 @@ impl Registry {
 
     /// Extends all earlier deadlines to `deadline`, for example after this manager was stalled.
     pub fn extend_deadlines(&mut self, deadline: Instant) {
-        let due: Vec<Arc<str>> = self
-            .deadlines
-            .range(..(deadline, Arc::from("")))
-            .map(|(_, node_id)| Arc::clone(node_id))
-            .collect();
-        for node_id in due {
-            self.postpone(&node_id, deadline);
+        for entry in self.entries.values_mut() {
+            self.deadlines.postpone(entry, deadline);
         }
     }
 
     /// Returns whether the node is down and its tasks are not yet orphaned.
     pub fn is_down(&self, node_id: &str) -> bool {
-        let presence = self.entries.get(node_id).map(|entry| &entry.presence);
-        matches!(presence, Some(Presence::Down))
+        self.entries.get(node_id).is_some_and(Entry::is_down)
     }
 
     /// Records that a down node's tasks have been orphaned.
     pub fn mark_orphaned(&mut self, node_id: &str) {
         if self.is_down(node_id) {
-            let key = self.ensure_entry(node_id);
-            self.set_presence(&key, Presence::Orphaned);
-            self.set_deadline(&key, None);
+            let entry = ensure_entry(&mut self.entries, node_id);
+            entry.set_presence(Presence::Orphaned);
+            self.deadlines.set(entry, None);
         }
     }
 
     /// Returns whether a node has a session with an open stream.
     pub fn is_connected(&self, node_id: &str) -> bool {
-        let presence = self.entries.get(node_id).map(|entry| &entry.presence);
-        matches!(presence, Some(Presence::Registered(session)) if session.has_streams())
+        self.entries.get(node_id).is_some_and(Entry::is_connected)
     }
 
     /// Ends a node's session. The node may register again at once, and must by `deadline`.
     pub fn disconnect(&mut self, node_id: &str, deadline: Instant) {
-        let key = self.ensure_entry(node_id);
-        self.postpone(&key, deadline);
-        self.end_session(node_id, EndReason::Replaced);
-        self.set_presence(node_id, Presence::Unknown);
-        if let Some(entry) = self.entries.get_mut(node_id) {
-            entry.last_admitted_at = None;
-        }
+        let entry = ensure_entry(&mut self.entries, node_id);
+        self.deadlines.postpone(entry, deadline);
+        entry.end_session(EndReason::Replaced);
+        entry.set_presence(Presence::Unknown);
+        entry.last_admitted_at = None;
     }
 
     /// Removes a node and ends its session.
     pub fn remove(&mut self, node_id: &str) {
-        self.end_session(node_id, EndReason::Removed);
-        self.set_deadline(node_id, None);
-        self.entries.remove(node_id);
+        if let Some(mut entry) = self.entries.remove(node_id) {
+            entry.end_session(EndReason::Removed);
+            self.deadlines.set(&mut entry, None);
+        }
     }
 
     /// Removes the nodes for which `keep` returns false.
@@ -416,119 +433,57 @@ impl Registry {
 
     /// Ends all sessions and clears the registry.
     pub fn end_all(&mut self) {
-        for entry in self.entries.values() {
-            if let Presence::Registered(session) = &entry.presence {
-                session.end(EndReason::Stopped);
-            }
+        for (_, mut entry) in self.entries.drain() {
+            entry.end_session(EndReason::Stopped);
         }
-        self.entries.clear();
-        self.deadlines.clear();
+        self.deadlines.queue.clear();
     }
 
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
+        self.deadlines.queue.first().map(|(deadline, _)| *deadline)
     }
 
     /// Returns whether the next deadline has moved earlier since the last call.
     pub fn take_deadline_moved_earlier(&mut self) -> bool {
-        std::mem::take(&mut self.deadline_moved_earlier)
+        std::mem::take(&mut self.deadlines.moved_earlier)
     }
 
     /// Returns the number of nodes with a session.
     pub fn registered_count(&self) -> usize {
-        self.entries
-            .values()
-            .filter(|entry| matches!(entry.presence, Presence::Registered(_)))
-            .count()
-    }
-
-    /// Returns a node's session state and history.
-    #[cfg(test)]
-    pub fn report(&self, node_id: &str, now: Instant) -> Option<NodeReport> {
-        let entry = self.entries.get(node_id)?;
-        Some(NodeReport {
-            registered: matches!(entry.presence, Presence::Registered(_)),
-            deadline_in: entry
-                .deadline
-                .map(|deadline| deadline.saturating_duration_since(now)),
-            sessions: entry.history.iter().cloned().collect(),
-        })
-    }
-
-    /// Returns the shared key of a node's entry, creating the entry if necessary.
-    fn ensure_entry(&mut self, node_id: &str) -> Arc<str> {
-        if let Some((key, _)) = self.entries.get_key_value(node_id) {
-            return Arc::clone(key);
-        }
-        let key: Arc<str> = Arc::from(node_id);
-        self.entries.insert(Arc::clone(&key), Entry::default());
-        key
-    }
-
-    /// Sets a node's presence. Going down resets its rate limit.
-    fn set_presence(&mut self, node_id: &str, presence: Presence) {
-        if let Some(entry) = self.entries.get_mut(node_id) {
-            if matches!(presence, Presence::Down) {
-                entry.recent_registrations = 0;
-                entry.last_admitted_at = None;
-            }
-            entry.presence = presence;
-            (entry.late, entry.grace_granted) = (false, false);
-        }
-    }
-
-    fn end_session(&mut self, node_id: &str, reason: EndReason) {
-        let Some(entry) = self.entries.get_mut(node_id) else {
-            return;
-        };
-        if let Presence::Registered(session) = &entry.presence {
-            session.end(reason);
-            if let Some(record) = entry.history.back_mut() {
-                record.ended = Some((crate::api::time::system_now(), reason));
-            }
-        }
-    }
-
-    /// Moves an existing deadline to at least `deadline`.
-    fn postpone(&mut self, node_id: &str, deadline: Instant) {
-        let current = self.entries.get(node_id).and_then(|entry| entry.deadline);
-        if current.is_some_and(|current| current < deadline) {
-            self.set_deadline(node_id, Some(deadline));
-        }
-    }
-
-    fn set_deadline(&mut self, node_id: &str, deadline: Option<Instant>) {
-        let Some((key, _)) = self.entries.get_key_value(node_id) else {
-            return;
-        };
-        let key = Arc::clone(key);
-        let first = self.next_deadline();
-        let Some(entry) = self.entries.get_mut(&key) else {
-            return;
-        };
-        if let Some(old) = std::mem::replace(&mut entry.deadline, deadline) {
-            self.deadlines.remove(&(old, Arc::clone(&key)));
-        }
-        if let Some(new) = deadline {
-            self.deadlines.insert((new, key));
-            self.deadline_moved_earlier |= first.is_none_or(|first| new < first);
-        }
+        self.entries.values().filter_map(Entry::session).count()
     }
 }
 
 #[cfg(test)]
-mod tests {
-
+pub(super) mod tests {
     use super::*;
 
-    const LIMIT: RateLimit = RateLimit {
-        count: 3,
-        period: Duration::from_secs(8),
-    };
-    const NO_LIMIT: RateLimit = RateLimit {
-        count: 3,
-        period: Duration::ZERO,
-    };
+    /// A node's session state, for inspection. Omits session IDs, which are secret.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct NodeReport {
+        pub registered: bool,
+        /// Time until the node is marked down or, if it is down, until its tasks are orphaned.
+        pub deadline_in: Option<Duration>,
+        /// The last eight sessions, oldest first.
+        pub sessions: Vec<SessionRecord>,
+    }
+
+    impl Registry {
+        /// Returns a node's session state and history.
+        pub fn report(&self, node_id: &str, now: Instant) -> Option<NodeReport> {
+            let entry = self.entries.get(node_id)?;
+            Some(NodeReport {
+                registered: matches!(entry.presence, Presence::Registered(_)),
+                deadline_in: entry
+                    .deadline
+                    .map(|deadline| deadline.saturating_duration_since(now)),
+                sessions: entry.history.clone(),
+            })
+        }
+    }
+
+    const LIMIT: Duration = Duration::from_secs(8);
+    const NO_LIMIT: Duration = Duration::ZERO;
     const GRACE: Duration = Duration::from_secs(15);
     const DAY: Duration = Duration::from_secs(86_400);
 
@@ -550,7 +505,7 @@ mod tests {
         registry: &mut Registry,
         node_id: &str,
         now: Instant,
-        limit: RateLimit,
+        limit: Duration,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         registry.admit(node_id, now, limit, now + GRACE)?;
         Ok(registry.register(node_id, None, now + GRACE).0)
@@ -741,7 +696,7 @@ mod tests {
             error_text(registry.session("n2", &gone.id)),
             "node not registered"
         );
-        assert_eq!(registry.deadlines.len(), 1);
+        assert_eq!(registry.deadlines.queue.len(), 1);
     }
 
     #[test]
@@ -768,7 +723,7 @@ mod tests {
             let deadline = now + GRACE + Duration::from_secs(second);
             registry.heartbeat("n2", &session.id, deadline).unwrap();
         }
-        assert_eq!(registry.deadlines.len(), 2);
+        assert_eq!(registry.deadlines.queue.len(), 2);
         registry.add_unknown("n3", now);
         assert!(registry.take_deadline_moved_earlier());
         assert!(!registry.take_deadline_moved_earlier());

@@ -1,13 +1,16 @@
 //! Session handles shared by the registry and the streams.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use tokio_util::sync::CancellationToken;
+use tokio::sync::SetOnce;
 
 use crate::api::ids;
 use crate::services::dispatcher::error::DispatcherError;
+
+/// Maximum open streams per session. An agent uses two, and briefly four when reconnecting.
+pub const STREAMS_MAX: usize = 8;
 
 /// The reason a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +41,7 @@ pub struct LiveSession {
     pub node_id: Arc<str>,
     /// 25 random characters, kept only in memory.
     pub id: String,
-    ended: CancellationToken,
-    reason: OnceLock<EndReason>,
+    ended: SetOnce<EndReason>,
     streams: AtomicUsize,
 }
 
@@ -48,37 +50,30 @@ impl LiveSession {
         LiveSession {
             node_id,
             id: ids::new_id(),
-            ended: CancellationToken::new(),
-            reason: OnceLock::new(),
+            ended: SetOnce::new(),
             streams: AtomicUsize::new(0),
         }
     }
 
     /// Ends the session. The first reason wins.
     pub fn end(&self, reason: EndReason) {
-        let _ = self.reason.set(reason);
-        self.ended.cancel();
+        let _ = self.ended.set(reason);
     }
 
     pub async fn ended(&self) -> EndReason {
-        self.ended.cancelled().await;
-        // The reason is set before the token fires.
-        self.reason.get().copied().unwrap_or(EndReason::Stopped)
+        *self.ended.wait().await
     }
 
     pub fn has_streams(&self) -> bool {
         self.streams.load(Ordering::Relaxed) > 0
     }
 
-    /// Reserves a stream. Fails if `streams_max` are already open.
-    pub fn open_stream(
-        self: &Arc<LiveSession>,
-        streams_max: usize,
-    ) -> Result<OpenStream, DispatcherError> {
+    /// Reserves a stream. Fails if [`STREAMS_MAX`] are already open.
+    pub fn open_stream(self: &Arc<LiveSession>) -> Result<OpenStream, DispatcherError> {
         let open = self.streams.fetch_add(1, Ordering::Relaxed);
         // On failure, dropping this undoes the increment.
         let stream = OpenStream(Arc::clone(self));
-        if open >= streams_max {
+        if open >= STREAMS_MAX {
             return Err(DispatcherError::TooManyStreams {
                 node_id: self.node_id.to_string(),
                 open,
@@ -108,7 +103,6 @@ impl Drop for OpenStream {
 /// One session in a node's history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionRecord {
-    pub started_at: SystemTime,
     /// The node's remote address, if known.
     pub peer: Option<String>,
     /// When and why the session ended.

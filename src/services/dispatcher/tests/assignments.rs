@@ -280,7 +280,7 @@ async fn burst_is_split_into_chained_messages() {
     let mut messages = 0;
     while received.len() < ids.len() {
         let message = next(&mut feed).await;
-        // 100 is the default `assignment_events_max`.
+        // 100 is `ASSIGNMENT_EVENTS_MAX`.
         assert!(message.changes.len() <= 100);
         assert_eq!(message.applies_to, sequence);
         sequence = message.results_in.clone();

@@ -33,6 +33,14 @@ use crate::storage::{StoreError, StoreObject};
 const CLUSTER: &str = "c1";
 const LEADER: &str = "m1";
 
+impl Dispatcher {
+    /// Returns a node's session state and history.
+    fn node_report(&self, node_id: &str) -> Option<registry::tests::NodeReport> {
+        let active = self.active.load_full()?;
+        active.registry.lock().report(node_id, Instant::now())
+    }
+}
+
 fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }

@@ -48,7 +48,7 @@ async fn silent_node_is_disconnected_then_down() {
     assert_status(heartbeat, Code::NotFound, "node not registered");
     let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(status.message(), "node not registered");
-    assert_eq!(harness.dispatcher.totals().heartbeat_timeouts, 1);
+    assert_eq!(harness.dispatcher.counters().heartbeat_timeouts.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]

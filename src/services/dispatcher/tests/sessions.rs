@@ -115,8 +115,9 @@ async fn registrations_are_rate_limited() {
     // The count resets after 8 s.
     tokio::time::sleep(millis(8100)).await;
     harness.register("n1").await;
-    let totals = harness.dispatcher.totals();
-    assert_eq!((totals.registrations, totals.registrations_refused), (4, 1));
+    let counters = harness.dispatcher.counters();
+    assert_eq!(counters.registrations.get(), 4);
+    assert_eq!(counters.registrations_refused.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -451,7 +452,7 @@ async fn streams_per_session_are_limited() {
     let (session_id, session) = harness.register("n1").await;
     let mut open = Vec::new();
     // Starts at 1, because the session stream counts toward the limit.
-    for _ in 1..Settings::default().session_streams_max {
+    for _ in 1..registry::session::STREAMS_MAX {
         open.push(harness.assignments("n1", &session_id).await.unwrap());
     }
     let one_more = harness.assignments("n1", &session_id).await;

@@ -102,7 +102,7 @@ async fn repeated_reports_cost_no_write() {
     harness.report("n1", &session_id, updates).await.unwrap();
     wait_for_flush().await;
     assert_eq!(harness.log_entry_count() - before, entries);
-    assert_eq!(harness.dispatcher.totals().task_reports, 2000);
+    assert_eq!(harness.dispatcher.counters().task_reports.get(), 2000);
 }
 
 #[tokio::test(start_paused = true)]
@@ -189,7 +189,7 @@ async fn full_queue_blocks_reporters() {
     // Let the writer take t1 and block on the held store. Then t2 and t3 fill the queue.
     tokio::time::sleep(millis(150)).await;
     report(&["t2", "t3"]).await.unwrap();
-    // The next report fails after waiting for `Settings::write_wait_max`.
+    // The next report fails after waiting for `AGENT_TIMEOUT`.
     let start = Instant::now();
     let status = report(&["t4"]).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
