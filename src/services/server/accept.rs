@@ -1,12 +1,10 @@
 //! The accept loop, with limits on handshakes and open connections.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -16,15 +14,12 @@ use tokio_util::sync::CancellationToken;
 use super::quota::{Holder, Permit, Quota};
 use super::{Listener, handshake_error};
 use crate::identity::SecurityConfig;
-use crate::identity::tls::connect::Io;
-use crate::identity::tls::connect::{Connection, enable_keepalive};
+use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
 
 /// Timeout for the TLS handshake, or for the first byte on the control socket.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes. Further connections wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1024;
-/// Maximum concurrent handshakes per client IP address. Further connections are closed.
-const HANDSHAKES_PER_ADDRESS_MAX: usize = 256;
 /// Maximum open connections that are authenticated or local.
 const AUTHENTICATED_MAX: usize = 65_536;
 /// Maximum open connections without a certificate. A joining node needs one briefly.
@@ -49,8 +44,8 @@ struct Acceptor {
     security: Arc<SecurityConfig>,
     /// Closes every connection when cancelled.
     close_all: CancellationToken,
-    handshakes: Arc<Semaphore>,
-    handshakes_per_address: Mutex<HashMap<IpAddr, usize>>,
+    /// Limits one IP address to a share of the handshakes. Its further connections are closed.
+    handshakes_by_address: Arc<Quota>,
     authenticated: Arc<Quota>,
     anonymous: Arc<Quota>,
     established: mpsc::Sender<Accepted>,
@@ -67,8 +62,7 @@ pub fn incoming(
     let acceptor = Arc::new(Acceptor {
         security,
         close_all,
-        handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
-        handshakes_per_address: Mutex::default(),
+        handshakes_by_address: Quota::new(HANDSHAKES_MAX),
         authenticated: Quota::new(AUTHENTICATED_MAX),
         anonymous: Quota::new(ANONYMOUS_MAX),
         established,
@@ -84,19 +78,19 @@ pub fn incoming(
 }
 
 async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
-    loop {
-        let Ok(permit) = acceptor.handshakes.clone().acquire_owned().await else {
-            return;
-        };
+    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    while let Ok(permit) = handshakes.clone().acquire_owned().await {
         let accepted = match listener {
-            Listener::Remote(listener) => listener
-                .accept()
-                .await
-                .map(|(stream, address)| acceptor.spawn_remote_handshake(stream, address, permit)),
-            Listener::Control(socket) => socket
-                .accept()
-                .await
-                .map(|stream| acceptor.spawn_control_handshake(stream, permit)),
+            Listener::Remote(listener) => listener.accept().await.map(|(stream, address)| {
+                // A dual-stack listener reports IPv4 clients as `::ffff:a.b.c.d`.
+                let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+                let handshake = acceptor.clone().handshake_remote(stream, address);
+                acceptor.spawn(handshake, permit, address.to_string());
+            }),
+            Listener::Control(socket) => socket.accept().await.map(|stream| {
+                let handshake = acceptor.clone().handshake_control(stream);
+                acceptor.spawn(handshake, permit, "the control socket".to_owned());
+            }),
         };
         if let Err(error) = accepted {
             tracing::warn!(%error, "failed to accept connection");
@@ -105,102 +99,36 @@ async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
     }
 }
 
-/// A permit for one handshake from an address.
-struct AddressPermit {
-    acceptor: Arc<Acceptor>,
-    address: IpAddr,
-}
-
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
-        let mut counts = self.acceptor.handshakes_per_address.lock();
-        if let Some(count) = counts.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.address);
-            }
-        }
-    }
-}
-
 impl Acceptor {
-    fn reserve_handshake(self: &Arc<Self>, address: IpAddr) -> Option<AddressPermit> {
-        let mut counts = self.handshakes_per_address.lock();
-        let count = counts.entry(address).or_insert(0);
-        if *count >= HANDSHAKES_PER_ADDRESS_MAX {
-            return None;
-        }
-        *count += 1;
-        drop(counts);
-        Some(AddressPermit {
-            acceptor: self.clone(),
-            address,
-        })
-    }
-
-    fn spawn_remote_handshake(
-        self: &Arc<Self>,
-        stream: TcpStream,
-        address: SocketAddr,
+    /// Runs a handshake with a timeout, and queues the connection if it succeeds.
+    fn spawn(
+        &self,
+        handshake: impl Future<Output = io::Result<Accepted>> + Send + 'static,
         permit: OwnedSemaphorePermit,
+        from: String,
     ) {
-        // A dual-stack listener reports IPv4 clients as `::ffff:a.b.c.d`.
-        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let Some(address_permit) = self.reserve_handshake(address.ip()) else {
-            tracing::debug!(%address, "too many concurrent handshakes from this address");
-            return;
-        };
-        let acceptor = self.clone();
-        tokio::spawn(async move {
-            let established = acceptor
-                .with_timeout(acceptor.handshake_remote(stream, address))
-                .await;
-            drop((address_permit, permit));
-            acceptor.enqueue(established, &address).await;
-        });
-    }
-
-    fn spawn_control_handshake(self: &Arc<Self>, stream: UnixStream, permit: OwnedSemaphorePermit) {
-        let acceptor = self.clone();
-        tokio::spawn(async move {
-            let established = acceptor
-                .with_timeout(acceptor.handshake_control(stream))
-                .await;
+        let established = self.established.clone();
+        // Boxed, because each enclosing future would otherwise reserve space for a copy.
+        let handshake = Box::pin(handshake);
+        let task = async move {
+            let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
             drop(permit);
-            acceptor.enqueue(established, &"the control socket").await;
-        });
-    }
-
-    async fn with_timeout(
-        &self,
-        handshake: impl Future<Output = io::Result<Accepted>>,
-    ) -> io::Result<Accepted> {
-        tokio::select! {
-            result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => {
-                result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+            match result.map_err(io::Error::from).flatten() {
+                // If the server has stopped, dropping the connection closes it.
+                Ok(accepted) => drop(established.send(accepted).await),
+                Err(error) => handshake_error::report(&error, &from),
             }
-            () = self.close_all.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
-        }
-    }
-
-    async fn enqueue(
-        &self,
-        established: io::Result<Accepted>,
-        from: &(dyn std::fmt::Display + Sync),
-    ) {
-        match established {
-            // If the server has stopped, dropping the connection closes it.
-            Ok(accepted) => drop(self.established.send(accepted).await),
-            Err(error) if handshake_error::record_if_certificate_error(&error, from) => {}
-            Err(error) => tracing::debug!(%from, %error, "handshake failed"),
-        }
+        };
+        tokio::spawn(self.close_all.clone().run_until_cancelled_owned(task));
     }
 
     async fn handshake_remote(
-        &self,
+        self: Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<Accepted> {
+        let holder = Holder::Address(address.ip());
+        let _handshake = acquire(&self.handshakes_by_address, Some(holder))?;
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         let tls = TlsAcceptor::from(self.security.server_config());
@@ -222,7 +150,7 @@ impl Acceptor {
         })
     }
 
-    async fn handshake_control(&self, stream: UnixStream) -> io::Result<Accepted> {
+    async fn handshake_control(self: Arc<Self>, stream: UnixStream) -> io::Result<Accepted> {
         let permit = acquire(&self.authenticated, None)?;
         // Peek at the first byte to detect TLS. With a capacity of 1, later reads are unbuffered.
         let mut stream = BufReader::with_capacity(1, stream);

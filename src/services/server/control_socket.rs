@@ -4,7 +4,7 @@
 //! control: 0600, or 0660 with a group. Missing parent directories get mode 0700, and existing
 //! ones are left unchanged. An existing socket is replaced only if no process is listening on it.
 
-use std::fs::Permissions;
+use std::fs::{Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -14,27 +14,23 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::identity::files::{self, FileError};
-use crate::storage::files::parent_of;
+use crate::storage::files::{if_exists, parent_of};
 
 /// Maximum length of a Unix socket path on Linux.
 const PATH_BYTES_MAX: usize = 107;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ControlSocketError {
-    #[error(
-        "control socket {path} is in use by another process",
-        path = .0.display()
-    )]
+    #[error("control socket {0} is in use by another process")]
     InUse(PathBuf),
-    #[error("{path} exists and is not a socket; choose another path for the control socket", path = .0.display())]
+    #[error("{0} exists and is not a socket; choose another path for the control socket")]
     NotASocket(PathBuf),
     #[error(
         "control socket path {path} is too long ({len} bytes, at most {PATH_BYTES_MAX}); \
-         choose a shorter one",
-        path = path.display()
+         choose a shorter one"
     )]
     TooLong { path: PathBuf, len: usize },
-    #[error("cannot {action} the control socket {path}: {source}", path = path.display())]
+    #[error("cannot {action} the control socket {path}: {source}")]
     Io {
         action: &'static str,
         path: PathBuf,
@@ -58,7 +54,6 @@ impl ControlSocket {
     pub fn bind(path: &Path, group: Option<u32>) -> Result<ControlSocket, ControlSocketError> {
         let directory = parent_of(path);
         files::ensure_dir(directory, files::PRIVATE_DIR_MODE)?;
-        ensure_unused(path)?;
         let io_error = |action| {
             let path = path.to_owned();
             move |source| ControlSocketError::Io {
@@ -67,6 +62,9 @@ impl ControlSocket {
                 source,
             }
         };
+        if let Some(existing) = if_exists(path.symlink_metadata()).map_err(io_error("stat"))? {
+            ensure_unused(path, &existing)?;
+        }
         // Bind and chmod in a private directory, then rename. The socket is thus never reachable
         // with the umask's permissions, and replaces a stale one atomically.
         let staging_dir = tempfile::Builder::new()
@@ -109,18 +107,7 @@ impl Drop for ControlSocket {
     }
 }
 
-fn ensure_unused(path: &Path) -> Result<(), ControlSocketError> {
-    let metadata = match std::fs::symlink_metadata(path) {
-        Ok(metadata) => metadata,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(source) => {
-            return Err(ControlSocketError::Io {
-                action: "stat",
-                path: path.to_owned(),
-                source,
-            });
-        }
-    };
+fn ensure_unused(path: &Path, metadata: &Metadata) -> Result<(), ControlSocketError> {
     if !metadata.file_type().is_socket() {
         return Err(ControlSocketError::NotASocket(path.to_owned()));
     }

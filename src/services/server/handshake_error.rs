@@ -4,7 +4,6 @@
 //! too, so that it is visible from the cluster. Any client can trigger such failures, so all are
 //! counted but logging is rate-limited.
 
-use std::fmt::Display;
 use std::io;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -53,34 +52,27 @@ impl Cause {
             _ => None,
         }
     }
-
-    fn label(self) -> &'static str {
-        match self {
-            Cause::Clock => "clock",
-            Cause::Authority => "authority",
-        }
-    }
-
-    fn advice(self) -> &'static str {
-        match self {
-            Cause::Clock => "certificate expired or not yet valid: compare the clocks",
-            Cause::Authority => "certificate is from another cluster or from a previous root CA",
-        }
-    }
 }
 
-/// Counts and logs `error` if it is a verification failure, and returns whether it was.
-pub fn record_if_certificate_error(error: &io::Error, from: &(dyn Display + Sync)) -> bool {
-    let Some(cause) = Cause::of(error) else {
-        return false;
+/// Logs a failed handshake, and counts it if it is a verification failure.
+pub fn report(error: &io::Error, from: &str) {
+    let (label, advice) = match Cause::of(error) {
+        Some(Cause::Clock) => (
+            "clock",
+            "certificate expired or not yet valid: compare the clocks",
+        ),
+        Some(Cause::Authority) => (
+            "authority",
+            "certificate is from another cluster or from a previous root CA",
+        ),
+        None => return tracing::debug!(%from, %error, "handshake failed"),
     };
     if let Some(failures) = &*FAILURES {
-        failures.with_label_values(&[cause.label()]).inc();
+        failures.with_label_values(&[label]).inc();
     }
     let mut last_logged = LAST_LOGGED.lock();
     if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
         *last_logged = Some(Instant::now());
-        tracing::warn!(%from, %error, advice = cause.advice(), "TLS certificate verification failed");
+        tracing::warn!(%from, %error, advice, "TLS certificate verification failed");
     }
-    true
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
@@ -32,7 +32,8 @@ pub const CONTROL_API: &str = "ControlAPI";
 /// The health of the services of one listener. Clones share it.
 #[derive(Clone, Default)]
 pub struct HealthService {
-    services: Arc<RwLock<BTreeMap<&'static str, ServingStatus>>>,
+    /// Whether each service is serving.
+    services: Arc<RwLock<BTreeMap<&'static str, bool>>>,
     /// While any component is unhealthy, all services report `NOT_SERVING`.
     liveness: Option<Liveness>,
 }
@@ -48,12 +49,7 @@ impl HealthService {
 
     /// Registers a service or updates its status.
     pub fn set_serving(&self, service: &'static str, serving: bool) {
-        let status = if serving {
-            ServingStatus::Serving
-        } else {
-            ServingStatus::NotServing
-        };
-        self.services.write().insert(service, status);
+        self.services.write().insert(service, serving);
     }
 
     pub fn server(&self) -> HealthServer<HealthService> {
@@ -65,10 +61,12 @@ impl HealthService {
         if service.is_empty() {
             return Some(ServingStatus::Serving);
         }
-        let status = self.services.read().get(service).copied()?;
-        match &self.liveness {
-            Some(liveness) if !liveness.unhealthy().is_empty() => Some(ServingStatus::NotServing),
-            _ => Some(status),
+        let serving = *self.services.read().get(service)?;
+        let is_healthy = |liveness: &Liveness| liveness.unhealthy().is_empty();
+        if serving && self.liveness.as_ref().is_none_or(is_healthy) {
+            Some(ServingStatus::Serving)
+        } else {
+            Some(ServingStatus::NotServing)
         }
     }
 }
@@ -115,11 +113,7 @@ impl Liveness {
             writer_failure: Arc::default(),
             service_failure: Arc::default(),
         };
-        let watcher = liveness.clone();
-        tokio::spawn(async move {
-            stop.run_until_cancelled(watcher.watch_writer_lock(store))
-                .await
-        });
+        tokio::spawn(stop.run_until_cancelled_owned(liveness.clone().watch_writer_lock(store)));
         liveness
     }
 
@@ -148,10 +142,7 @@ impl Liveness {
             let lock_free = store.wait_for_writer_unlocked();
             tokio::pin!(lock_free);
             let mut applied = store.applied();
-            while tokio::time::timeout(threshold, &mut lock_free)
-                .await
-                .is_err()
-            {
+            while timeout(threshold, &mut lock_free).await.is_err() {
                 // Entries are still being applied, so the lock is contended, not stuck.
                 if store.applied() != applied {
                     applied = store.applied();

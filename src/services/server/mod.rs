@@ -81,8 +81,8 @@ pub enum ServeError {
         address: SocketAddr,
         source: io::Error,
     },
-    #[error("only the remote listener can be duplicated")]
-    NotRemote,
+    #[error("cannot duplicate the listener: {0}")]
+    Duplicate(#[from] io::Error),
 }
 
 /// Binds the remote port. Port 0 chooses a free one, see [`Listener::local_addr`].
@@ -128,20 +128,10 @@ impl Listener {
     /// Duplicates a remote listener. Each connection is accepted by one of the two.
     pub(crate) fn duplicate(&self) -> Result<Listener, ServeError> {
         let Listener::Remote(listener) = self else {
-            return Err(ServeError::NotRemote);
+            return Err(io::Error::from(io::ErrorKind::Unsupported).into());
         };
-        let address = listener.local_addr();
-        let bind_error = |source| match &address {
-            Ok(address) => ServeError::Bind {
-                address: *address,
-                source,
-            },
-            Err(_) => ServeError::NotRemote,
-        };
-        let fd = listener.as_fd().try_clone_to_owned().map_err(bind_error)?;
-        TcpListener::from_std(std::net::TcpListener::from(fd))
-            .map(Listener::Remote)
-            .map_err(bind_error)
+        let fd = listener.as_fd().try_clone_to_owned()?;
+        Ok(Listener::Remote(TcpListener::from_std(fd.into())?))
     }
 
     fn name(&self) -> String {
@@ -186,11 +176,7 @@ pub async fn serve(
     let connections = TaskTracker::new();
     let mut incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());
     while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {
-        let accept::Accepted {
-            transport,
-            connection,
-            permit,
-        } = accepted;
+        let connection = accepted.connection;
         let (stop, close) = (stop.clone(), connection.close.clone());
         let service = service
             .clone()
@@ -201,7 +187,7 @@ pub async fn serve(
         connections.spawn(async move {
             let service = TowerToHyperService::new(service);
             let mut serving =
-                pin!(http2_server().serve_connection(TokioIo::new(transport), service));
+                pin!(http2_server().serve_connection(TokioIo::new(accepted.transport), service));
             let drained = async {
                 if let Some(result) = stop.run_until_cancelled(&mut serving).await {
                     return result;
@@ -212,7 +198,7 @@ pub async fn serve(
             if let Some(Err(error)) = close.run_until_cancelled(drained).await {
                 tracing::debug!(%error, "connection failed");
             }
-            drop(permit);
+            drop(accepted.permit);
         });
     }
     drop(incoming);

@@ -72,8 +72,8 @@ fn check_size(buffered: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-pub fn from_bytes(bytes: Bytes) -> Body {
-    Body::new(Full::new(bytes))
+pub fn request(head: Parts, message: Bytes) -> http::Request<Body> {
+    http::Request::from_parts(head, Body::new(Full::new(message)))
 }
 
 /// A response relayed from the leader. It ends with `UNAVAILABLE` if the connection breaks, the

@@ -19,8 +19,7 @@ use tower::{Service as _, ServiceExt as _};
 use super::lookup::{LeaderLookup, Peer};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::epoch::METADATA_EPOCH;
-use crate::identity::tls::connect::connect_manager;
-use crate::identity::tls::connect::root_cause;
+use crate::identity::tls::connect::{connect_manager, root_cause};
 
 /// Time that a deposed leader is given to finish in-flight calls.
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
@@ -51,20 +50,16 @@ pub struct LeaderLink {
     leader: LeaderLookup,
     connection: Mutex<Option<LeaderConnection>>,
     /// Cancels in-flight calls when the link is dropped.
-    shutdown: CancellationToken,
-    _guard: DropGuard,
+    shutdown: DropGuard,
 }
 
 impl LeaderLink {
     pub fn new(security: Arc<SecurityConfig>, leader: LeaderLookup) -> LeaderLink {
-        let shutdown = CancellationToken::new();
-        let guard = shutdown.clone().drop_guard();
         LeaderLink {
             security,
             leader,
             connection: Mutex::default(),
-            shutdown,
-            _guard: guard,
+            shutdown: CancellationToken::new().drop_guard(),
         }
     }
 
@@ -84,7 +79,7 @@ impl LeaderLink {
         let result = tokio::select! {
             result = response => result,
             () = deposed_with_grace(&connection.deposed) => {
-                return SendOutcome::Unknown(format!("manager {} is no longer the leader", peer.addr));
+                return SendOutcome::Unknown(peer.deposed_message());
             }
         };
         match result {
@@ -119,9 +114,7 @@ impl LeaderLink {
         // new leader. Abort the dial as soon as `peer` is not the leader.
         let channel = tokio::select! {
             biased;
-            () = leadership_lost(&self.leader, peer.raft_id) => {
-                return Err(format!("manager {} is no longer the leader", peer.addr));
-            }
+            () = leadership_lost(&self.leader, peer.raft_id) => return Err(peer.deposed_message()),
             connected = connect_manager(&self.security, &peer.addr) => {
                 connected.map_err(|error| error.to_string())?
             }
@@ -129,7 +122,7 @@ impl LeaderLink {
         let connection = LeaderConnection {
             peer: peer.clone(),
             channel,
-            deposed: self.shutdown.child_token(),
+            deposed: self.shutdown.token().child_token(),
             stale: CancellationToken::new(),
         };
         // If the leader is the same, calls on the old connection may still succeed, so keep them.
@@ -171,47 +164,29 @@ async fn watch_leader(
     let mut changes = leader.changes();
     loop {
         match leader.leader() {
-            Some(current) if current != raft_id => {
-                deposed.cancel();
-                return;
-            }
+            Some(current) if current != raft_id => break,
             Some(_) => {}
             None => stale.cancel(),
         }
-        tokio::select! {
-            changed = changes.changed() => if changed.is_err() {
-                deposed.cancel();
-                return;
-            },
-            () = deposed.cancelled() => return,
-        }
+        let Some(Ok(())) = deposed.run_until_cancelled(changes.changed()).await else {
+            break;
+        };
     }
+    deposed.cancel();
 }
 
 /// Returns whether the leader may have received a failed request. It has not if the dial failed,
 /// the connection closed before the write, or a graceful GOAWAY excluded the stream.
 fn maybe_delivered(error: &(dyn Error + 'static)) -> bool {
-    let mut cause = Some(error);
-    while let Some(source) = cause {
-        if source.is::<tonic::ConnectError>() {
-            return false;
-        }
-        if let Some(error) = source.downcast_ref::<hyper::Error>()
-            && error.is_canceled()
-        {
-            return false;
-        }
-        // Only streams above the GOAWAY's last stream ID fail this way.
-        if let Some(error) = source.downcast_ref::<h2::Error>()
-            && error.is_go_away()
-            && error.is_remote()
-            && error.reason() == Some(h2::Reason::NO_ERROR)
-        {
-            return false;
-        }
-        cause = source.source();
-    }
-    true
+    // Only streams above the GOAWAY's last stream ID fail this way.
+    let is_excluded = |error: &h2::Error| {
+        error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
+    };
+    !std::iter::successors(Some(error), |&error| error.source()).any(|cause| {
+        cause.is::<tonic::ConnectError>()
+            || cause.downcast_ref().is_some_and(hyper::Error::is_canceled)
+            || cause.downcast_ref().is_some_and(is_excluded)
+    })
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! A lookup returns the known leader or waits for one. A background task tracks how long the group
 //! has been leaderless, so that calls fail immediately once the quorum is considered lost.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -80,6 +80,12 @@ pub enum Route {
 pub struct Peer {
     pub raft_id: u64,
     pub addr: String,
+}
+
+impl Peer {
+    pub fn deposed_message(&self) -> String {
+        format!("manager {} is no longer the leader", self.addr)
+    }
 }
 
 /// A handle for finding the leader. Cheap to clone.
@@ -181,15 +187,10 @@ impl Shared {
             // Elected, but not ready yet.
             Some(id) if id == self.group.raft_id() => Ok(None),
             // If the leader's address is unknown, wait for it to arrive through the raft log.
-            Some(id) => Ok(members
-                .into_iter()
-                .find(|member| member.raft_id == id)
-                .map(|member| {
-                    Route::Leader(Peer {
-                        raft_id: id,
-                        addr: member.addr,
-                    })
-                })),
+            Some(raft_id) => {
+                let leader = members.into_iter().find(|member| member.raft_id == raft_id);
+                Ok(leader.map(|Member { addr, .. }| Route::Leader(Peer { raft_id, addr })))
+            }
             // Serve the join here: the caller may be the other member, an Engine that cannot vote
             // until it is told its raft ID.
             None if self.is_quorum_lost() && members.len() == 2 && path.ends_with("/Join") => {
@@ -206,11 +207,8 @@ impl Shared {
 
     fn update_leaderless(&self, state: Leadership) {
         let mut since = self.leaderless_since.lock();
-        match (state, *since) {
-            (Leadership::Follower { leader: None }, None) => *since = Some(Instant::now()),
-            (Leadership::Follower { leader: None }, Some(_)) => {}
-            _ => *since = None,
-        }
+        let is_leaderless = matches!(state, Leadership::Follower { leader: None });
+        *since = is_leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
     fn is_quorum_lost(&self) -> bool {
@@ -220,10 +218,7 @@ impl Shared {
 }
 
 /// Tracks `leaderless_since` until the lookup is dropped.
-async fn track_leadership(
-    shared: std::sync::Weak<Shared>,
-    mut leadership: watch::Receiver<Leadership>,
-) {
+async fn track_leadership(shared: Weak<Shared>, mut leadership: watch::Receiver<Leadership>) {
     loop {
         let state = *leadership.borrow_and_update();
         match shared.upgrade() {
@@ -275,7 +270,8 @@ pub fn no_leader_message(
         ""
     };
     format!(
-        "{NO_LEADER} {cause}{reachable} of {} managers reachable, {needed} needed{missing}. {advice}",
+        "{NO_LEADER} {cause}{reachable} of {} managers reachable, {needed} needed{missing}. \
+         {advice}",
         voters.len()
     )
 }

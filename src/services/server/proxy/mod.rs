@@ -18,14 +18,14 @@ mod lookup;
 #[cfg(test)]
 mod tests;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use http::request::Parts;
-use http::{HeaderMap, Request, Response};
+use http::{Request, Response};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -40,6 +40,7 @@ use crate::identity::tls::connect::Connection;
 use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use body::RelayedBody;
 use link::{LeaderLink, SendOutcome};
+use lookup::Peer;
 
 pub use lookup::{Group, NO_LEADER};
 pub(crate) use lookup::{LeaderLookup, Route};
@@ -148,8 +149,8 @@ impl Proxy {
     }
 
     /// Returns the buffer quota that applies to the caller.
-    fn buffer_quota(&self, caller: Option<&Connection>) -> &Arc<Quota> {
-        if caller.is_some_and(is_authenticated) {
+    fn buffer_quota(&self, request: &Parts) -> &Arc<Quota> {
+        if request.extensions.get().is_some_and(is_authenticated) {
             &self.buffered
         } else {
             &self.anonymous_buffered
@@ -214,42 +215,17 @@ fn is_idempotent(path: &str) -> bool {
     is_read(path) || IDEMPOTENT.contains(&rpc_name(path))
 }
 
-/// An incoming call and the headers to forward it with.
-struct Call {
-    method: &'static MethodAuth,
-    parts: Parts,
-    outgoing: HeaderMap,
-}
-
-impl Call {
-    fn new(
-        method: &'static MethodAuth,
-        parts: Parts,
-        connection: &Connection,
-    ) -> Result<Call, Status> {
-        let mut outgoing = parts.headers.clone();
-        if connection.local {
-            forwarded::strip_metadata(&mut outgoing);
-            outgoing.remove(METADATA_READ);
-        } else {
-            forwarded::set_origin(&mut outgoing, connection)?;
-        }
-        Ok(Call {
-            method,
-            parts,
-            outgoing,
-        })
+/// Returns the head of the request that forwards an incoming one to the leader.
+fn forwarded_head(incoming: &Parts, connection: &Connection) -> Result<Parts, Status> {
+    let mut head = incoming.clone();
+    head.extensions.clear();
+    if connection.local {
+        forwarded::strip_metadata(&mut head.headers);
+        head.headers.remove(METADATA_READ);
+    } else {
+        forwarded::set_origin(&mut head.headers, connection)?;
     }
-
-    /// Builds the request to the leader.
-    fn outgoing(&self, body: Body) -> Request<Body> {
-        let mut request = Request::new(body);
-        *request.method_mut() = self.parts.method.clone();
-        *request.uri_mut() = self.parts.uri.clone();
-        *request.version_mut() = http::Version::HTTP_2;
-        *request.headers_mut() = self.outgoing.clone();
-        request
-    }
+    Ok(head)
 }
 
 /// The leader's response, or the original request if it must be handled locally.
@@ -259,94 +235,80 @@ enum Outcome {
 }
 
 impl Proxy {
-    /// Forwards a call. Returns `Outcome::Local` instead if this manager is or becomes the leader.
+    /// Receives the entire request under the caller's quota.
+    async fn buffer(&self, request: Request<Body>) -> Result<Request<Body>, Status> {
+        let (parts, incoming) = request.into_parts();
+        // The permit is released here: the service bounds its own memory.
+        let (message, _permit) = body::buffer(&parts, incoming, self.buffer_quota(&parts)).await?;
+        Ok(body::request(parts, message))
+    }
+
+    /// Serves a read on the leader. If leadership is lost meanwhile, retries on the next leader, so
+    /// that only clients that opt in see stale data.
+    async fn read_on_leader(
+        &self,
+        method: &'static MethodAuth,
+        request: Request<Body>,
+        inner: &mut impl Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    ) -> Result<Outcome, Status> {
+        let (parts, incoming) = request.into_parts();
+        let (message, _permit) = body::buffer(&parts, incoming, self.buffer_quota(&parts)).await?;
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let request = body::request(parts.clone(), message.clone());
+            let Ok(response) = match self.forward(method, request).await? {
+                Outcome::Local(request) => inner.call(request).await,
+                forwarded => return Ok(forwarded),
+            };
+            if !is_local_read_response(&response) {
+                return Ok(Outcome::Response(response));
+            }
+        }
+        Err(Status::unavailable("leadership keeps changing; try again"))
+    }
+
+    /// Forwards a call, retrying while that is safe. Returns `Outcome::Local` instead if this
+    /// manager is or becomes the leader.
     async fn forward(
         &self,
         method: &'static MethodAuth,
         request: Request<Body>,
     ) -> Result<Outcome, Status> {
+        let path = method.path;
         let deadline = Instant::now() + LEADER_WAIT_MAX;
-        let Route::Leader(peer) = self.leader.route(method.path, deadline).await? else {
+        let Route::Leader(mut peer) = self.leader.route(path, deadline).await? else {
             return Ok(Outcome::Local(request));
         };
-        let connection = request.extensions().get::<Connection>().cloned();
+        let (parts, incoming) = request.into_parts();
+        let connection = parts.extensions.get::<Connection>();
         let connection =
             connection.ok_or_else(|| Status::internal("request has no connection information"))?;
-        let permits = self.acquire_permits(&connection)?;
-        let (parts, incoming) = request.into_parts();
-        let call = Call::new(method, parts, &connection)?;
+        let permits = self.acquire_permits(connection)?;
+        let head = forwarded_head(&parts, connection)?;
+        let link = self.link_for(method);
+        // A client stream cannot be retried.
         if method.client_stream {
-            return self.forward_stream(call, incoming, peer, permits).await;
-        }
-        let quota = self.buffer_quota(Some(&connection));
-        let (message, buffered) = body::buffer(&call.parts, incoming, quota).await?;
-        let result = self
-            .forward_with_retries(call, message, Route::Leader(peer), deadline, permits)
-            .await;
-        drop(buffered);
-        result
-    }
-
-    /// Forwards a client stream, which cannot be retried.
-    async fn forward_stream(
-        &self,
-        call: Call,
-        incoming: Body,
-        peer: lookup::Peer,
-        permits: CallPermits,
-    ) -> Result<Outcome, Status> {
-        match self
-            .link_for(call.method)
-            .send(&peer, call.outgoing(incoming))
-            .await
-        {
-            SendOutcome::Response(response, leader_changed) => {
-                Ok(self.relay(call.method, response, leader_changed, permits))
-            }
-            SendOutcome::NotDelivered(reason) | SendOutcome::Unknown(reason) => {
-                Err(Status::unavailable(reason))
-            }
-        }
-    }
-
-    /// Forwards a buffered request, retrying while that is safe.
-    async fn forward_with_retries(
-        &self,
-        call: Call,
-        message: Bytes,
-        mut route: Route,
-        deadline: Instant,
-        permits: CallPermits,
-    ) -> Result<Outcome, Status> {
-        let path = call.method.path;
-        loop {
-            let peer = match route {
-                Route::Local => {
-                    let body = body::from_bytes(message);
-                    return Ok(Outcome::Local(Request::from_parts(call.parts, body)));
+            return match link.send(&peer, Request::from_parts(head, incoming)).await {
+                SendOutcome::Response(response, leader_changed) => {
+                    Ok(self.relay(method, response, leader_changed, permits))
                 }
-                Route::Leader(peer) => peer,
+                SendOutcome::NotDelivered(reason) | SendOutcome::Unknown(reason) => {
+                    Err(Status::unavailable(reason))
+                }
             };
-            let request = call.outgoing(body::from_bytes(message.clone()));
+        }
+
+        let (message, _buffered) =
+            body::buffer(&parts, incoming, self.buffer_quota(&parts)).await?;
+        loop {
             let mut changes = self.leader.changes();
-            let reason = match self.link_for(call.method).send(&peer, request).await {
-                SendOutcome::Response(response, _)
-                    if is_unimplemented_by_engine(path, &response) =>
-                {
-                    return Err(Status::unimplemented(format!(
-                        "{} is unavailable while a Docker Engine ({}) is the leader; finish the \
-                         migration with `swarmctl migrate run`",
-                        rpc_name(path),
-                        peer.addr
-                    )));
+            let request = body::request(head.clone(), message.clone());
+            let reason = match link.send(&peer, request).await {
+                SendOutcome::Response(response, _) if is_from_non_leader(&response) => {
+                    peer.deposed_message()
                 }
-                SendOutcome::Response(response, leader_changed)
-                    if !is_from_non_leader(&response) =>
-                {
-                    return Ok(self.relay(call.method, response, leader_changed, permits));
-                }
-                SendOutcome::Response(..) => {
-                    format!("manager {} is no longer the leader", peer.addr)
+                SendOutcome::Response(response, leader_changed) => {
+                    check_engine_support(path, &peer, &response)?;
+                    return Ok(self.relay(method, response, leader_changed, permits));
                 }
                 SendOutcome::NotDelivered(reason) => reason,
                 SendOutcome::Unknown(reason) if is_idempotent(path) => reason,
@@ -361,11 +323,11 @@ impl Proxy {
                 return Err(Status::unavailable(reason));
             }
             tracing::debug!(path, reason, "retrying forwarded call");
-            tokio::select! {
-                _ = changes.changed() => {}
-                () = tokio::time::sleep(RETRY_DELAY) => {}
-            }
-            route = self.leader.route(path, deadline).await?;
+            let _ = tokio::time::timeout(RETRY_DELAY, changes.changed()).await;
+            peer = match self.leader.route(path, deadline).await? {
+                Route::Leader(peer) => peer,
+                Route::Local => return Ok(Outcome::Local(body::request(parts, message))),
+            };
         }
     }
 }
@@ -384,12 +346,21 @@ fn is_from_non_leader(response: &Response<Body>) -> bool {
     })
 }
 
-/// Returns whether the target is a Docker Engine that lacks one of our own services.
-fn is_unimplemented_by_engine(path: &str, response: &Response<Body>) -> bool {
-    path.starts_with("/swarmmanager.")
-        && Status::from_header_map(response.headers()).is_some_and(|status| {
-            status.code() == Code::Unimplemented && status.message().starts_with("unknown service")
-        })
+/// Fails if the leader is a Docker Engine that lacks one of our own services.
+fn check_engine_support(path: &str, peer: &Peer, response: &Response<Body>) -> Result<(), Status> {
+    if path.starts_with("/swarmmanager.")
+        && let Some(status) = Status::from_header_map(response.headers())
+        && status.code() == Code::Unimplemented
+        && status.message().starts_with("unknown service")
+    {
+        return Err(Status::unimplemented(format!(
+            "{} is unavailable while a Docker Engine ({}) is the leader; finish the migration \
+             with `swarmctl migrate run`",
+            rpc_name(path),
+            peer.addr
+        )));
+    }
+    Ok(())
 }
 
 /// Returns whether the response is a local, possibly stale read.
@@ -407,7 +378,10 @@ pub struct Proxied<S> {
 
 impl<S> Service<Request<Body>> for Proxied<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send,
 {
     type Response = Response<Body>;
@@ -431,17 +405,23 @@ where
         // Take the service that was polled ready and leave a clone.
         let fresh = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, fresh);
-        if is_leader_write {
-            return Either::Right(Box::pin(buffer_and_call(proxy, method, request, inner)));
-        }
-        if is_leader {
-            return Either::Right(Box::pin(read_on_leader(proxy, method, request, inner)));
-        }
         Either::Right(Box::pin(async move {
-            match proxy.forward(method, request).await {
+            // The large futures are boxed, so that heartbeats do not allocate space for them.
+            let outcome = if is_leader_write {
+                proxy.buffer(request).await.map(Outcome::Local)
+            } else if is_leader {
+                Box::pin(proxy.read_on_leader(method, request, &mut inner)).await
+            } else {
+                Box::pin(proxy.forward(method, request)).await
+            };
+            match outcome {
                 Ok(Outcome::Response(response)) => Ok(response),
                 Ok(Outcome::Local(request)) => inner.call(request).await,
-                Err(status) => Ok(error_response(method, status)),
+                Err(status) => {
+                    let (path, code) = (method.path, status.code());
+                    tracing::debug!(path, ?code, "{}", status.message());
+                    Ok(status.into_http())
+                }
             }
         }))
     }
@@ -458,62 +438,4 @@ fn needs_buffering(method: &MethodAuth, caller: Option<&Connection>) -> bool {
     let role = caller.subject.as_ref().and_then(|subject| subject.role);
     let is_trusted = role == Some(Role::Manager) && !method.insecure;
     !is_trusted && !method.client_stream && method.allows(role)
-}
-
-/// Buffers the entire request, then calls the local service.
-async fn buffer_and_call<S>(
-    proxy: Arc<Proxy>,
-    method: &'static MethodAuth,
-    request: Request<Body>,
-    mut inner: S,
-) -> Result<Response<Body>, S::Error>
-where
-    S: Service<Request<Body>, Response = Response<Body>>,
-{
-    let (parts, incoming) = request.into_parts();
-    let quota = proxy.buffer_quota(parts.extensions.get());
-    let message = match body::buffer(&parts, incoming, quota).await {
-        // The permit is released here: the service bounds its own memory.
-        Ok((message, _permit)) => message,
-        Err(status) => return Ok(error_response(method, status)),
-    };
-    let request = Request::from_parts(parts, body::from_bytes(message));
-    inner.call(request).await
-}
-
-/// Serves a read on the leader. If leadership is lost meanwhile, retries on the next leader, so
-/// that only clients that opt in see stale data.
-async fn read_on_leader<S>(
-    proxy: Arc<Proxy>,
-    method: &'static MethodAuth,
-    request: Request<Body>,
-    mut inner: S,
-) -> Result<Response<Body>, S::Error>
-where
-    S: Service<Request<Body>, Response = Response<Body>>,
-{
-    let (parts, incoming) = request.into_parts();
-    let quota = proxy.buffer_quota(parts.extensions.get());
-    let (message, _permit) = match body::buffer(&parts, incoming, quota).await {
-        Ok(buffered) => buffered,
-        Err(status) => return Ok(error_response(method, status)),
-    };
-    for _ in 0..READ_ATTEMPTS_MAX {
-        let request = Request::from_parts(parts.clone(), body::from_bytes(message.clone()));
-        let response = match proxy.forward(method, request).await {
-            Ok(Outcome::Response(response)) => return Ok(response),
-            Ok(Outcome::Local(request)) => inner.call(request).await?,
-            Err(status) => return Ok(error_response(method, status)),
-        };
-        if !is_local_read_response(&response) {
-            return Ok(response);
-        }
-    }
-    let status = Status::unavailable("leadership keeps changing; try again");
-    Ok(error_response(method, status))
-}
-
-fn error_response(method: &MethodAuth, status: Status) -> Response<Body> {
-    tracing::debug!(path = method.path, code = ?status.code(), "{}", status.message());
-    status.into_http()
 }

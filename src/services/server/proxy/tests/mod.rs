@@ -5,6 +5,8 @@ mod table;
 use std::convert::Infallible;
 use std::pin::Pin;
 
+use bytes::Bytes;
+use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
