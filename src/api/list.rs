@@ -24,7 +24,7 @@ const PAGE_BYTES_MAX: usize = 1 << 30;
 /// The pages of a list. There is at least one, and an error means that the list is incomplete.
 pub type Pages<T> = BoxStream<'static, Result<Vec<T>, Status>>;
 
-/// The request of a List RPC that can be paged.
+/// The request of a List RPC. Clusters, resources and volumes always come in one page.
 pub trait ListRequest: Message + Clone + Default + 'static {
     /// The gRPC method.
     const PATH: &'static str;
@@ -58,12 +58,15 @@ macro_rules! list_requests {
 }
 
 list_requests! {
+    ListClusters(ListClustersRequest) -> ListClustersResponse { clusters: Cluster }
     ListConfigs(ListConfigsRequest) -> ListConfigsResponse { configs: Config }
     ListNetworks(ListNetworksRequest) -> ListNetworksResponse { networks: Network }
     ListNodes(ListNodesRequest) -> ListNodesResponse { nodes: Node }
+    ListResources(ListResourcesRequest) -> ListResourcesResponse { resources: Resource }
     ListSecrets(ListSecretsRequest) -> ListSecretsResponse { secrets: Secret }
     ListServices(ListServicesRequest) -> ListServicesResponse { services: Service }
     ListTasks(ListTasksRequest) -> ListTasksResponse { tasks: Task }
+    ListVolumes(ListVolumesRequest) -> ListVolumesResponse { volumes: Volume }
 }
 
 /// Starts a paged List RPC. The manager aborts it if no page is read for 30 seconds.

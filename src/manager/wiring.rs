@@ -250,8 +250,6 @@ impl Services {
         let routes = self
             .control
             .routes()
-            .add_service(self.control.join_tokens_server())
-            .add_service(self.control.nodes_server())
             .add_service(health.server())
             .add_service(self.ca.ca_server())
             .add_service(self.ca.node_ca_server())

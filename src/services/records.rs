@@ -72,6 +72,20 @@ pub fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Creates or replaces the record with this ID.
+pub fn put<R: Record>(tx: &mut Tx, id: &str, record: &R) -> Result<(), StoreError> {
+    ensure_kind::<R>(tx)?;
+    let new = resource(id, record);
+    match tx.get::<Resource>(id)? {
+        Some(old) if old.kind == R::KIND => tx.update(Resource {
+            meta: old.meta,
+            ..new
+        })?,
+        _ => tx.create(new)?,
+    };
+    Ok(())
+}
+
 /// Deletes the record with this ID, if one of this kind exists.
 pub fn delete<R: Record>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Resource>(id)? {

@@ -16,7 +16,6 @@ use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::naming::task_name;
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{SecretSpec, Task};
 
 /// Exclusive upper bound on the size of a secret's value.
@@ -109,13 +108,8 @@ impl SecretDrivers {
 
 fn request_body(secret: &SecretSpec, task: &Task) -> String {
     let secret = secret.annotations();
-    let service = task.service_annotations.clone().unwrap_or_default();
-    let (hostname, image) = match task.spec().runtime.as_ref() {
-        Some(Runtime::Container(container)) => {
-            (container.hostname.as_str(), container.image.as_str())
-        }
-        _ => ("", ""),
-    };
+    let service = task.service_annotations();
+    let container = task.spec().container();
     let endpoint = task.endpoint().spec.as_ref().map(|spec| {
         let ports = spec.ports.iter().map(|port| {
             json!({
@@ -131,14 +125,14 @@ fn request_body(secret: &SecretSpec, task: &Task) -> String {
     json!({
         "SecretName": secret.name,
         "SecretLabels": secret.labels,
-        "ServiceHostname": hostname,
+        "ServiceHostname": container.hostname,
         "ServiceID": task.service_id,
         "ServiceName": service.name,
         "ServiceLabels": service.labels,
         "ServiceEndpointSpec": endpoint,
         "TaskID": task.id,
         "TaskName": task_name(task),
-        "TaskImage": image,
+        "TaskImage": container.image,
         "NodeID": task.node_id,
     })
     .to_string()

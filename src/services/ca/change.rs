@@ -35,7 +35,8 @@ pub enum ChangeError {
     #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
     KeyWithoutCertificate,
     #[error(
-        "there must be at least one valid, reachable external CA corresponding to the {root} CA certificate{}",
+        "there must be at least one valid, reachable external CA corresponding to the {root} CA \
+         certificate{}",
         failures_suffix(.failures)
     )]
     Unreachable {
@@ -54,7 +55,8 @@ pub enum ChangeError {
     #[error("rotating from one external CA to a different external CA is not supported")]
     ExternalToExternal,
     #[error(
-        "must provide an external CA for the current external root CA to generate a cross-signed certificate"
+        "must provide an external CA for the current external root CA to generate a \
+         cross-signed certificate"
     )]
     NoExternalForCurrent,
     #[error("unable to generate a cross-signed certificate for root rotation: {0}")]
@@ -63,16 +65,6 @@ pub enum ChangeError {
     Generate(RootCaError),
     #[error("cannot encrypt the desired CA key: {0}")]
     EncryptKey(#[from] CaKeyError),
-}
-
-impl ChangeError {
-    /// Returns whether the request was invalid, as opposed to an internal failure.
-    pub fn is_invalid_request(&self) -> bool {
-        !matches!(
-            self,
-            ChangeError::CrossSign(_) | ChangeError::Generate(_) | ChangeError::EncryptKey(_)
-        )
-    }
 }
 
 fn cross_sign_error(error: impl ToString) -> ChangeError {
@@ -99,22 +91,12 @@ pub async fn plan_root_change(
         security,
         now: security.clock().now(),
     };
-    let new_root = planner.plan().await?;
-    new_root
-        .map(|root| encrypt_keys(root, security))
-        .transpose()
-}
-
-/// Encrypts new keys with this manager's passphrase, if set.
-fn encrypt_keys(
-    mut root: StoredRoot,
-    security: &SecurityConfig,
-) -> Result<StoredRoot, ChangeError> {
-    let passphrases = security.ca_passphrases();
-    for key in ca_keys_mut(&mut root) {
-        *key = passphrases.protect_new(key)?.to_vec();
+    let mut new_root = planner.plan().await?;
+    // Encrypt new keys with this manager's passphrase, if set.
+    for key in new_root.iter_mut().flat_map(ca_keys_mut) {
+        *key = security.ca_passphrases().protect_new(key)?.to_vec();
     }
-    Ok(root)
+    Ok(new_root)
 }
 
 struct Planner<'a> {
@@ -230,10 +212,7 @@ impl Planner<'_> {
 
     /// Loads the signer of the current root, ignoring any rotation.
     fn current_signer(&self) -> Result<RootCa, LoadError> {
-        let current = StoredRoot {
-            root_rotation: None,
-            ..self.stored.clone()
-        };
+        let current = self.with_rotation(None);
         let passphrases = self.security.ca_passphrases();
         load_local_signer(&current, passphrases, Duration::ZERO, self.now)
     }

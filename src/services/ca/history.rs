@@ -58,7 +58,7 @@ impl History {
             return Ok(());
         }
         history.latest_replaced_expiry = expiry;
-        history.store(tx)
+        records::put(tx, RECORD_ID, &history)
     }
 
     /// Records that a join token is being rotated.
@@ -71,7 +71,7 @@ impl History {
             sha256: sha256(token.as_bytes()).to_vec(),
             rotated_unix_seconds: time::now().seconds,
         });
-        history.store(tx)
+        records::put(tx, RECORD_ID, &history)
     }
 
     /// Returns the time at which `token` was rotated, in Unix seconds.
@@ -82,18 +82,6 @@ impl History {
             .iter()
             .find(|old| same_digest(&digest, &old.sha256))?;
         Some(rotated.rotated_unix_seconds)
-    }
-
-    fn store(&self, tx: &mut Tx) -> Result<(), StoreError> {
-        records::ensure_kind::<History>(tx)?;
-        match tx.get::<Resource>(RECORD_ID)? {
-            Some(stored) => tx.update(Resource {
-                payload: records::payload(self),
-                ..Resource::clone(&stored)
-            })?,
-            None => tx.create(records::resource(RECORD_ID, self))?,
-        };
-        Ok(())
     }
 }
 

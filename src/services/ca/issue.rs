@@ -5,7 +5,7 @@ use tonic::{Response, Status};
 
 use super::history::History;
 use super::tokens::AdmissionError;
-use super::{Shared, pairing, store_status, tokens};
+use super::{CaService, pairing, store_status, tokens};
 use crate::api::ids::new_id;
 use crate::api::pair::METADATA_ENGINE_TOKEN;
 use crate::api::time;
@@ -17,28 +17,28 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
-use crate::storage::{StoreError, Tx};
+use crate::storage::Tx;
 
-const NEW_ID_ATTEMPTS_MAX: usize = 4;
-/// SwarmKit's error text for a wrong token.
-const INVALID_TOKEN: &str = "A valid join token is necessary to join this cluster";
-
-impl Shared {
+impl CaService {
     /// Records a node's renewal request. The role comes from the store, not from the request.
     pub(super) async fn renew(
         &self,
         node_id: String,
         csr: Vec<u8>,
     ) -> Result<IssueNodeCertificateResponse, Status> {
-        let id = node_id.clone();
-        let renewal = self.store.update(move |tx| renew_in_tx(tx, &id, csr)).await;
-        match renewal {
-            Ok(node_membership) => Ok(IssueNodeCertificateResponse {
-                node_id,
-                node_membership,
-            }),
-            Err(error) => Err(admission_status(error, &node_id)),
-        }
+        let renew = |tx: &mut Tx| -> Result<_, AdmissionError> {
+            let stored = tx.get::<Node>(&node_id)?;
+            let stored = stored.ok_or_else(|| AdmissionError::UnknownNode(node_id.clone()))?;
+            History::record_replaced_certificate(tx, &stored)?;
+            let mut node = Node::clone(&stored);
+            request_certificate(&mut node, csr, State::Renew);
+            Ok(tx.update(node)?)
+        };
+        let node = self.store.update(renew).await?;
+        Ok(IssueNodeCertificateResponse {
+            node_id,
+            node_membership: node.spec().membership,
+        })
     }
 
     /// Responds with a single-use alias of `token` for the Engine of `node_id`; see [`pairing`].
@@ -49,7 +49,7 @@ impl Shared {
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         let alias = self.token_aliases.create(node_id, token).ok();
         let alias = alias.and_then(|alias| alias.as_str().parse().ok());
-        let alias = alias.ok_or_else(|| Status::invalid_argument(INVALID_TOKEN))?;
+        let alias = alias.ok_or(AdmissionError::InvalidToken)?;
         let mut response = Response::new(IssueNodeCertificateResponse::default());
         response.metadata_mut().insert(METADATA_ENGINE_TOKEN, alias);
         Ok(response)
@@ -63,7 +63,7 @@ impl Shared {
     ) -> Result<IssueNodeCertificateResponse, Status> {
         // The renewals of a removed node arrive without a token, and do not count as guessing.
         if request.token.is_empty() {
-            return Err(admission_status(AdmissionError::InvalidToken, ""));
+            return Err(AdmissionError::InvalidToken.into());
         }
         let address = caller.remote_addr.map(|address| address.ip());
         if !self.rate_limiter.lock().is_allowed(address, Instant::now()) {
@@ -78,64 +78,38 @@ impl Shared {
             .store
             .update(move |tx| admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now))
             .await;
-        match admission {
-            Ok((node_id, scoped_token_id)) => {
-                let token = scoped_token_id.as_deref().unwrap_or("cluster");
-                tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
-                Ok(IssueNodeCertificateResponse {
-                    node_id,
-                    node_membership: Membership::Accepted as i32,
-                })
+        let (node_id, scoped_token_id) = admission.inspect_err(|error| match error {
+            AdmissionError::InvalidToken => {
+                self.rate_limiter
+                    .lock()
+                    .record_failure(address, Instant::now());
+                tracing::warn!(from = ?caller.remote_addr, "rejected invalid join token");
             }
-            Err(error) => {
-                match &error {
-                    AdmissionError::InvalidToken => {
-                        self.rate_limiter
-                            .lock()
-                            .record_failure(address, Instant::now());
-                        tracing::warn!(from = ?caller.remote_addr, "rejected invalid join token");
-                    }
-                    // The caller knew a real secret, so this does not count as guessing.
-                    AdmissionError::UnusableToken(text) => {
-                        tracing::info!(from = ?caller.remote_addr, "rejected join: {text}");
-                    }
-                    _ => {}
-                }
-                Err(admission_status(error, ""))
+            // The caller knew a real secret, so this does not count as guessing.
+            AdmissionError::UnusableToken(text) => {
+                tracing::info!(from = ?caller.remote_addr, "rejected join: {text}");
             }
+            _ => {}
+        })?;
+        let token = scoped_token_id.as_deref().unwrap_or("cluster");
+        tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
+        Ok(IssueNodeCertificateResponse {
+            node_id,
+            node_membership: Membership::Accepted as i32,
+        })
+    }
+}
+
+impl From<AdmissionError> for Status {
+    fn from(error: AdmissionError) -> Status {
+        match error {
+            AdmissionError::Store(error) => store_status(error),
+            AdmissionError::UnknownNode(_) => Status::not_found(error.to_string()),
+            AdmissionError::InvalidToken => Status::invalid_argument(error.to_string()),
+            AdmissionError::UnusableToken(text) => Status::invalid_argument(text),
+            AdmissionError::NoCluster => Status::unavailable(error.to_string()),
         }
     }
-}
-
-fn admission_status(error: AdmissionError, node_id: &str) -> Status {
-    match error {
-        AdmissionError::Store(error) => store_status(error),
-        AdmissionError::UnknownNode => Status::not_found(format!(
-            "node {node_id} not found when attempting to renew certificate"
-        )),
-        AdmissionError::InvalidToken => Status::invalid_argument(INVALID_TOKEN),
-        AdmissionError::UnusableToken(text) => Status::invalid_argument(text),
-        AdmissionError::NoCluster => Status::unavailable("cluster is not initialized yet"),
-    }
-}
-
-/// Stores a renewal request and returns the node's `Membership` (pending or accepted).
-fn renew_in_tx(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError> {
-    let stored = tx
-        .get::<Node>(node_id)?
-        .ok_or(AdmissionError::UnknownNode)?;
-    History::record_replaced_certificate(tx, &stored)?;
-    let mut node = Node::clone(&stored);
-    node.certificate = Some(Certificate {
-        csr,
-        cn: node.id.clone(),
-        role: node.role,
-        status: status(State::Renew),
-        certificate: Vec::new(),
-    });
-    let membership = node.spec().membership;
-    tx.update(node)?;
-    Ok(membership)
 }
 
 /// Creates a node. Returns its ID, and the token's ID if it came from `swarmctl token create`.
@@ -155,7 +129,8 @@ fn admit_in_tx(
         None => {
             if let Some(rotated_at) = History::load(tx)?.rotated_at(&request.token) {
                 return Err(AdmissionError::UnusableToken(format!(
-                    "{INVALID_TOKEN}: this one was replaced at {}; see `swarmctl cluster tokens`",
+                    "{}: this one was replaced at {}; see `swarmctl cluster tokens`",
+                    AdmissionError::InvalidToken,
                     time::rfc3339_secs(rotated_at)
                 )));
             }
@@ -170,6 +145,7 @@ fn admit_in_tx(
         availability: request.availability,
     };
     let mut node = Node {
+        id: new_id(),
         spec: Some(spec),
         role: role as i32,
         // Record the address now, so that a manager on the same host can release the gossip port
@@ -181,26 +157,13 @@ fn admit_in_tx(
         vxlanudp_port: cluster.vxlanudp_port,
         ..Default::default()
     };
-    for attempt in 1.. {
-        node.id = new_id();
-        node.certificate = Some(Certificate {
-            csr: request.csr.clone(),
-            cn: node.id.clone(),
-            role: role as i32,
-            status: status(State::Pending),
-            certificate: Vec::new(),
-        });
-        match tx.create(node.clone()) {
-            Ok(_) => break,
-            Err(StoreError::Exist) if attempt < NEW_ID_ATTEMPTS_MAX => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
+    request_certificate(&mut node, request.csr, State::Pending);
+    let node = tx.create(node)?;
     if let Some(worker_id) = paired_worker_id {
         pairing::link(tx, &worker_id, &node.id)?;
     }
     let token = token.map(|token| token.consume(tx, &node.id, now_unix_s));
-    Ok((node.id, token.transpose()?))
+    Ok((node.id.clone(), token.transpose()?))
 }
 
 /// Returns the role that a cluster token grants. Compares both tokens to avoid a timing leak.
@@ -217,9 +180,16 @@ fn role_of_token(cluster: &Cluster, token: &str) -> Option<NodeRole> {
     }
 }
 
-fn status(state: State) -> Option<IssuanceStatus> {
-    Some(IssuanceStatus {
-        state: state as i32,
-        err: String::new(),
-    })
+/// Replaces the node's certificate with a request for a new one.
+fn request_certificate(node: &mut Node, csr: Vec<u8>, state: State) {
+    node.certificate = Some(Certificate {
+        csr,
+        cn: node.id.clone(),
+        role: node.role,
+        status: Some(IssuanceStatus {
+            state: state as i32,
+            err: String::new(),
+        }),
+        certificate: Vec::new(),
+    });
 }

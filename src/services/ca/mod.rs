@@ -51,9 +51,9 @@ use crate::api::types::{
     GetUnlockKeyResponse, IssueNodeCertificateRequest, IssueNodeCertificateResponse, Node,
     NodeCertificateStatusRequest, NodeCertificateStatusResponse, Version,
 };
-use crate::identity::{Caller, Clock, SecurityConfig};
+use crate::identity::{Caller, SecurityConfig};
 use crate::runtime::sleep_until;
-use crate::storage::{Action, Interest, RecvError, Store, StoreError, StoreObject, Table};
+use crate::storage::{Interest, RecvError, Store, StoreError, StoreObject, Table};
 use rate_limit::TokenRateLimiter;
 
 /// Maximum CSR size. Real ones are under 1 KiB.
@@ -66,45 +66,34 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// The CA service of a manager. Clones share their state.
 #[derive(Clone)]
 pub struct CaService {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
     store: Store,
     security: Arc<SecurityConfig>,
     /// Set while this manager runs the signing loop.
-    signing_term: ArcSwapOption<SigningTerm>,
-    rate_limiter: Mutex<TokenRateLimiter>,
-    token_aliases: pairing::Aliases,
-    waiters: Semaphore,
+    signing_term: Arc<ArcSwapOption<SigningTerm>>,
+    rate_limiter: Arc<Mutex<TokenRateLimiter>>,
+    token_aliases: Arc<pairing::Aliases>,
+    waiters: Arc<Semaphore>,
 }
 
 /// The state of the signing loop for one leadership term.
+#[derive(Default)]
 struct SigningTerm {
     /// Cancelled when the loop stops.
     ended: CancellationToken,
-    signer: ArcSwapOption<SignerState>,
-}
-
-/// The result of loading the signer from the cluster object.
-enum SignerState {
-    Loaded,
-    /// The stored root is unusable.
-    Broken(String),
+    /// The result of loading the signer from the cluster object, once that has been tried.
+    signer: Mutex<Option<Result<(), String>>>,
 }
 
 impl CaService {
     /// Creates the service. It signs only while it runs as a [`LeaderService`].
     pub fn new(store: Store, security: Arc<SecurityConfig>) -> CaService {
         CaService {
-            shared: Arc::new(Shared {
-                store,
-                security,
-                signing_term: ArcSwapOption::empty(),
-                rate_limiter: Mutex::new(TokenRateLimiter::new()),
-                token_aliases: pairing::Aliases::default(),
-                waiters: Semaphore::new(WAITERS_MAX),
-            }),
+            store,
+            security,
+            signing_term: Arc::default(),
+            rate_limiter: Arc::new(Mutex::new(TokenRateLimiter::new())),
+            token_aliases: Arc::default(),
+            waiters: Arc::new(Semaphore::new(WAITERS_MAX)),
         }
     }
 
@@ -115,9 +104,7 @@ impl CaService {
     pub fn node_ca_server(&self) -> NodeCaServer<CaService> {
         NodeCaServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
-}
 
-impl Shared {
     fn cluster_id(&self) -> String {
         self.security.current().cluster_id().to_owned()
     }
@@ -129,22 +116,41 @@ impl Shared {
             .map_err(store_status)
     }
 
-    fn clock(&self) -> &Clock {
-        self.security.clock()
-    }
-
     fn signing_term(&self) -> Result<Arc<SigningTerm>, Status> {
         self.signing_term
             .load_full()
             .ok_or_else(|| Status::aborted("CA signer is stopped"))
     }
 
+    /// Waits for a final status. The read and the watch start at one index, so no change is missed.
+    async fn wait_for_final_status(
+        &self,
+        node_id: &str,
+    ) -> Result<NodeCertificateStatusResponse, Status> {
+        let not_found = || Status::not_found(format!("node {node_id} not found"));
+        let interests = [Interest::Object(Table::Node, node_id.to_owned())];
+        loop {
+            let (node, mut changes) = self.store.view_and_watch(&interests, |tx| tx.get(node_id));
+            let node: Arc<Node> = node.map_err(store_status)?.ok_or_else(not_found)?;
+            let certificate = node.certificate();
+            if let State::Issued | State::Failed | State::Rotate = certificate.status().state() {
+                return Ok(NodeCertificateStatusResponse {
+                    status: certificate.status.clone(),
+                    certificate: Some(certificate.clone()),
+                });
+            }
+            if let Err(RecvError::Closed) = changes.recv().await {
+                return Err(store_status(StoreError::Closed));
+            }
+        }
+    }
+
     /// Fails unless the signer is loaded.
     fn check_ready(&self) -> Result<(), Status> {
-        match self.signing_term()?.signer.load().as_deref() {
+        match &*self.signing_term()?.signer.lock() {
             None => Err(Status::aborted("CA signer is still starting")),
-            Some(SignerState::Loaded) => Ok(()),
-            Some(SignerState::Broken(reason)) => Err(Status::unavailable(format!(
+            Some(Ok(())) => Ok(()),
+            Some(Err(reason)) => Err(Status::unavailable(format!(
                 "cluster root CA is unusable: {reason}"
             ))),
         }
@@ -158,13 +164,10 @@ impl Ca for CaService {
         &self,
         _request: Request<GetRootCaCertificateRequest>,
     ) -> Result<Response<GetRootCaCertificateResponse>, Status> {
-        let stored = self.shared.cluster()?;
-        let stored = stored
-            .as_deref()
-            .and_then(|cluster| cluster.root_ca.as_ref());
-        let certificate = match stored {
+        let cluster = self.cluster()?.unwrap_or_default();
+        let certificate = match &cluster.root_ca {
             Some(root) if !root.ca_cert.is_empty() => root.ca_cert.clone(),
-            _ => self.shared.security.current().root().roots_pem().to_vec(),
+            _ => self.security.current().root().roots_pem().to_vec(),
         };
         Ok(Response::new(GetRootCaCertificateResponse { certificate }))
     }
@@ -176,7 +179,6 @@ impl Ca for CaService {
         _request: Request<GetUnlockKeyRequest>,
     ) -> Result<Response<GetUnlockKeyResponse>, Status> {
         let cluster = self
-            .shared
             .cluster()?
             .ok_or_else(|| Status::unavailable("cluster is not initialized yet; retry shortly"))?;
         let key = kek_rotation::current_unlock_key(&cluster);
@@ -199,9 +201,7 @@ impl NodeCa for CaService {
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         let caller = Caller::of(&request)?;
         if caller.role.is_some() && request.metadata().contains_key(METADATA_ENGINE_TOKEN) {
-            return self
-                .shared
-                .issue_pairing_token(caller.node_id, &request.get_ref().token);
+            return self.issue_pairing_token(caller.node_id, &request.get_ref().token);
         }
         let request = request.into_inner();
         if request.csr.is_empty() {
@@ -215,11 +215,11 @@ impl NodeCa for CaService {
                 request.csr.len()
             )));
         }
-        self.shared.check_ready()?;
+        self.check_ready()?;
         let response = if caller.role.is_some() {
-            self.shared.renew(caller.node_id, request.csr).await
+            self.renew(caller.node_id, request.csr).await
         } else {
-            self.shared.admit(&caller, request).await
+            self.admit(&caller, request).await
         };
         response.map(Response::new)
     }
@@ -234,55 +234,16 @@ impl NodeCa for CaService {
         if node_id.is_empty() {
             return Err(Status::invalid_argument("node ID is missing"));
         }
-        let term = self.shared.signing_term()?;
-        let _permit = self.shared.waiters.try_acquire().map_err(|_| {
+        let term = self.signing_term()?;
+        let _permit = self.waiters.try_acquire().map_err(|_| {
             Status::resource_exhausted("too many pending certificate status calls; try again")
         })?;
         tokio::select! {
-            response = self.shared.wait_for_final_status(&node_id) => response.map(Response::new),
+            response = self.wait_for_final_status(&node_id) => response.map(Response::new),
             () = term.ended.cancelled() => Err(Status::cancelled("CA signer is stopped")),
             () = sleep_until(deadline) => Err(Status::deadline_exceeded(format!(
                 "certificate of node {node_id} has not been issued yet"
             ))),
-        }
-    }
-}
-
-impl Shared {
-    /// Waits for a final status. The read and the watch start at one index, so no change is missed.
-    async fn wait_for_final_status(
-        &self,
-        node_id: &str,
-    ) -> Result<NodeCertificateStatusResponse, Status> {
-        let not_found = || Status::not_found(format!("node {node_id} not found"));
-        loop {
-            let interest = Interest::Object(Table::Node, node_id.to_owned());
-            let (node, mut changes) = self
-                .store
-                .view_and_watch(&[interest], |view| view.get::<Node>(node_id));
-            let node = node.map_err(store_status)?.ok_or_else(not_found)?;
-            if let Some(response) = final_status(&node) {
-                return Ok(response);
-            }
-            loop {
-                let batch = match changes.recv().await {
-                    Ok(batch) => batch,
-                    // Events were dropped: read the node again.
-                    Err(RecvError::Lagged(_)) => break,
-                    Err(RecvError::Closed) => return Err(store_status(StoreError::Closed)),
-                };
-                for change in &batch.changes {
-                    let Some(node) = change.get::<Node>() else {
-                        continue;
-                    };
-                    if change.action == Action::Remove {
-                        return Err(not_found());
-                    }
-                    if let Some(response) = final_status(node) {
-                        return Ok(response);
-                    }
-                }
-            }
         }
     }
 }
@@ -293,10 +254,10 @@ impl LeaderService for CaService {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let shared = self.shared.clone();
+        let service = self.clone();
         Box::pin(async move {
-            let guard = SigningGuard::start(shared)?;
-            let reconciler = signing::SigningLoop::new(guard.shared.clone(), guard.term.clone());
+            let guard = SigningGuard::start(service)?;
+            let reconciler = signing::SigningLoop::new(guard.service.clone(), guard.term.clone());
             drive(term, ready, reconciler).await
         })
     }
@@ -304,41 +265,26 @@ impl LeaderService for CaService {
 
 /// A guard that marks the signing loop as running.
 struct SigningGuard {
-    shared: Arc<Shared>,
+    service: CaService,
     term: Arc<SigningTerm>,
 }
 
 impl SigningGuard {
-    fn start(shared: Arc<Shared>) -> anyhow::Result<SigningGuard> {
-        let term = Arc::new(SigningTerm {
-            ended: CancellationToken::new(),
-            signer: ArcSwapOption::empty(),
-        });
+    fn start(service: CaService) -> anyhow::Result<SigningGuard> {
+        let term = Arc::new(SigningTerm::default());
         let stopped: Option<Arc<SigningTerm>> = None;
-        let before = shared
+        let before = service
             .signing_term
             .compare_and_swap(&stopped, Some(term.clone()));
         anyhow::ensure!(before.is_none(), "CA signer is already running");
-        Ok(SigningGuard { shared, term })
+        Ok(SigningGuard { service, term })
     }
 }
 
 impl Drop for SigningGuard {
     fn drop(&mut self) {
-        self.shared.signing_term.store(None);
+        self.service.signing_term.store(None);
         self.term.ended.cancel();
-    }
-}
-
-fn final_status(node: &Node) -> Option<NodeCertificateStatusResponse> {
-    let certificate = node.certificate.clone().unwrap_or_default();
-    let status = certificate.status.clone().unwrap_or_default();
-    match status.state() {
-        State::Issued | State::Failed | State::Rotate => Some(NodeCertificateStatusResponse {
-            status: Some(status),
-            certificate: Some(certificate),
-        }),
-        State::Unknown | State::Renew | State::Pending => None,
     }
 }
 

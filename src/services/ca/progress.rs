@@ -29,9 +29,14 @@ impl Progress {
         root.root_rotation.as_ref()?;
         let target = Issuer::desired(root);
         let pending = nodes.iter().filter(|node| Issuer::of(node) != target);
+        let pending = pending.map(|node| PendingNode {
+            node_id: node.id.clone(),
+            hostname: node.description().hostname.clone(),
+            reason: pending_reason(node),
+        });
         Some(Progress {
             nodes: nodes.len(),
-            pending: pending.map(PendingNode::new).collect(),
+            pending: pending.collect(),
         })
     }
 
@@ -45,16 +50,6 @@ impl Progress {
 pub(crate) fn lacks_rotation_support(node: &Node) -> bool {
     let description = node.description.as_ref();
     description.is_some_and(|description| description.tls_info.is_none())
-}
-
-impl PendingNode {
-    fn new(node: &Node) -> PendingNode {
-        PendingNode {
-            node_id: node.id.clone(),
-            hostname: node.description().hostname.clone(),
-            reason: pending_reason(node),
-        }
-    }
 }
 
 /// Explains why a node is pending, with a remedy if it needs one.

@@ -36,16 +36,11 @@ impl TokenRateLimiter {
     }
 
     /// Returns whether `address` may present a token.
-    pub fn is_allowed(&mut self, address: Option<IpAddr>, now: Instant) -> bool {
-        let key = address.map(rate_limit_key);
-        match self.by_address.peek(&key) {
-            Some(failures) if now.duration_since(failures.first_at) >= WINDOW => {
-                self.by_address.pop(&key);
-                true
-            }
-            Some(failures) => failures.count < FAILURES_MAX,
-            None => true,
-        }
+    pub fn is_allowed(&self, address: Option<IpAddr>, now: Instant) -> bool {
+        let failures = self.by_address.peek(&address.map(rate_limit_key));
+        failures.is_none_or(|failures| {
+            failures.count < FAILURES_MAX || now - failures.first_at >= WINDOW
+        })
     }
 
     pub fn record_failure(&mut self, address: Option<IpAddr>, now: Instant) {

@@ -19,8 +19,7 @@ use super::signer::{desired_root, without_tokens};
 use super::tokens::delete_stale;
 use crate::api::types::issuance_status::State;
 use crate::api::types::{Cluster, JoinTokens, Node, RootCa as StoredRoot};
-use crate::identity::pki::cert::Certificate;
-use crate::identity::pki::cert::{Digest, sha256};
+use crate::identity::pki::cert::{Certificate, Digest, sha256};
 use crate::identity::{Clock, JoinToken, RootCa};
 use crate::services::leader::LeaderService;
 use crate::services::leader::reconcile::{Now, Reconciler, control_loop, update_in_batches};
@@ -136,11 +135,7 @@ impl RotationLoop {
             self.pending.clear();
             return;
         }
-        if self
-            .target
-            .as_ref()
-            .is_some_and(|target| target.root == root)
-        {
+        if self.target.as_ref().map(|target| &target.root) == Some(&root) {
             return;
         }
         let Some(issuer) = Issuer::desired(&root) else {
@@ -296,24 +291,21 @@ fn can_renew(node: &Node) -> bool {
 
 async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {
     let requested = update_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
-        request_renewal(tx, id)
+        tx.get::<Node>(id)?
+            .map_or(Ok(()), |node| request_renewal(tx, &node))
     });
     requested.await.map(drop)
 }
 
-/// Asks a node to renew its certificate unless it is already renewing. Returns whether the node
-/// exists.
-pub fn request_renewal(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
-    let Some(stored) = tx.get::<Node>(node_id)? else {
-        return Ok(false);
-    };
-    if can_renew(&stored) {
-        let mut node = Node::clone(&stored);
+/// Asks a node to renew its certificate unless it is already renewing.
+pub fn request_renewal(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
+    if can_renew(node) {
+        let mut node = node.clone();
         let certificate = node.certificate.get_or_insert_default();
         certificate.status.get_or_insert_default().state = State::Rotate as i32;
         tx.update(node)?;
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Deletes the scoped join tokens of earlier roots, then replaces the root with the new one.
@@ -347,12 +339,9 @@ fn finish_in_tx(
         return Ok(());
     };
     let desired = Issuer::desired(root);
-    if without_tokens(stored.root_ca.as_ref()) != *root
-        || tx
-            .find::<Node>(By::All)?
-            .iter()
-            .any(|node| Issuer::of(node) != desired)
-    {
+    let nodes = tx.find::<Node>(By::All)?;
+    let all_rotated = nodes.iter().all(|node| Issuer::of(node) == desired);
+    if !all_rotated || without_tokens(stored.root_ca.as_ref()) != *root {
         return Ok(());
     }
     let token = || match JoinToken::generate(new_root.digest(), stored.fips) {

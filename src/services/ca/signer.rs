@@ -98,23 +98,16 @@ pub enum SignError {
 impl Signer {
     pub fn load(config: &SignerConfig, security: &SecurityConfig) -> Result<Signer, LoadError> {
         let now = security.clock().now();
-        let root = load_local_signer(
-            &config.root,
-            security.ca_passphrases(),
-            config.node_lifetime,
-            now,
-        )?;
+        let passphrases = security.ca_passphrases();
+        let root = load_local_signer(&config.root, passphrases, config.node_lifetime, now)?;
         let desired = desired_root(&config.root);
         let urls = external_urls(&config.external, &config.root.ca_cert, desired);
         let external = if urls.is_empty() {
             None
         } else {
             // During a rotation, the CA's server certificate may still be from the old root.
-            Some(external_ca(
-                &[desired, &config.root.ca_cert],
-                urls,
-                security,
-            )?)
+            let roots = [desired, &config.root.ca_cert];
+            Some(external_ca(&roots, urls, security)?)
         };
         Ok(Signer { root, external })
     }
@@ -191,18 +184,11 @@ impl Signer {
                 subject.units.join(",")
             ));
         }
-        if leaf
-            .dns_names
-            .iter()
-            .any(|name| name == names.role.organizational_unit())
-        {
-            Ok(())
-        } else {
-            Err(format!(
-                "missing DNS name {}",
-                names.role.organizational_unit()
-            ))
+        let role_name = names.role.organizational_unit();
+        if !leaf.dns_names.iter().any(|name| name == role_name) {
+            return Err(format!("missing DNS name {role_name}"));
         }
+        Ok(())
     }
 }
 

@@ -14,7 +14,7 @@ use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 
 use super::signer::{SignError, Signer, SignerConfig};
-use super::{Shared, SignerState, SigningTerm};
+use super::{CaService, SigningTerm};
 use crate::api::roles::Role;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
@@ -37,7 +37,7 @@ const EXTERNAL_BATCH_MAX: usize = 16;
 
 /// The signing reconciler. Its memory is proportional to the number of nodes.
 pub(super) struct SigningLoop {
-    shared: Arc<Shared>,
+    service: CaService,
     term: Arc<SigningTerm>,
     cluster_id: String,
     /// The configuration of `signer`.
@@ -73,10 +73,10 @@ pub(super) struct Postponed {
 }
 
 impl SigningLoop {
-    pub(super) fn new(shared: Arc<Shared>, term: Arc<SigningTerm>) -> SigningLoop {
+    pub(super) fn new(service: CaService, term: Arc<SigningTerm>) -> SigningLoop {
         SigningLoop {
-            cluster_id: shared.cluster_id(),
-            shared,
+            cluster_id: service.cluster_id(),
+            service,
             term,
             config: None,
             signer: None,
@@ -100,10 +100,9 @@ impl SigningLoop {
 
     /// Loads the signer. On failure, keeps the previous one and schedules a retry.
     fn load_signer(&mut self, config: SignerConfig, now: Now) {
-        match Signer::load(&config, &self.shared.security) {
+        match Signer::load(&config, &self.service.security) {
             Ok(signer) => {
-                let state = SignerState::Loaded;
-                self.term.signer.store(Some(Arc::new(state)));
+                *self.term.signer.lock() = Some(Ok(()));
                 self.signer = Some(Arc::new(signer));
                 self.config = Some(config);
                 self.waiting.append(&mut self.postponed);
@@ -111,8 +110,7 @@ impl SigningLoop {
             Err(error) => {
                 tracing::error!(%error, "failed to load root CA from the cluster object");
                 if self.signer.is_none() {
-                    let state = SignerState::Broken(error.to_string());
-                    self.term.signer.store(Some(Arc::new(state)));
+                    *self.term.signer.lock() = Some(Err(error.to_string()));
                 }
                 self.failed_config = Some(config);
                 self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
@@ -193,11 +191,7 @@ impl Reconciler for SigningLoop {
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
-        if self
-            .retry_at
-            .is_some_and(|retry_at| retry_at <= now.instant)
-        {
-            self.retry_at = None;
+        if self.retry_at.take_if(|at| *at <= now.instant).is_some() {
             self.waiting.append(&mut self.postponed);
             if let Some(config) = self.failed_config.take() {
                 self.load_signer(config, now);
@@ -215,7 +209,7 @@ impl Reconciler for SigningLoop {
         Some(Work {
             nodes,
             signer,
-            clock: self.shared.clock().clone(),
+            clock: self.service.security.clock().clone(),
             cluster_id: self.cluster_id.clone(),
         })
     }
@@ -225,21 +219,14 @@ impl Reconciler for SigningLoop {
     }
 
     fn settle(&mut self, outcome: Postponed, now: Now) {
-        let Postponed {
-            nodes,
-            all_failed,
-            signer,
-        } = outcome;
-        let is_current = self
-            .signer
-            .as_ref()
-            .is_some_and(|current| Arc::ptr_eq(current, &signer));
-        if !is_current {
+        let Postponed { nodes, signer, .. } = outcome;
+        let current = self.signer.as_ref();
+        if !current.is_some_and(|current| Arc::ptr_eq(current, &signer)) {
             // The signer has been replaced, so retry immediately.
             self.waiting.extend(nodes);
         } else if !nodes.is_empty() {
             self.postponed.extend(nodes);
-            if all_failed {
+            if outcome.all_failed {
                 self.postponed.append(&mut self.waiting);
             }
             self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
@@ -261,36 +248,38 @@ enum SignOutcome {
     Done(Certificate),
     /// Transient failure.
     Postponed,
-    /// The request has an unknown role or is no longer pending.
+    /// The request has an unknown role.
     Skipped,
 }
 
 async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
-    let ids: Vec<String> = work.nodes.iter().cloned().collect();
+    let ids = work.nodes.clone();
     let nodes = read(&store, move |view| {
         ids.iter().map(|id| view.get::<Node>(id)).collect()
     });
     let nodes: Vec<Option<Arc<Node>>> = nodes.await?;
+    let mut nodes: Vec<_> = nodes.into_iter().flatten().collect();
+    nodes.retain(|node| needs_certificate(node));
     let concurrency = if work.signer.is_external() {
         EXTERNAL_BATCH_MAX
     } else {
         1
     };
-    let signing = nodes.into_iter().flatten().map(|node| sign(node, &work));
+    let signing = nodes.into_iter().map(|node| sign(node, &work));
     let mut signing = stream::iter(signing).buffered(concurrency);
     let (mut postponed, mut completed) = (BTreeSet::new(), 0);
     let mut batch = store.batch();
     while let Some((node, outcome)) = signing.next().await {
-        match (outcome, &node.certificate) {
-            (SignOutcome::Done(result), Some(request)) => {
+        match outcome {
+            SignOutcome::Done(result) => {
                 completed += 1;
-                let change = |tx: &mut Tx| store_certificate(tx, &node.id, request, result);
+                let change = |tx: &mut Tx| store_certificate(tx, &node, result);
                 update_item(&mut batch, "store the certificate", &node.id, change).await?;
             }
-            (SignOutcome::Postponed, _) => {
+            SignOutcome::Postponed => {
                 postponed.insert(node.id.clone());
             }
-            _ => {}
+            SignOutcome::Skipped => {}
         }
     }
     drop(signing);
@@ -303,10 +292,7 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
 }
 
 async fn sign(node: Arc<Node>, work: &Work) -> (Arc<Node>, SignOutcome) {
-    let outcome = match &node.certificate {
-        Some(request) if needs_certificate(&node) => sign_request(request, work).await,
-        _ => SignOutcome::Skipped,
-    };
+    let outcome = sign_request(node.certificate(), work).await;
     (node, outcome)
 }
 
@@ -347,21 +333,15 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
     })
 }
 
-/// Stores the result unless the node's request has changed.
-fn store_certificate(
-    tx: &mut Tx,
-    node_id: &str,
-    request: &Certificate,
-    result: Certificate,
-) -> Result<(), StoreError> {
-    let Some(stored) = tx.get::<Node>(node_id)? else {
-        return Ok(());
-    };
-    if stored.certificate.as_ref() != Some(request) || !needs_certificate(&stored) {
-        return Ok(());
+/// Stores the result unless the request has changed since `node` was read.
+fn store_certificate(tx: &mut Tx, node: &Node, result: Certificate) -> Result<(), StoreError> {
+    if let Some(stored) = tx.get::<Node>(&node.id)?
+        && stored.certificate == node.certificate
+        && needs_certificate(&stored)
+    {
+        let mut node = Node::clone(&stored);
+        node.certificate = Some(result);
+        tx.update(node)?;
     }
-    let mut node = Node::clone(&stored);
-    node.certificate = Some(result);
-    tx.update(node)?;
     Ok(())
 }

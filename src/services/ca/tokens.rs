@@ -8,8 +8,6 @@
 //! A use is counted in the transaction that creates the node, so the limit is exact. Tokens become
 //! invalid when the root CA is rotated. A token's secret is never stored or logged.
 
-use std::sync::Arc;
-
 use crate::api::admin::{JoinToken as TokenInfo, JoinedNode, StoredJoinToken};
 use crate::api::time;
 use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
@@ -30,21 +28,20 @@ impl Record for StoredJoinToken {
     const DESCRIPTION: &'static str = "join tokens with an expiry, a use limit and node labels";
 }
 
-/// A rejected certificate request.
-#[derive(Debug)]
+/// A rejected certificate request. `Display` is the wire message, which follows SwarmKit's.
+#[derive(Debug, thiserror::Error)]
 pub(super) enum AdmissionError {
-    Store(StoreError),
-    UnknownNode,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("node {0} not found when attempting to renew certificate")]
+    UnknownNode(String),
+    #[error("A valid join token is necessary to join this cluster")]
     InvalidToken,
-    /// The token is no longer valid. Holds the message for the client.
+    /// The token is no longer valid.
+    #[error("{0}")]
     UnusableToken(String),
+    #[error("cluster is not initialized yet")]
     NoCluster,
-}
-
-impl From<StoreError> for AdmissionError {
-    fn from(error: StoreError) -> AdmissionError {
-        AdmissionError::Store(error)
-    }
 }
 
 /// The validity of a scoped token.
@@ -83,19 +80,6 @@ impl State {
             State::Revoked | State::RootRotated => "revoked",
         }
     }
-
-    /// Returns the error message for a node that presents a token in this state.
-    fn error_message(self, info: &TokenInfo) -> String {
-        let at = time::rfc3339_secs;
-        let reason = match self {
-            State::Usable => return String::new(),
-            State::UsedUp => format!("is used up: {} nodes have joined with it", info.uses),
-            State::Expired => format!("expired at {}", at(info.expires_unix_seconds)),
-            State::Revoked => format!("was revoked at {}", at(info.revoked_unix_seconds)),
-            State::RootRotated => "was invalidated by a root CA rotation".to_owned(),
-        };
-        format!("the join token {reason}; create a new one with `swarmctl token create`")
-    }
 }
 
 /// Decodes the token in a resource, if it holds one.
@@ -103,24 +87,15 @@ pub fn read(resource: &Resource) -> Option<StoredJoinToken> {
     records::read(resource).filter(|stored: &StoredJoinToken| stored.token.is_some())
 }
 
-pub fn resource(stored: &StoredJoinToken) -> Resource {
-    let id = stored.token.as_ref().map_or("", |token| &token.id);
-    records::resource(id, stored)
-}
-
-pub fn root_ca_hash(cluster: &Cluster) -> &str {
-    cluster.root_ca().ca_cert_hash.as_str()
-}
-
 /// A presented token that is currently valid.
 pub(super) struct ValidToken {
-    resource: Arc<Resource>,
+    info: TokenInfo,
     stored: StoredJoinToken,
 }
 
 impl ValidToken {
     pub fn role(&self) -> NodeRole {
-        match self.info().role.as_str() {
+        match self.info.role.as_str() {
             "manager" => NodeRole::Manager,
             _ => NodeRole::Worker,
         }
@@ -129,13 +104,9 @@ impl ValidToken {
     /// Returns the annotations for the joining node.
     pub fn annotations(&self) -> Annotations {
         Annotations {
-            labels: self.info().labels,
+            labels: self.info.labels.clone(),
             ..Default::default()
         }
-    }
-
-    fn info(&self) -> TokenInfo {
-        self.stored.token.clone().unwrap_or_default()
     }
 
     /// Records one use by `node_id` and returns the token's ID.
@@ -144,7 +115,7 @@ impl ValidToken {
         tx: &mut Tx,
         node_id: &str,
         now_unix_s: i64,
-    ) -> Result<String, AdmissionError> {
+    ) -> Result<String, StoreError> {
         let info = self.stored.token.get_or_insert_default();
         info.uses = info.uses.saturating_add(1);
         if info.joined.len() >= JOINED_MAX {
@@ -154,9 +125,8 @@ impl ValidToken {
             node_id: node_id.to_owned(),
             joined_unix_seconds: now_unix_s,
         });
-        let mut resource = Resource::clone(&self.resource);
-        resource.payload = records::payload(&self.stored);
-        Ok(tx.update(resource)?.id.clone())
+        records::put(tx, &self.info.id, &self.stored)?;
+        Ok(self.info.id)
     }
 }
 
@@ -170,39 +140,31 @@ pub(super) fn find(
     let token = JoinToken::parse(text).map_err(|_| AdmissionError::InvalidToken)?;
     let digest = token.secret_digest();
     let resource = tx.get::<Resource>(&token_id(&digest))?;
-    let found = resource.and_then(|resource| Some((read(&resource)?, resource)));
-    let Some((stored, resource)) =
-        found.filter(|(stored, _)| same_digest(&digest, &stored.secret_sha256))
-    else {
-        return Err(AdmissionError::InvalidToken);
+    let stored = resource
+        .as_deref()
+        .and_then(read)
+        .filter(|stored| same_digest(&digest, &stored.secret_sha256))
+        .ok_or(AdmissionError::InvalidToken)?;
+    let info = stored.token.clone().unwrap_or_default();
+    let at = time::rfc3339_secs;
+    let reason = match State::of(&stored, &cluster.root_ca().ca_cert_hash, now_unix_s) {
+        State::Usable => return Ok(ValidToken { info, stored }),
+        State::UsedUp => format!("is used up: {} nodes have joined with it", info.uses),
+        State::Expired => format!("expired at {}", at(info.expires_unix_seconds)),
+        State::Revoked => format!("was revoked at {}", at(info.revoked_unix_seconds)),
+        State::RootRotated => "was invalidated by a root CA rotation".to_owned(),
     };
-    match State::of(&stored, root_ca_hash(cluster), now_unix_s) {
-        State::Usable => Ok(ValidToken { resource, stored }),
-        state => {
-            let info = stored.token.unwrap_or_default();
-            Err(AdmissionError::UnusableToken(state.error_message(&info)))
-        }
-    }
+    Err(AdmissionError::UnusableToken(format!(
+        "the join token {reason}; create a new one with `swarmctl token create`"
+    )))
 }
 
 /// Deletes unreadable tokens and those of earlier root CAs, so that a rotation back revives none.
 pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
-    let all = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
-    let is_stale =
-        |resource: &&Arc<Resource>| read(resource).is_none_or(|token| token.root != root_hash);
-    let ids = all
-        .iter()
-        .filter(is_stale)
-        .map(|resource| resource.id.clone());
-    let removed =
-        update_in_batches(
-            store,
-            ids.collect(),
-            "remove stale join token",
-            |tx, id| match tx.delete::<Resource>(id) {
-                Err(StoreError::NotExist) => Ok(()),
-                result => result,
-            },
-        );
-    removed.await.map(drop)
+    let mut stale = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
+    stale.retain(|resource| read(resource).is_none_or(|token| token.root != root_hash));
+    let ids = stale.iter().map(|resource| resource.id.clone()).collect();
+    let delete = |tx: &mut Tx, id: &String| records::delete::<StoredJoinToken>(tx, id);
+    update_in_batches(store, ids, "remove stale join token", delete).await?;
+    Ok(())
 }

@@ -11,7 +11,7 @@
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::{ControlError, ControlResult, ControlService, fetch_for_update, present, required};
+use super::{ControlError, ControlResult, ControlService, present, required};
 use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::*;
@@ -108,12 +108,8 @@ fn check_attachment_limit(tx: &Tx, node_id: &str) -> ControlResult<()> {
         return Ok(());
     }
     let tasks = tx.find::<Task>(on_node)?;
-    if tasks
-        .iter()
-        .filter(|task| task.service_id.is_empty())
-        .count()
-        >= NODE_ATTACHMENTS_MAX
-    {
+    let attachments = tasks.iter().filter(|task| task.service_id.is_empty());
+    if attachments.count() >= NODE_ATTACHMENTS_MAX {
         return Err(ControlError::ResourceExhausted(format!(
             "cannot attach container: node {node_id} already has {NODE_ATTACHMENTS_MAX} attachments"
         )));
@@ -122,11 +118,10 @@ fn check_attachment_limit(tx: &Tx, node_id: &str) -> ControlResult<()> {
 }
 
 fn detach(tx: &mut Tx, node_id: &str, id: &str) -> ControlResult<()> {
-    let task = fetch_for_update::<Task>(tx, "attachment", required(id)?)?;
+    let task = tx.get::<Task>(required(id)?)?;
     // A worker must not be able to delete service tasks through this RPC.
-    if !task.service_id.is_empty() {
-        return Err(ControlError::not_found("attachment", id));
-    }
+    let task = task.filter(|task| task.service_id.is_empty());
+    let task = task.ok_or_else(|| ControlError::not_found("attachment", id))?;
     if task.node_id != node_id {
         return Err(ControlError::PermissionDenied(format!(
             "attachment {id} doesn't belong to this node"

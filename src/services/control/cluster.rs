@@ -9,6 +9,7 @@ use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, first_or_all, labels_match};
+use super::list::{Emit, Scan};
 use super::lookup::load_root_ca;
 use super::node::gc::DOWN_NODE_RETENTION_LABEL;
 use super::node::purge_expired_revocations;
@@ -22,7 +23,6 @@ use crate::api::types::*;
 use crate::api::validate;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::keys::ca_key;
-use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
 use crate::services::ca::history::History;
 use crate::services::ca::progress::lacks_rotation_support;
@@ -31,7 +31,7 @@ use crate::services::keys::kek_rotation;
 use crate::services::keys::root_key::ca_keys_mut;
 use crate::services::members::find_engine_manager;
 use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
-use crate::storage::{By, StoreObject as _, Tx};
+use crate::storage::{By, ReadTx, StoreObject as _, Tx};
 
 const LISTED_NODES_MAX: usize = 10;
 
@@ -44,31 +44,6 @@ impl ControlService {
         self.read(|tx| {
             let cluster = Some(redacted(&super::fetch(tx, "cluster", id)?));
             Ok(GetClusterResponse { cluster })
-        })
-        .await
-    }
-
-    pub(super) async fn list_clusters(
-        &self,
-        request: ListClustersRequest,
-    ) -> ControlResult<Response<ListClustersResponse>> {
-        let filters = request.filters.unwrap_or_default();
-        let mut found = self.collector();
-        self.list(move |tx| {
-            let names =
-                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-            for cluster in tx.find::<Cluster>(first_or_all(names.selectors()))? {
-                let annotations = cluster.spec().annotations.as_ref();
-                let name = annotations.map_or("", |annotations| &annotations.name);
-                if names.all_match(&cluster.id, name)
-                    && labels_match(&filters.labels, annotations.map(|a| &a.labels))
-                {
-                    found.push(redacted(&cluster))?;
-                }
-            }
-            Ok(ListClustersResponse {
-                clusters: found.objects,
-            })
         })
         .await
     }
@@ -89,49 +64,63 @@ impl ControlService {
         }
         let rotation = request.rotation.unwrap_or_default();
         let (store, security) = (self.store.clone(), self.security.clone());
-        let cluster = self
-            .write(async move {
-                // Read in a write transaction, which also sees proposed but unapplied changes.
-                let fetch =
-                    |tx: &mut Tx| fetch_for_update::<Cluster>(tx, "cluster", &request.cluster_id);
-                let current = store.update(fetch).await?;
-                // Fail early if the stored root is invalid.
-                load_root_ca(&current)?;
-                let new_root = if current.version() == version.index && !abort {
-                    change::plan_root_change(&current, spec.ca_config(), &security).await?
-                } else {
-                    None
-                };
-                let check_engine_versions = starts_rotation(&current, new_root.as_ref()) && !force;
-                let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
-                    if check_engine_versions {
-                        reject_if_engines_too_old(tx)?;
-                    }
-                    let mut cluster =
-                        fetch_for_update::<Cluster>(tx, "cluster", &request.cluster_id)?;
-                    set_version(&mut cluster, version);
-                    if let Some(root) = &new_root {
-                        check_key_encryption(tx, root.clone())?;
-                    }
-                    replace_root(&mut cluster, new_root);
-                    if abort {
-                        abort_rotation(&mut cluster, spec.ca_config().force_rotate);
-                    }
-                    let root_ca = load_root_ca(&cluster)?;
-                    warn_if_heartbeat_reset(&cluster, &spec);
-                    cluster.spec = Some(without_signing_ca(spec));
-                    purge_expired_revocations(tx, &mut cluster)?;
-                    rotate_requested_tokens(tx, &mut cluster, &root_ca, &rotation)?;
-                    kek_rotation::update_unlock_key(&mut cluster, rotation.manager_unlock_key)
-                        .map_err(|error| ControlError::Internal(error.to_string()))?;
-                    Ok(tx.update(cluster)?)
-                };
-                store.update(update).await
-            })
-            .await?;
-        Ok(Response::new(UpdateClusterResponse {
-            cluster: Some(redacted(&cluster)),
-        }))
+        let write = async move {
+            // Read in a write transaction, which also sees proposed but unapplied changes.
+            let fetch = |tx: &mut Tx| fetch_for_update::<Cluster>(tx, &request.cluster_id);
+            let current = store.update(fetch).await?;
+            // Fail early if the stored root is invalid.
+            load_root_ca(&current)?;
+            let new_root = if current.version() == version.index && !abort {
+                change::plan_root_change(&current, spec.ca_config(), &security).await?
+            } else {
+                None
+            };
+            let check_engine_versions = starts_rotation(&current, new_root.as_ref()) && !force;
+            let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
+                if check_engine_versions {
+                    reject_if_engines_too_old(tx)?;
+                }
+                let mut cluster = fetch_for_update::<Cluster>(tx, &request.cluster_id)?;
+                set_version(&mut cluster, version);
+                if let Some(mut root) = new_root {
+                    check_key_encryption(tx, root.clone())?;
+                    root.join_tokens = cluster.root_ca().join_tokens.clone();
+                    cluster.root_ca = Some(root);
+                }
+                if abort {
+                    abort_rotation(&mut cluster, spec.ca_config().force_rotate);
+                }
+                warn_if_heartbeat_reset(&cluster, &spec);
+                cluster.spec = Some(without_signing_ca(spec));
+                purge_expired_revocations(tx, &mut cluster)?;
+                rotate_requested_tokens(tx, &mut cluster, &rotation)?;
+                kek_rotation::update_unlock_key(&mut cluster, rotation.manager_unlock_key)
+                    .map_err(ControlError::internal)?;
+                Ok(tx.update(cluster)?)
+            };
+            store.update(update).await
+        };
+        let cluster = Some(redacted(&*self.write(write).await?));
+        Ok(Response::new(UpdateClusterResponse { cluster }))
+    }
+}
+
+impl Scan for ListClustersRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Cluster>,
+    ) -> ControlResult<()> {
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        for cluster in tx.find::<Cluster>(first_or_all(names.selectors()))? {
+            let Annotations { name, labels, .. } = cluster.spec().annotations();
+            if names.all_match(&cluster.id, name) && labels_match(&filters.labels, labels) {
+                emit(redacted(&cluster))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -141,10 +130,7 @@ fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
         let period = crate::api::time::to_std(spec.dispatcher().heartbeat_period.as_ref()?)?;
         (!period.is_zero() && period != DEFAULT_HEARTBEAT_PERIOD).then_some(period)
     };
-    if let (Some(previous), None) = (
-        cluster.spec.as_ref().and_then(custom_period),
-        custom_period(spec),
-    ) {
+    if let (Some(previous), None) = (custom_period(cluster.spec()), custom_period(spec)) {
         tracing::warn!(?previous, "cluster update resets the heartbeat period");
     }
 }
@@ -167,17 +153,14 @@ fn starts_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
 }
 
 fn reject_if_engines_too_old(tx: &Tx) -> ControlResult<()> {
-    let nodes = tx.find::<Node>(By::All)?;
-    let outdated: Vec<&Arc<Node>> = nodes
-        .iter()
-        .filter(|node| lacks_rotation_support(node))
-        .collect();
+    let mut outdated = tx.find::<Node>(By::All)?;
+    outdated.retain(|node| lacks_rotation_support(node));
     if outdated.is_empty() {
         return Ok(());
     }
-    let name = |node: &&Arc<Node>| {
-        let description = node.description.clone().unwrap_or_default();
-        let engine = description.engine.unwrap_or_default().engine_version;
+    let name = |node: &Arc<Node>| {
+        let description = node.description();
+        let engine = &description.engine().engine_version;
         format!("{} ({}, engine {engine})", description.hostname, node.id)
     };
     let mut names: Vec<String> = outdated.iter().take(LISTED_NODES_MAX).map(name).collect();
@@ -205,19 +188,6 @@ fn check_key_encryption(tx: &Tx, mut root: RootCa) -> ControlResult<()> {
     Ok(())
 }
 
-/// Replaces the root CA but keeps the join tokens.
-fn replace_root(cluster: &mut Cluster, new_root: Option<RootCa>) {
-    let Some(new_root) = new_root else {
-        return;
-    };
-    let stored = cluster.root_ca.get_or_insert_default();
-    let join_tokens = stored.join_tokens.take();
-    *stored = RootCa {
-        join_tokens,
-        ..new_root
-    };
-}
-
 /// Cancels a root rotation. Nodes with a certificate from the new root remain trusted, because
 /// their chain includes the cross-signed certificate.
 fn abort_rotation(cluster: &mut Cluster, force_rotate: u64) {
@@ -229,23 +199,20 @@ fn abort_rotation(cluster: &mut Cluster, force_rotate: u64) {
 fn rotate_requested_tokens(
     tx: &mut Tx,
     cluster: &mut Cluster,
-    root_ca: &LoadedRootCa,
     rotation: &KeyRotation,
 ) -> ControlResult<()> {
-    let new_token = |is_fips| match JoinToken::generate(root_ca.digest(), is_fips) {
-        Ok(token) => Ok(token.as_str().to_owned()),
-        Err(error) => Err(ControlError::Internal(error.to_string())),
-    };
-    let is_fips = cluster.fips;
+    let root_ca = load_root_ca(cluster)?;
     let stored = cluster.root_ca.get_or_insert_default();
     let tokens = stored.join_tokens.get_or_insert_default();
-    if rotation.worker_join_token {
-        History::record_rotated_token(tx, &tokens.worker)?;
-        tokens.worker = new_token(is_fips)?;
-    }
-    if rotation.manager_join_token {
-        History::record_rotated_token(tx, &tokens.manager)?;
-        tokens.manager = new_token(is_fips)?;
+    for (requested, token) in [
+        (rotation.worker_join_token, &mut tokens.worker),
+        (rotation.manager_join_token, &mut tokens.manager),
+    ] {
+        if requested {
+            History::record_rotated_token(tx, token)?;
+            let new = JoinToken::generate(root_ca.digest(), cluster.fips);
+            *token = new.map_err(ControlError::internal)?.as_str().to_owned();
+        }
     }
     Ok(())
 }

@@ -56,7 +56,7 @@ impl ControlService {
         let spec = present(request.spec)?;
 
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Config>> {
-            let mut config = fetch_for_update::<Config>(tx, "config", &request.config_id)?;
+            let mut config = fetch_for_update::<Config>(tx, &request.config_id)?;
             let stored = config.spec.get_or_insert_default();
             let same_name = stored.annotations().name == spec.annotations().name;
             let same_data = spec.data.is_empty() || stored.data == spec.data;
@@ -78,7 +78,7 @@ impl ControlService {
         required(&request.config_id)?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.config_id.as_str();
-            let config = fetch_for_update::<Config>(tx, "config", id)?;
+            let config = fetch_for_update::<Config>(tx, id)?;
             let services = super::lookup::services_using(tx, By::ReferencedConfig, id)?;
             reject_in_use("config", &config.spec().annotations().name, &services)?;
             Ok(tx.delete::<Config>(id)?)
@@ -99,7 +99,7 @@ impl Scan for ListConfigsRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         tx.try_each(names.union(), |config: Arc<Config>| {
-            if labels_match(&filters.labels, Some(&config.spec().annotations().labels)) {
+            if labels_match(&filters.labels, &config.spec().annotations().labels) {
                 let mut config = Arc::unwrap_or_clone(config);
                 if omit_data {
                     config.spec.get_or_insert_default().data = Vec::new();

@@ -55,6 +55,10 @@ impl ControlError {
         ControlError::FailedPrecondition(reason.into())
     }
 
+    pub fn internal(cause: impl ToString) -> ControlError {
+        ControlError::Internal(cause.to_string())
+    }
+
     pub fn not_found(kind: &'static str, id: impl Into<String>) -> ControlError {
         ControlError::NotFound {
             kind,
@@ -90,19 +94,14 @@ impl ControlError {
             ControlError::Unimplemented(_) => Code::Unimplemented,
             ControlError::ResourceExhausted(_) => Code::ResourceExhausted,
             ControlError::Internal(_) => Code::Internal,
-            ControlError::Store(error) => store_code(error),
+            // SwarmKit does not have these three kinds of store errors, so they get specific codes.
+            ControlError::Store(error) => match error {
+                StoreError::Propose(ProposeError::Busy) | StoreError::Closed => Code::Unavailable,
+                StoreError::Propose(ProposeError::DiskFull(_)) => Code::ResourceExhausted,
+                StoreError::Disk(..) => Code::Internal,
+                _ => Code::Unknown,
+            },
         }
-    }
-}
-
-/// Maps store errors to Unknown, as SwarmKit does. Errors that SwarmKit does not have (a full
-/// queue, a closed store, a full or failed disk) get specific codes.
-fn store_code(error: &StoreError) -> Code {
-    match error {
-        StoreError::Propose(ProposeError::Busy) | StoreError::Closed => Code::Unavailable,
-        StoreError::Propose(ProposeError::DiskFull(_)) => Code::ResourceExhausted,
-        StoreError::Disk(..) => Code::Internal,
-        _ => Code::Unknown,
     }
 }
 
@@ -125,10 +124,11 @@ impl From<AllocError> for ControlError {
 
 impl From<ChangeError> for ControlError {
     fn from(error: ChangeError) -> Self {
-        if error.is_invalid_request() {
-            ControlError::InvalidArgument(error.to_string())
-        } else {
-            ControlError::Internal(error.to_string())
+        match error {
+            ChangeError::CrossSign(_) | ChangeError::Generate(_) | ChangeError::EncryptKey(_) => {
+                ControlError::internal(error)
+            }
+            _ => ControlError::invalid(error.to_string()),
         }
     }
 }

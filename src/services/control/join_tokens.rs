@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 use super::error::{ControlError, ControlResult};
 use super::lookup::load_root_ca;
 use super::{ControlService, fetch_for_update, required};
-use crate::api::admin::join_tokens_server::{JoinTokens, JoinTokensServer};
+use crate::api::admin::join_tokens_server::JoinTokens;
 use crate::api::admin::*;
 use crate::api::types::{Cluster, NodeRole, Resource};
 use crate::identity::JoinToken as TokenText;
@@ -54,15 +54,13 @@ impl JoinTokens for ControlService {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
-            let root_hash = tokens::root_ca_hash(&cluster);
-            let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
-            let stored = resources
-                .iter()
-                .filter_map(|resource| tokens::read(resource));
-            let mut tokens: Vec<JoinToken> = stored
-                .map(|token| describe(&token, root_hash, now))
-                .collect();
-            tokens.sort_by(|a, b| creation_order(a).cmp(&creation_order(b)));
+            let root_hash = &cluster.root_ca().ca_cert_hash;
+            let mut tokens = Vec::new();
+            for resource in tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))? {
+                tokens
+                    .extend(tokens::read(&resource).map(|token| describe(&token, root_hash, now)));
+            }
+            tokens.sort_by_cached_key(|token| (token.created_unix_seconds, token.id.clone()));
             Ok(ListJoinTokensResponse { tokens })
         });
         Ok(response.await?)
@@ -85,12 +83,6 @@ impl JoinTokens for ControlService {
         Ok(Response::new(RevokeJoinTokenResponse {
             token: Some(token),
         }))
-    }
-}
-
-impl ControlService {
-    pub fn join_tokens_server(&self) -> JoinTokensServer<ControlService> {
-        JoinTokensServer::new(self.clone())
     }
 }
 
@@ -132,29 +124,27 @@ fn create(
              finish the migration first"
         )));
     }
-    let cluster = fetch_for_update::<Cluster>(tx, "cluster", cluster_id)?;
-    let internal = |error: &dyn std::fmt::Display| ControlError::Internal(error.to_string());
+    let cluster = fetch_for_update::<Cluster>(tx, cluster_id)?;
     let root_ca = load_root_ca(&cluster)?;
     let text =
-        TokenText::generate(root_ca.digest(), cluster.fips).map_err(|error| internal(&error))?;
+        TokenText::generate(root_ca.digest(), cluster.fips).map_err(ControlError::internal)?;
     let secret_digest = text.secret_digest();
-    let lifetime = i64::try_from(request.lifetime_seconds).map_err(|error| internal(&error))?;
+    let id = token_id(&secret_digest);
     let stored = StoredJoinToken {
         token: Some(JoinToken {
-            id: token_id(&secret_digest),
+            id: id.clone(),
             role: request.role,
             created_unix_seconds: now,
-            expires_unix_seconds: now.saturating_add(lifetime),
+            expires_unix_seconds: now.saturating_add_unsigned(request.lifetime_seconds),
             uses_max: request.uses_max,
             labels: request.labels,
             ..Default::default()
         }),
         secret_sha256: secret_digest.to_vec(),
-        root: tokens::root_ca_hash(&cluster).to_owned(),
+        root: cluster.root_ca().ca_cert_hash.clone(),
     };
     purge_unusable(tx, &stored.root, now)?;
-    records::ensure_kind::<StoredJoinToken>(tx)?;
-    tx.create(tokens::resource(&stored))?;
+    records::put(tx, &id, &stored)?;
     Ok(CreateJoinTokenResponse {
         token: Some(describe(&stored, &stored.root, now)),
         text: text.as_str().to_owned(),
@@ -206,18 +196,16 @@ fn unusable_since(stored: &StoredJoinToken) -> i64 {
 }
 
 fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<JoinToken> {
-    let cluster = fetch_for_update::<Cluster>(tx, "cluster", cluster_id)?;
+    let cluster = fetch_for_update::<Cluster>(tx, cluster_id)?;
     let not_found = || ControlError::not_found("join token", id);
     let resource = tx.get::<Resource>(id)?.ok_or_else(not_found)?;
     let mut stored = tokens::read(&resource).ok_or_else(not_found)?;
     let token = stored.token.get_or_insert_default();
     if token.revoked_unix_seconds == 0 {
         token.revoked_unix_seconds = now;
-        let mut resource = Resource::clone(&resource);
-        resource.payload = records::payload(&stored);
-        tx.update(resource)?;
+        records::put(tx, id, &stored)?;
     }
-    Ok(describe(&stored, tokens::root_ca_hash(&cluster), now))
+    Ok(describe(&stored, &cluster.root_ca().ca_cert_hash, now))
 }
 
 /// Returns the token's public fields with its current state.
@@ -225,8 +213,4 @@ fn describe(stored: &StoredJoinToken, root_hash: &str, now: i64) -> JoinToken {
     let state = State::of(stored, root_hash, now).name().to_owned();
     let token = stored.token.clone().unwrap_or_default();
     JoinToken { state, ..token }
-}
-
-fn creation_order(token: &JoinToken) -> (i64, &str) {
-    (token.created_unix_seconds, &token.id)
 }

@@ -31,7 +31,6 @@ mod tests;
 mod validate;
 mod volume;
 
-use std::future::Future;
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
@@ -39,10 +38,12 @@ use tonic::Response;
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 
+use crate::api::admin::join_tokens_server::JoinTokensServer;
+use crate::api::admin::nodes_server::NodesServer;
 use crate::api::types::control_server::ControlServer;
 use crate::api::types::{
     ListConfigsRequest, ListNetworksRequest, ListNodesRequest, ListSecretsRequest,
-    ListServicesRequest, ListTasksRequest, ServiceSpec, Version,
+    ListServicesRequest, ListTasksRequest, Version,
 };
 use crate::identity::SecurityConfig;
 use crate::services::allocator::Allocator;
@@ -59,6 +60,7 @@ pub(crate) use node::gc::NodeGc;
 pub(crate) use node::orphans::OrphanSweep;
 pub(crate) use node::removed::removed_node_predicate;
 pub use validate::limits::MAX_REPLICAS_LABEL;
+pub(crate) use validate::service::check as check_service_spec;
 
 /// Response metadata of reads: the raft log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
@@ -71,11 +73,6 @@ pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
 /// Request metadata of `UpdateCluster` whose presence cancels a root rotation. SwarmKit's
 /// API can express this only with the current root key, which clients do not have.
 pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
-
-/// Validates a service spec without consulting the store.
-pub(crate) fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
-    validate::service::check(spec)
-}
 
 /// Settings of the Control API.
 #[derive(Debug, Clone, Copy)]
@@ -137,9 +134,11 @@ impl ControlService {
         ControlService { allocator, ..self }
     }
 
-    /// Returns the gRPC service. Requests have tonic's 4 MiB limit; responses have none.
+    /// Returns the gRPC services. Requests have tonic's 4 MiB limit; responses have none.
     pub(crate) fn routes(&self) -> Routes {
-        let routes = Routes::new(ControlServer::new(self.clone()));
+        let routes = Routes::new(ControlServer::new(self.clone()))
+            .add_service(JoinTokensServer::new(self.clone()))
+            .add_service(NodesServer::new(self.clone()));
         let routes = list::route::<ListConfigsRequest>(routes, self);
         let routes = list::route::<ListNetworksRequest>(routes, self);
         let routes = list::route::<ListNodesRequest>(routes, self);
@@ -205,15 +204,6 @@ impl ControlService {
         let store = self.store.clone();
         self.write(async move { store.update(f).await }).await
     }
-
-    /// Returns a collector for one List response.
-    fn collector<T>(&self) -> Collector<T> {
-        Collector {
-            objects: Vec::new(),
-            bytes: 0,
-            bytes_max: self.options.list_bytes_max,
-        }
-    }
 }
 
 fn with_read_metadata<R>(message: R, applied: u64, from: ReadFrom) -> Response<R> {
@@ -222,28 +212,6 @@ fn with_read_metadata<R>(message: R, applied: u64, from: ReadFrom) -> Response<R
     metadata.insert(METADATA_APPLIED_INDEX, applied.into());
     metadata.insert(METADATA_READ, MetadataValue::from_static(from.as_str()));
     response
-}
-
-/// The objects of a List response, with a size limit.
-struct Collector<T> {
-    objects: Vec<T>,
-    bytes: usize,
-    bytes_max: usize,
-}
-
-impl<T: prost::Message> Collector<T> {
-    fn push(&mut self, object: T) -> ControlResult<()> {
-        self.bytes += list::estimated_bytes(&object);
-        if self.bytes > self.bytes_max {
-            return Err(ControlError::ResourceExhausted(format!(
-                "the list is larger than {} bytes; use a filter to request fewer objects, or \
-                 list them with swarmctl or the Docker API",
-                self.bytes_max
-            )));
-        }
-        self.objects.push(object);
-        Ok(())
-    }
 }
 
 /// Rejects an empty request field.
@@ -271,9 +239,9 @@ pub(in crate::services) fn fetch<T: StoreObject>(
 }
 
 /// Returns a copy of an object from a write transaction, or `NotFound`.
-fn fetch_for_update<T: StoreObject>(tx: &Tx, kind: &'static str, id: &str) -> ControlResult<T> {
+fn fetch_for_update<T: StoreObject>(tx: &Tx, id: &str) -> ControlResult<T> {
     let object = tx.get::<T>(id)?;
-    let object = object.ok_or_else(|| ControlError::not_found(kind, id))?;
+    let object = object.ok_or_else(|| ControlError::not_found(T::TABLE.name(), id))?;
     Ok(Arc::unwrap_or_clone(object))
 }
 

@@ -21,7 +21,6 @@ use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::allocator::{AddressSpace, Allocator, validate_ipam_config};
 use crate::services::orchestrator::task::{self, COMPLETE};
-use crate::storage::tables::Schema as _;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
@@ -68,7 +67,7 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveNetworkResponse>> {
         required(&request.network_id)?;
         self.update(move |tx| {
-            let network = fetch_for_update::<Network>(tx, "network", &request.network_id)?;
+            let network = fetch_for_update::<Network>(tx, &request.network_id)?;
             check_removable(tx, &network)?;
             Ok(tx.delete::<Network>(&network.id)?)
         })
@@ -89,7 +88,7 @@ impl Scan for ListNetworksRequest {
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         tx.try_each(first_or_all(names.selectors()), |network: Arc<Network>| {
             if names.all_match(&network.id, network::name(&network))
-                && labels_match(&filters.labels, network.annotations().map(|a| &a.labels))
+                && labels_match(&filters.labels, &network.spec().annotations().labels)
             {
                 emit(Network {
                     extra: ipam_status(&control.allocator, &network.id, request.appdata.as_ref()),
@@ -104,10 +103,8 @@ impl Scan for ListNetworksRequest {
 /// Returns whether an ingress network exists. Tries the default name before scanning the table.
 pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
     let exists = |by| -> Result<bool, StoreError> {
-        Ok(tx
-            .find::<Network>(by)?
-            .iter()
-            .any(|network| network::is_ingress(network)))
+        let networks = tx.find::<Network>(by)?;
+        Ok(networks.iter().any(|network| network::is_ingress(network)))
     };
     Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
 }
@@ -118,7 +115,7 @@ fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
             "ingress network cannot be attachable",
         ));
     }
-    let annotations = spec.annotations.clone().unwrap_or_default();
+    let annotations = spec.annotations();
     validate::dns_name(&annotations.name)?;
     if annotations.labels.contains_key(PREDEFINED_LABEL) {
         return Err(ControlError::PermissionDenied(format!(
@@ -131,12 +128,9 @@ fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
             "only overlay driver is currently supported for ingress network".into(),
         ));
     }
-    let ipam = spec.ipam.clone().unwrap_or_default();
-    if driver
-        .into_iter()
-        .chain(&ipam.driver)
-        .any(|driver| driver.name.is_empty())
-    {
+    let ipam = spec.ipam();
+    let mut drivers = driver.into_iter().chain(&ipam.driver);
+    if drivers.any(|driver| driver.name.is_empty()) {
         return Err(ControlError::invalid(
             "driver name: if driver is specified name is required",
         ));
@@ -164,8 +158,7 @@ fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     // If this network needs an automatic subnet, first set one aside for each existing network that
     // is still waiting for its own.
     let needs_subnet = |network: &Network| {
-        let ipam = network.spec().ipam.as_ref();
-        !network::is_allocated(network) && ipam.is_none_or(|ipam| ipam.configs.is_empty())
+        !network::is_allocated(network) && network.spec().ipam().configs.is_empty()
     };
     networks.retain(|existing| needs_subnet(&network) && needs_subnet(existing));
     for pending in networks {

@@ -5,17 +5,18 @@
 
 use std::sync::Arc;
 
-use tonic::Response;
+use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, labels_match};
+use super::list::{Emit, Scan};
 use super::{
-    ControlError, ControlResult, ControlService, fetch, fetch_for_update, present, required,
-    set_version,
+    ControlError, ControlResult, ControlService, create_named, fetch, fetch_for_update, present,
+    required, set_version,
 };
 use crate::api::types::*;
 use crate::api::{ids, naming};
 use crate::services::records;
-use crate::storage::{By, StoreError, StoreObject, Tx};
+use crate::storage::{By, ReadTx, StoreError, StoreObject, Tx};
 
 const NAMES_IN_ERROR_MAX: usize = 10;
 
@@ -52,7 +53,7 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveExtensionResponse>> {
         required(&request.extension_id)?;
         self.update(move |tx| {
-            let extension = fetch_for_update::<Extension>(tx, "extension", &request.extension_id)?;
+            let extension = fetch_for_update::<Extension>(tx, &request.extension_id)?;
             let kind = name_of(&extension);
             reject_reserved(&kind)?;
             let resources = tx.find::<Resource>(By::Kind(kind.clone()))?;
@@ -99,38 +100,6 @@ impl ControlService {
         .await
     }
 
-    pub(super) async fn list_resources(
-        &self,
-        request: ListResourcesRequest,
-    ) -> ControlResult<Response<ListResourcesResponse>> {
-        let filters = request.filters.unwrap_or_default();
-        let mut found = self.collector();
-        self.list(move |tx| {
-            let names =
-                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-            let by = match names.union() {
-                By::All if !filters.kind.is_empty() => By::Kind(filters.kind.clone()),
-                by => by,
-            };
-            tx.try_each(by, |resource: Arc<Resource>| -> ControlResult<()> {
-                let labels = resource.annotations.as_ref().map(|a| &a.labels);
-                // Reserved kinds are listed only when requested explicitly.
-                let kind_matches = match filters.kind.as_str() {
-                    "" => !records::is_reserved(&resource.kind),
-                    kind => kind == resource.kind,
-                };
-                if kind_matches && labels_match(&filters.labels, labels) {
-                    found.push(Arc::unwrap_or_clone(resource))?;
-                }
-                Ok(())
-            })?;
-            Ok(ListResourcesResponse {
-                resources: found.objects,
-            })
-        })
-        .await
-    }
-
     pub(super) async fn update_resource(
         &self,
         request: UpdateResourceRequest,
@@ -138,7 +107,7 @@ impl ControlService {
         required(&request.resource_id)?;
         let version = present(request.resource_version)?;
         let resource = self.update(move |tx| {
-            let mut resource = fetch_for_update::<Resource>(tx, "resource", &request.resource_id)?;
+            let mut resource = fetch_for_update::<Resource>(tx, &request.resource_id)?;
             reject_reserved(&resource.kind)?;
             if let Some(annotations) = request.annotations {
                 if annotations.name != name_of(&resource) {
@@ -164,12 +133,39 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveResourceResponse>> {
         required(&request.resource_id)?;
         self.update(move |tx| {
-            let resource = fetch_for_update::<Resource>(tx, "resource", &request.resource_id)?;
+            let resource = fetch_for_update::<Resource>(tx, &request.resource_id)?;
             reject_reserved(&resource.kind)?;
             Ok(tx.delete::<Resource>(&resource.id)?)
         })
         .await?;
         Ok(Response::new(RemoveResourceResponse {}))
+    }
+}
+
+impl Scan for ListResourcesRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Resource>,
+    ) -> ControlResult<()> {
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        let by = match names.union() {
+            By::All if !filters.kind.is_empty() => By::Kind(filters.kind.clone()),
+            by => by,
+        };
+        tx.try_each(by, |resource: Arc<Resource>| {
+            // Reserved kinds are listed only when requested explicitly.
+            let kind_matches = match filters.kind.as_str() {
+                "" => !records::is_reserved(&resource.kind),
+                kind => kind == resource.kind,
+            };
+            if kind_matches && labels_match(&filters.labels, &resource.annotations().labels) {
+                emit(Arc::unwrap_or_clone(resource))?;
+            }
+            Ok(())
+        })
     }
 }
 
@@ -184,11 +180,8 @@ fn create<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<T> {
     // Resource names are unique across kinds, so a reserved name could block one of our records.
     reject_reserved(&name)?;
     let kind = object.kind().unwrap_or_default().to_owned();
-    match tx.create(object) {
-        Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
-            "{table} {name} already exists"
-        ))),
-        Err(StoreError::NoKind) => Err(ControlError::invalid(format!(
+    match create_named(tx, object) {
+        Err(ControlError::Store(StoreError::NoKind)) => Err(ControlError::invalid(format!(
             "Kind {kind} is not registered"
         ))),
         result => Ok(Arc::unwrap_or_clone(result?)),

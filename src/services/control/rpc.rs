@@ -19,9 +19,7 @@ macro_rules! control_service {
                 &self,
                 request: Request<$request>,
             ) -> Result<Response<$response>, Status> {
-                let result: ControlResult<Response<$response>> =
-                    ControlService::$method(self, request.into_inner()).await;
-                result.map_err(Status::from)
+                Ok(ControlService::$method(self, request.into_inner()).await?)
             })+
             $(async fn $list(
                 &self,
@@ -33,9 +31,7 @@ macro_rules! control_service {
                 &self,
                 request: Request<$meta_request>,
             ) -> Result<Response<$meta_response>, Status> {
-                let result: ControlResult<Response<$meta_response>> =
-                    ControlService::$meta(self, request).await;
-                result.map_err(Status::from)
+                Ok(ControlService::$meta(self, request).await?)
             })+
         }
     };
@@ -64,7 +60,6 @@ control_service! {
     create_network(CreateNetworkRequest) -> CreateNetworkResponse;
     remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
     get_cluster(GetClusterRequest) -> GetClusterResponse;
-    list_clusters(ListClustersRequest) -> ListClustersResponse;
     get_secret(GetSecretRequest) -> GetSecretResponse;
     update_secret(UpdateSecretRequest) -> UpdateSecretResponse;
     create_secret(CreateSecretRequest) -> CreateSecretResponse;
@@ -78,13 +73,11 @@ control_service! {
     remove_extension(RemoveExtensionRequest) -> RemoveExtensionResponse;
     get_resource(GetResourceRequest) -> GetResourceResponse;
     update_resource(UpdateResourceRequest) -> UpdateResourceResponse;
-    list_resources(ListResourcesRequest) -> ListResourcesResponse;
     create_resource(CreateResourceRequest) -> CreateResourceResponse;
     remove_resource(RemoveResourceRequest) -> RemoveResourceResponse;
     create_volume(CreateVolumeRequest) -> CreateVolumeResponse;
     get_volume(GetVolumeRequest) -> GetVolumeResponse;
     update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse;
-    list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     @with_metadata
     get_node(GetNodeRequest) -> GetNodeResponse;
@@ -92,12 +85,15 @@ control_service! {
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
     @lists
+    list_clusters(ListClustersRequest) -> ListClustersResponse;
     list_configs(ListConfigsRequest) -> ListConfigsResponse;
     list_networks(ListNetworksRequest) -> ListNetworksResponse;
     list_nodes(ListNodesRequest) -> ListNodesResponse;
+    list_resources(ListResourcesRequest) -> ListResourcesResponse;
     list_secrets(ListSecretsRequest) -> ListSecretsResponse;
     list_services(ListServicesRequest) -> ListServicesResponse;
     list_tasks(ListTasksRequest) -> ListTasksResponse;
+    list_volumes(ListVolumesRequest) -> ListVolumesResponse;
 }
 
 not_available! {

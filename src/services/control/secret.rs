@@ -65,7 +65,7 @@ impl ControlService {
         let mut spec = present(request.spec)?;
 
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
-            let mut secret = fetch_for_update::<Secret>(tx, "secret", &request.secret_id)?;
+            let mut secret = fetch_for_update::<Secret>(tx, &request.secret_id)?;
             let stored = secret.spec.get_or_insert_default();
             let same_name = stored.annotations().name == spec.annotations().name;
             let same_data = spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data));
@@ -89,7 +89,7 @@ impl ControlService {
         required(&request.secret_id)?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.secret_id.as_str();
-            let secret = fetch_for_update::<Secret>(tx, "secret", id)?;
+            let secret = fetch_for_update::<Secret>(tx, id)?;
             let name = &secret.spec().annotations().name;
             let services = super::lookup::services_using(tx, By::ReferencedSecret, id)?;
             reject_in_use("secret", name, &services)?;
@@ -111,7 +111,7 @@ impl Scan for ListSecretsRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         tx.try_each(names.union(), |secret: Arc<Secret>| {
-            let matches = labels_match(&filters.labels, Some(&secret.spec().annotations().labels));
+            let matches = labels_match(&filters.labels, &secret.spec().annotations().labels);
             if matches && !secret.internal {
                 emit(without_data(&secret))?;
             }
@@ -154,13 +154,11 @@ pub(super) fn reject_in_use(
 
 fn reject_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
     for volume in tx.find::<Volume>(By::All)? {
-        if let Some(spec) = &volume.spec
-            && spec.secrets.iter().any(|secret| secret.secret == id)
-        {
-            let annotations = spec.annotations.clone().unwrap_or_default();
+        let spec = volume.spec();
+        if spec.secrets.iter().any(|secret| secret.secret == id) {
             return Err(ControlError::InvalidArgument(format!(
                 "secret '{name}' is in use by the following volume: {}",
-                annotations.name
+                spec.annotations().name
             )));
         }
     }

@@ -39,7 +39,7 @@ impl ControlService {
         self.write(async move {
             let id = request.task_id.as_str();
             let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
-                let task = fetch_for_update::<Task>(tx, "task", id)?;
+                let task = fetch_for_update::<Task>(tx, id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
                 tx.delete::<Task>(id)?;
                 Ok((task, has_service))
@@ -69,9 +69,14 @@ impl Scan for ListTasksRequest {
         emit: Emit<Task>,
     ) -> ControlResult<()> {
         let filters = request.into_inner().filters.unwrap_or_default();
-        let filter = TaskFilter::new(&filters)?;
-        let mut services = HashMap::new();
-        let by = match (filter.selector(), filters.labels.get(STACK_LABEL)) {
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        let service_ids = Values::new(&filters.service_ids)?;
+        let runtimes = Values::new(&filters.runtimes)?;
+        let node_ids = Values::new(&filters.node_ids)?;
+        let by_service = service_ids.selector(By::ServiceId);
+        let by_node = node_ids.selector(By::NodeId);
+        let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
+        let by = match (by, filters.labels.get(STACK_LABEL)) {
             (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
             // A lookup by state may scan all tasks, so for several states, scan once and filter.
             (By::All, _) if filters.desired_states.len() == 1 => filters
@@ -80,8 +85,16 @@ impl Scan for ListTasksRequest {
                 .map_or(By::All, By::DesiredState),
             (by, _) => by,
         };
+        let mut services = HashMap::new();
         tx.try_each(by, |task: Arc<Task>| {
-            if filter.matches(&task)
+            let name = names.filters_by_name().then(|| task_name(&task));
+            let runtime = || runtime_name(task.spec());
+            if names.all_match(&task.id, &name.unwrap_or_default())
+                && service_ids.matches(&task.service_id)
+                && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
+                && node_ids.matches(&task.node_id)
+                && enum_matches(&filters.desired_states, task.desired_state)
+                && labels_match(&filters.labels, &task.service_annotations().labels)
                 && (!filters.up_to_date || is_up_to_date(tx, &mut services, &task)?)
             {
                 emit(Arc::unwrap_or_clone(task))?;
@@ -96,12 +109,8 @@ impl Scan for ListTasksRequest {
 /// this must not read every task.
 fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     let in_stack = |service: Arc<Service>| {
-        service
-            .spec()
-            .annotations()
-            .labels
-            .get(STACK_LABEL)
-            .is_some_and(|name| name == stack)
+        let labels = &service.spec().annotations().labels;
+        labels.get(STACK_LABEL).is_some_and(|name| name == stack)
     };
     let mut selectors = Vec::new();
     for id in tx.task_service_ids() {
@@ -112,75 +121,21 @@ fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     Ok(By::Or(selectors))
 }
 
-struct TaskFilter<'a> {
-    filters: &'a list_tasks_request::Filters,
-    names: NameFilters<'a>,
-    services: Values<'a>,
-    runtimes: Values<'a>,
-    nodes: Values<'a>,
-}
-
-impl<'a> TaskFilter<'a> {
-    fn new(filters: &'a list_tasks_request::Filters) -> ControlResult<TaskFilter<'a>> {
-        Ok(TaskFilter {
-            filters,
-            names: NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?,
-            services: Values::new(&filters.service_ids)?,
-            runtimes: Values::new(&filters.runtimes)?,
-            nodes: Values::new(&filters.node_ids)?,
-        })
-    }
-
-    fn selector(&self) -> By {
-        let [by_name, by_name_prefix, by_id_prefix] = self.names.selectors();
-        first_or_all([
-            by_name,
-            by_name_prefix,
-            by_id_prefix,
-            self.services.selector(By::ServiceId),
-            self.nodes.selector(By::NodeId),
-        ])
-    }
-
-    fn matches(&self, task: &Task) -> bool {
-        let labels = task.service_annotations.as_ref().map(|a| &a.labels);
-        let filters_by_name = !(self.names.names.is_empty() && self.names.name_prefixes.is_empty());
-        let name = if filters_by_name {
-            task_name(task)
-        } else {
-            String::new()
-        };
-        let runtime_matches = self.runtimes.is_empty()
-            || runtime_name(task.spec()).is_some_and(|name| self.runtimes.matches(&name));
-        self.names.all_match(&task.id, &name)
-            && self.services.matches(&task.service_id)
-            && runtime_matches
-            && self.nodes.matches(&task.node_id)
-            && enum_matches(&self.filters.desired_states, task.desired_state)
-            && labels_match(&self.filters.labels, labels)
-    }
-}
-
 /// Returns whether the task's service exists and the task needs no update. `services` is a cache.
 fn is_up_to_date(
     tx: &ReadTx,
     services: &mut HashMap<String, Option<Arc<Service>>>,
     task: &Task,
 ) -> ControlResult<bool> {
-    let service = match services.get(&task.service_id) {
-        Some(cached) => cached.clone(),
-        None => {
-            let service = tx.get::<Service>(&task.service_id)?;
-            services.insert(task.service_id.clone(), service.clone());
-            service
-        }
-    };
-    let Some(service) = service else {
+    if !services.contains_key(&task.service_id) {
+        services.insert(task.service_id.clone(), tx.get(&task.service_id)?);
+    }
+    let Some(service) = &services[&task.service_id] else {
         return Ok(false);
     };
     let node = match task.node_id.as_str() {
         "" => None,
         id => tx.get::<Node>(id)?,
     };
-    Ok(!is_dirty(&service, task, node.as_deref()))
+    Ok(!is_dirty(service, task, node.as_deref()))
 }

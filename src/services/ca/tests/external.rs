@@ -70,9 +70,9 @@ async fn transient_failures_are_retried() {
         };
         fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
-    let shared = fixture.service.shared.clone();
-    let run = SigningGuard::start(shared.clone()).unwrap();
-    let mut signing = SigningLoop::new(shared, run.term.clone());
+    let service = fixture.service.clone();
+    let run = SigningGuard::start(service.clone()).unwrap();
+    let mut signing = SigningLoop::new(service, run.term.clone());
     let store = fixture.store.store();
     store
         .view(|view| signing.load(view, Now::system()))

@@ -21,10 +21,10 @@ use crate::api::types::{
     CaConfig, ClusterSpec, EncryptionConfig, EncryptionKey, IssuanceStatus, JoinTokens, NodeRole,
     NodeSpec, RootCa as StoredRoot,
 };
-use crate::identity::PrivateKey;
 use crate::identity::pki::cert::Certificate as X509;
 use crate::identity::pki::issue::signing_request;
 use crate::identity::testutil::{TestCluster, TestNode};
+use crate::identity::{Clock, PrivateKey};
 use crate::storage::testutil::TestStore;
 
 const WORKER_TOKEN: &str = "SWMTKN-1-worker";

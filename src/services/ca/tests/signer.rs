@@ -73,7 +73,7 @@ async fn signer_starts_and_stops() {
 
     for _ in 0..2 {
         authority.start().await;
-        let second_start = SigningGuard::start(authority.service.shared.clone())
+        let second_start = SigningGuard::start(authority.service.clone())
             .err()
             .unwrap();
         assert_eq!(second_start.to_string(), "CA signer is already running");
@@ -167,9 +167,9 @@ async fn unusable_root_makes_ca_unavailable() {
 #[tokio::test]
 async fn failed_signer_load_is_retried() {
     let authority = CaFixture::stopped().await;
-    let shared = authority.service.shared.clone();
-    let guard = SigningGuard::start(shared.clone()).unwrap();
-    let mut signing = SigningLoop::new(shared, guard.term.clone());
+    let service = authority.service.clone();
+    let guard = SigningGuard::start(service.clone()).unwrap();
+    let mut signing = SigningLoop::new(service, guard.term.clone());
     let clock = authority.manager.security.clock();
     clock.set_offset(-24 * 3600);
     let start = Now::system();

@@ -8,10 +8,11 @@ use crate::api::admin::join_tokens_server::JoinTokens as _;
 use crate::api::admin::*;
 use crate::api::types::control_server::Control;
 use crate::api::types::{KeyRotation, Resource, RootRotation, UpdateClusterRequest};
-use crate::services::ca::tokens::{KIND, read, resource};
+use crate::services::ca::tokens::{KIND, read};
 use crate::services::control::{
     ControlOptions, ControlService, Member as RaftMember, MembershipView, ReadFrom,
 };
+use crate::services::records;
 use crate::services::records::payload;
 use crate::storage::{By, ProposeError};
 
@@ -324,7 +325,7 @@ async fn token_count_is_limited() {
         for number in 1..1000 {
             let mut copy = stored.clone();
             copy.token.get_or_insert_default().id = format!("t{number}");
-            tx.create(resource(&copy))?;
+            records::put(tx, &copy.token.as_ref().unwrap().id, &copy)?;
         }
         Ok::<_, StoreError>(())
     };

@@ -22,7 +22,12 @@ pub struct Values<'a> {
 
 impl<'a> Values<'a> {
     pub fn new(values: &'a [String]) -> ControlResult<Values<'a>> {
-        check_count(values.len())?;
+        let count = values.len();
+        if count > FILTER_VALUES_MAX {
+            return Err(ControlError::invalid(format!(
+                "a filter has {count} values; at most {FILTER_VALUES_MAX} are allowed"
+            )));
+        }
         Ok(Values {
             values,
             set: values.iter().map(String::as_str).collect(),
@@ -49,15 +54,6 @@ impl<'a> Values<'a> {
     }
 }
 
-fn check_count(count: usize) -> ControlResult<()> {
-    if count > FILTER_VALUES_MAX {
-        return Err(ControlError::invalid(format!(
-            "a filter has {count} values; at most {FILTER_VALUES_MAX} are allowed"
-        )));
-    }
-    Ok(())
-}
-
 /// Combines selectors with OR. Returns `None` if there are none.
 pub fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
     let mut alternatives: Vec<By> = alternatives.collect();
@@ -69,7 +65,7 @@ pub fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
 }
 
 /// Returns the first selector that is set, or one for all objects.
-pub fn first_or_all<const N: usize>(selectors: [Option<By>; N]) -> By {
+pub fn first_or_all(selectors: impl IntoIterator<Item = Option<By>>) -> By {
     selectors.into_iter().flatten().next().unwrap_or(By::All)
 }
 
@@ -79,21 +75,18 @@ pub fn enum_matches(filter: &[i32], value: i32) -> bool {
 }
 
 /// Returns whether every label in the filter is present. An empty filter value matches any value.
-pub fn labels_match(
-    filter: &BTreeMap<String, String>,
-    actual: Option<&BTreeMap<String, String>>,
-) -> bool {
+pub fn labels_match(filter: &BTreeMap<String, String>, actual: &BTreeMap<String, String>) -> bool {
     filter.iter().all(|(key, value)| {
-        let found = actual.and_then(|labels| labels.get(key));
+        let found = actual.get(key);
         found.is_some_and(|found| value.is_empty() || found == value)
     })
 }
 
 /// The name, name prefix and ID prefix filters.
 pub struct NameFilters<'a> {
-    pub names: Values<'a>,
-    pub name_prefixes: Values<'a>,
-    pub id_prefixes: Values<'a>,
+    names: Values<'a>,
+    name_prefixes: Values<'a>,
+    id_prefixes: Values<'a>,
 }
 
 impl<'a> NameFilters<'a> {
@@ -107,6 +100,10 @@ impl<'a> NameFilters<'a> {
             name_prefixes: Values::new(name_prefixes)?,
             id_prefixes: Values::new(id_prefixes)?,
         })
+    }
+
+    pub fn filters_by_name(&self) -> bool {
+        !(self.names.is_empty() && self.name_prefixes.is_empty())
     }
 
     /// Returns whether all three filters match. Unlike the index, this is case-sensitive.

@@ -45,22 +45,16 @@ pub(crate) trait Scan: ListRequest {
 
 /// Serves the method of `R`, with pages for clients that request them.
 pub(super) fn route<R: Scan>(routes: Routes, control: &ControlService) -> Routes {
-    streaming::route(
-        routes,
-        R::PATH,
-        control.clone(),
-        |control, request: Request<R>| async move {
-            Ok(if request.metadata().contains_key(METADATA_PAGED) {
-                paged(control, request)
-                    .await?
-                    .map(|pages| pages.map_ok(R::response).boxed())
-            } else {
-                unpaged(&control, request)
-                    .await?
-                    .map(|message| stream::iter([Ok(message)]).boxed())
-            })
-        },
-    )
+    let handler = |control, request: Request<R>| async move {
+        if request.metadata().contains_key(METADATA_PAGED) {
+            let response = paged(control, request).await?;
+            Ok(response.map(|pages| pages.map_ok(R::response).boxed()))
+        } else {
+            let response = unpaged(&control, request).await?;
+            Ok(response.map(|message| stream::iter([Ok(message)]).boxed()))
+        }
+    };
+    streaming::route(routes, R::PATH, control.clone(), handler)
 }
 
 /// Returns a list as one message, or `ResourceExhausted` if it is too large.
@@ -68,10 +62,21 @@ pub(super) async fn unpaged<R: Scan>(
     control: &ControlService,
     request: Request<R>,
 ) -> ControlResult<Response<R::Response>> {
-    let (mut collector, service) = (control.collector(), control.clone());
+    let (service, bytes_max) = (control.clone(), control.options.list_bytes_max);
     let collect = move |tx: &ReadTx| {
-        R::scan(&service, tx, request, &mut |object| collector.push(object))?;
-        Ok(R::response(collector.objects))
+        let (mut objects, mut bytes) = (Vec::new(), 0);
+        R::scan(&service, tx, request, &mut |object| {
+            bytes += estimated_bytes(&object);
+            if bytes > bytes_max {
+                return Err(ControlError::ResourceExhausted(format!(
+                    "the list is larger than {bytes_max} bytes; use a filter to request fewer \
+                     objects, or list them with swarmctl or the Docker API"
+                )));
+            }
+            objects.push(object);
+            Ok(())
+        })?;
+        Ok(R::response(objects))
     };
     control.list(collect).await
 }
@@ -159,6 +164,6 @@ pub(super) async fn acquire(permits: &Arc<Semaphore>) -> ControlResult<OwnedSema
 }
 
 /// Estimates the memory of a decoded object, in bytes.
-pub(super) fn estimated_bytes<T: Message>(object: &T) -> usize {
+fn estimated_bytes<T: Message>(object: &T) -> usize {
     size_of::<T>() + object.encoded_len()
 }

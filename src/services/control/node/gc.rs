@@ -80,19 +80,21 @@ pub(crate) async fn sweep(
             || down_retention.is_some_and(|limit| is_expired_worker(node, limit, now))
     };
     nodes.retain(|node| is_stale(node) && members::of_node(&members, &node.id).is_none());
+    let removal = Removal {
+        unix_seconds: now.seconds,
+        ..Removal::default()
+    };
     for node in nodes {
-        let removed = store
-            .update(|tx: &mut Tx| -> ControlResult<Option<OrphanOutcome>> {
-                let current = tx.get::<Node>(&node.id)?;
-                if !current.is_some_and(|current| is_stale(&current))
-                    || has_runnable_tasks(tx, &node.id)?
-                {
-                    return Ok(None);
-                }
-                let removal = Removal::automatic(now);
-                remove(tx, &node.id, false, Some(&members), &removal).map(Some)
-            })
-            .await?;
+        let remove_if_stale = |tx: &mut Tx| -> ControlResult<Option<OrphanOutcome>> {
+            let current = tx.get::<Node>(&node.id)?;
+            if !current.is_some_and(|current| is_stale(&current))
+                || has_runnable_tasks(tx, &node.id)?
+            {
+                return Ok(None);
+            }
+            remove(tx, &node.id, Some(&members), &removal).map(Some)
+        };
+        let removed = store.update(remove_if_stale).await?;
         if removed == Some(OrphanOutcome::NeedsBatches) {
             orphans::orphan_with_retries(store, &node.id).await?;
         }

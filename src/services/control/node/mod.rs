@@ -20,15 +20,18 @@ use super::{
     ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
     set_version,
 };
+use crate::api::admin::StoredRemovedNode;
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::types::*;
 use crate::api::{pair, time, validate};
+use crate::identity::Caller;
 use crate::identity::keys::ca_key;
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::ca::history::{History, certificate_not_after};
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
 use crate::services::members::{self, Member};
+use crate::services::records;
 use crate::storage::{By, ReadTx, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
@@ -70,50 +73,42 @@ impl ControlService {
         let mut spec = present(request.spec)?;
         let desired_role = check_spec(&spec)?;
         let members = self.members.members();
-        let store = self.store.clone();
         let allow_engines = self.options.allow_engine_managers;
         // Set the force flag before the role manager can observe the demotion.
-        let forced_raft_id = (force && desired_role == NodeRole::Worker)
-            .then(|| members::of_node(members.as_deref()?, &request.node_id))
-            .flatten()
-            .map(|member| member.raft_id);
+        let forced_raft_id =
+            members::of_node(members.as_deref().unwrap_or_default(), &request.node_id)
+                .filter(|_| force && desired_role == NodeRole::Worker)
+                .map(|member| member.raft_id);
         if let Some(raft_id) = forced_raft_id {
             self.members.set_force_removal(raft_id, true);
         }
-        let result = self
-            .write(async move {
-                let update = |tx: &mut Tx| -> ControlResult<Arc<Node>> {
-                    let mut node = fetch_for_update::<Node>(tx, "node", &request.node_id)?;
-                    let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
-                        if is_desired_manager(node) && desired_role == NodeRole::Worker {
-                            check_demotion(tx, node, members.as_deref(), force)?;
-                        }
-                        if !is_desired_manager(node) && desired_role == NodeRole::Manager {
-                            check_engine_promotion(tx, node, allow_engines)?;
-                        }
-                        Ok(())
-                    };
-                    if let Some(id) = pairs::hidden_swarmd_id(&node).filter(|_| merge_pairs) {
-                        // The role belongs to the swarmd node; the Engine stays a worker.
-                        let mut swarmd = fetch_for_update::<Node>(tx, "node", id)?;
-                        check_role(tx, &swarmd)?;
-                        swarmd
-                            .spec
-                            .get_or_insert_default()
-                            .set_desired_role(desired_role);
-                        tx.update(swarmd)?;
-                        spec.set_desired_role(NodeRole::Worker);
-                    } else {
-                        check_role(tx, &node)?;
-                    }
-                    pair::preserve_record(&node, &mut spec);
-                    set_version(&mut node, version);
-                    node.spec = Some(spec);
-                    Ok(tx.update(node)?)
-                };
-                store.update(update).await
-            })
-            .await;
+        let update = move |tx: &mut Tx| -> ControlResult<Arc<Node>> {
+            let mut node = fetch_for_update::<Node>(tx, &request.node_id)?;
+            let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
+                if is_desired_manager(node) && desired_role == NodeRole::Worker {
+                    check_demotion(tx, node, members.as_deref(), force)?;
+                }
+                if !is_desired_manager(node) && desired_role == NodeRole::Manager {
+                    check_engine_promotion(tx, node, allow_engines)?;
+                }
+                Ok(())
+            };
+            if let Some(id) = pairs::hidden_swarmd_id(&node).filter(|_| merge_pairs) {
+                // The role belongs to the swarmd node; the Engine stays a worker.
+                let mut swarmd = fetch_for_update::<Node>(tx, id)?;
+                check_role(tx, &swarmd)?;
+                swarmd.spec.get_or_insert_default().desired_role = spec.desired_role;
+                tx.update(swarmd)?;
+                spec.set_desired_role(NodeRole::Worker);
+            } else {
+                check_role(tx, &node)?;
+            }
+            pair::preserve_record(&node, &mut spec);
+            set_version(&mut node, version);
+            node.spec = Some(spec);
+            Ok(tx.update(node)?)
+        };
+        let result = self.update(update).await;
         if let (Some(raft_id), Err(_)) = (forced_raft_id, &result) {
             self.members.set_force_removal(raft_id, false);
         }
@@ -125,7 +120,11 @@ impl ControlService {
         &self,
         request: Request<RemoveNodeRequest>,
     ) -> ControlResult<Response<RemoveNodeResponse>> {
-        let removal = Removal::of(&request, self.security.clock());
+        let removal = Removal {
+            by: Caller::of(&request).map_or_else(|_| String::new(), |caller| caller.node_id),
+            unix_seconds: self.security.clock().unix_secs(),
+            force: request.get_ref().force,
+        };
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
@@ -133,18 +132,14 @@ impl ControlService {
         let store = self.store.clone();
         self.write(async move {
             let id = request.node_id.as_str();
-            let orphaned = store
-                .update(|tx: &mut Tx| {
-                    let remove = |tx: &mut Tx, id: &str| {
-                        remove(tx, id, request.force, members.as_deref(), &removal)
-                    };
-                    if merge_pairs {
-                        pairs::remove_swarmd(tx, id, remove)?;
-                    }
-                    remove(tx, id)
-                })
-                .await?;
-            if orphaned == OrphanOutcome::NeedsBatches {
+            let remove = |tx: &mut Tx, id: &str| remove(tx, id, members.as_deref(), &removal);
+            let orphaned = store.update(|tx: &mut Tx| {
+                if merge_pairs {
+                    pairs::remove_swarmd(tx, id, remove)?;
+                }
+                remove(tx, id)
+            });
+            if orphaned.await? == OrphanOutcome::NeedsBatches {
                 orphans::orphan_with_retries(&store, id).await?;
             }
             Ok(())
@@ -165,21 +160,13 @@ impl Scan for ListNodesRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let members = control.members.members().unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-        let roles = filters
-            .roles
-            .iter()
-            .filter_map(|role| NodeRole::try_from(*role).ok());
         // The role index cannot serve the merged view, where an Engine has its `swarmd`'s role.
-        let by_role = any_of(roles.filter(|_| !merge_pairs).map(By::Role));
+        let by_role = any_of(filters.roles().filter(|_| !merge_pairs).map(By::Role));
         let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
-        let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
-        let by = [
-            by_name,
-            by_name_prefix,
-            by_id_prefix,
-            by_role,
-            by_membership,
-        ];
+        let by = names
+            .selectors()
+            .into_iter()
+            .chain([by_role, by_membership]);
         tx.try_each(first_or_all(by), |node: Arc<Node>| {
             let node = Arc::unwrap_or_clone(node);
             let node = if merge_pairs {
@@ -269,11 +256,10 @@ fn check_demotion(
 pub(super) fn remove(
     tx: &mut Tx,
     id: &str,
-    force: bool,
     members: Option<&[Member]>,
     removal: &Removal,
 ) -> ControlResult<OrphanOutcome> {
-    let mut node = fetch_for_update::<Node>(tx, "node", id)?;
+    let mut node = fetch_for_update::<Node>(tx, id)?;
     if is_desired_manager(&node) {
         let members = members.ok_or_else(membership_unknown)?;
         if members::of_node(members, id).is_some() {
@@ -294,8 +280,7 @@ pub(super) fn remove(
              ({shortage})"
         )));
     }
-    let state = node.status().state;
-    if !force && state == node_status::State::Ready as i32 {
+    if !removal.force && node.status().state() == node_status::State::Ready {
         return Err(ControlError::FailedPrecondition(format!(
             "node {id} is not down and can't be removed"
         )));
@@ -305,7 +290,8 @@ pub(super) fn remove(
     // Purge first, so that this node's revocation and removal record are both kept even if its
     // certificate expired long ago.
     purge_expired_revocations(tx, &mut cluster)?;
-    if !waits_for_first_certificate(&node) {
+    // A node that has never had a certificate needs no revocation.
+    if node.certificate().status().state() != issuance_status::State::Pending {
         let expiry = revocation_expiry(tx, &cluster, certificate_not_after(&node))?;
         removed::revoke(tx, &mut cluster, &node, expiry, removal)?;
     }
@@ -324,12 +310,6 @@ pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
             found.len()
         ))),
     }
-}
-
-/// Returns whether the node has never had a certificate. Such a node needs no revocation.
-fn waits_for_first_certificate(node: &Node) -> bool {
-    let status = node.certificate().status.as_ref();
-    status.map(IssuanceStatus::state) == Some(issuance_status::State::Pending)
 }
 
 /// Returns the time by which all certificates of a node have expired, including replaced ones.
@@ -361,32 +341,21 @@ pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> C
         revoked.expiry.get_or_insert(fallback_expiry);
     }
     let expiry_cutoff = time::now().seconds - REVOCATION_GRACE_SECONDS;
-    let revoked = cluster.blacklisted_certificates.iter();
-    let expired = revoked.filter(|(_, revoked)| {
-        let expiry = revoked.expiry.as_ref();
-        expiry.is_some_and(|expiry| expiry.seconds <= expiry_cutoff)
+    let revocations = &mut cluster.blacklisted_certificates;
+    let expired = revocations.extract_if(.., |_, revoked| {
+        revoked.expiry.is_some_and(|at| at.seconds <= expiry_cutoff)
     });
-    let expired: Vec<String> = expired
-        .map(|(id, _)| id.clone())
-        .take(PURGED_REVOCATIONS_MAX)
-        .collect();
-    for id in expired {
-        cluster.blacklisted_certificates.remove(&id);
-        removed::delete_record(tx, &id)?;
+    for (id, _) in expired.take(PURGED_REVOCATIONS_MAX) {
+        records::delete::<StoredRemovedNode>(tx, &id)?;
     }
     Ok(())
 }
 
 fn matches(names: &NameFilters<'_>, filters: &list_nodes_request::Filters, node: &Node) -> bool {
-    let description = node.description.as_ref();
-    let engine = description.and_then(|description| description.engine.as_ref());
-    let node_labels = node.spec().annotations.as_ref().map(|a| &a.labels);
-    let filters_by_name = !(names.names.is_empty() && names.name_prefixes.is_empty());
-    let hostname = description.map_or("", |description| &description.hostname);
-    (description.is_some() || !filters_by_name)
-        && names.all_match(&node.id, hostname)
-        && labels_match(&filters.labels, engine.map(|engine| &engine.labels))
-        && labels_match(&filters.node_labels, node_labels)
+    (node.description.is_some() || !names.filters_by_name())
+        && names.all_match(&node.id, &node.description().hostname)
+        && labels_match(&filters.labels, &node.description().engine().labels)
+        && labels_match(&filters.node_labels, &node.spec().annotations().labels)
         && enum_matches(&filters.roles, node.role)
         && enum_matches(&filters.memberships, node.spec().membership)
 }

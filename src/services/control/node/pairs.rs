@@ -18,8 +18,8 @@ pub(super) fn create(
     manager_id: &str,
     request: &PairEngineRequest,
 ) -> ControlResult<()> {
-    let mut swarmd = fetch_for_update::<Node>(tx, "node", manager_id)?;
-    let mut engine = fetch_for_update::<Node>(tx, "node", &request.engine_id)?;
+    let mut swarmd = fetch_for_update::<Node>(tx, manager_id)?;
+    let mut engine = fetch_for_update::<Node>(tx, &request.engine_id)?;
     let stored_addr = pair::join_addr(&engine).map(str::to_owned);
     let join_addr = match request.join_addr.as_str() {
         "" => None,
@@ -90,7 +90,7 @@ pub(super) fn remove_swarmd<T>(
     engine_id: &str,
     remove: impl FnOnce(&mut Tx, &str) -> ControlResult<T>,
 ) -> ControlResult<()> {
-    let engine = fetch_for_update::<Node>(tx, "node", engine_id)?;
+    let engine = fetch_for_update::<Node>(tx, engine_id)?;
     let Some(id) = pair::swarmd_id(&engine) else {
         return Ok(());
     };
@@ -110,9 +110,8 @@ pub(super) fn merged_view(
     mut node: Node,
 ) -> ControlResult<Option<Node>> {
     if let Some(id) = pair::engine_id(&node)
-        && tx
-            .get::<Node>(id)?
-            .is_some_and(|engine| hidden_swarmd_id(&engine).is_some())
+        && let Some(engine) = tx.get::<Node>(id)?
+        && hidden_swarmd_id(&engine).is_some()
     {
         return Ok(None);
     }
@@ -120,9 +119,7 @@ pub(super) fn merged_view(
         let mut swarmd = fetch::<Node>(tx, "node", id)?;
         members::fill_manager_status(members, &mut swarmd);
         node.role = swarmd.role;
-        node.spec
-            .get_or_insert_default()
-            .set_desired_role(swarmd.spec().desired_role());
+        node.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;
         node.manager_status = swarmd.manager_status;
     }
     Ok(Some(node))

@@ -13,7 +13,7 @@ use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
 use super::{REVOCATION_GRACE_SECONDS, default_cluster};
-use crate::api::admin::nodes_server::{Nodes, NodesServer};
+use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::*;
 use crate::api::naming::node_name;
 use crate::api::types::issuance_status::State as Issuance;
@@ -30,7 +30,7 @@ use crate::services::ca::history::certificate_not_after;
 use crate::services::ca::rotation::request_renewal;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::lookup::load_root_ca;
-use crate::services::control::{ControlService, required};
+use crate::services::control::{ControlService, fetch_for_update, required};
 use crate::services::records::{self, Record};
 use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
 
@@ -43,28 +43,14 @@ impl Record for StoredRemovedNode {
     const DESCRIPTION: &'static str = "audit and restore data of removed nodes";
 }
 
-/// The origin and time of a node's removal.
+/// A request to remove a node.
+#[derive(Default)]
 pub(crate) struct Removal {
     /// The requesting node's ID. Empty for an automatic removal.
     pub by: String,
     pub unix_seconds: i64,
-}
-
-impl Removal {
-    pub fn of<T>(request: &Request<T>, clock: &Clock) -> Removal {
-        Removal {
-            by: Caller::of(request).map_or_else(|_| String::new(), |caller| caller.node_id),
-            unix_seconds: clock.unix_secs(),
-        }
-    }
-
-    /// Returns a removal that no client requested.
-    pub fn automatic(now: Timestamp) -> Removal {
-        Removal {
-            by: String::new(),
-            unix_seconds: now.seconds,
-        }
-    }
+    /// Whether to remove the node even if it is ready.
+    pub force: bool,
 }
 
 /// Revokes a node's certificate, which expires at `expiry`, and records the removal.
@@ -78,12 +64,8 @@ pub(super) fn revoke(
     let list = &mut cluster.blacklisted_certificates;
     let overflows = list.len() >= LISTED_REVOCATIONS_MAX;
     if !overflows {
-        list.insert(
-            node.id.clone(),
-            BlacklistedCertificate {
-                expiry: Some(expiry),
-            },
-        );
+        let expiry = Some(expiry);
+        list.insert(node.id.clone(), BlacklistedCertificate { expiry });
     }
     let stored = StoredRemovedNode {
         info: Some(RemovedNode {
@@ -96,10 +78,7 @@ pub(super) fn revoke(
         }),
         node: restorable_fields(node).encode_to_vec(),
     };
-    records::ensure_kind::<StoredRemovedNode>(tx)?;
-    delete_record(tx, &node.id)?;
-    tx.create(records::resource(&node.id, &stored))?;
-    Ok(())
+    Ok(records::put(tx, &node.id, &stored)?)
 }
 
 /// Returns the removed node in `resource`, if its revocation overflowed.
@@ -172,11 +151,6 @@ pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> C
     Ok(batch.commit().await?)
 }
 
-/// Deletes a node's removal record, if any. Leaves the revocation list unchanged.
-pub(crate) fn delete_record(tx: &mut Tx, node_id: &str) -> ControlResult<()> {
-    Ok(records::delete::<StoredRemovedNode>(tx, node_id)?)
-}
-
 /// Returns the fields that are needed to restore a node.
 fn restorable_fields(node: &Node) -> Node {
     let certificate = node.certificate.as_ref();
@@ -190,16 +164,12 @@ fn restorable_fields(node: &Node) -> Node {
         }),
         ..issued.clone()
     });
-    let hostname = node
-        .description
-        .as_ref()
-        .map(|description| description.hostname.clone());
     Node {
         id: node.id.clone(),
         spec: node.spec.clone(),
         certificate,
-        description: hostname.map(|hostname| NodeDescription {
-            hostname,
+        description: node.description.as_ref().map(|full| NodeDescription {
+            hostname: full.hostname.clone(),
             ..Default::default()
         }),
         vxlanudp_port: node.vxlanudp_port,
@@ -227,14 +197,11 @@ impl Nodes for ControlService {
     ) -> Result<Response<RenewNodeCertificateResponse>, Status> {
         let id = request.into_inner().node_id;
         required(&id)?;
-        self.update(move |tx| {
-            if request_renewal(tx, &id)? {
-                Ok(())
-            } else {
-                Err(ControlError::not_found("node", &id))
-            }
-        })
-        .await?;
+        let renew = move |tx: &mut Tx| {
+            let node = fetch_for_update::<Node>(tx, &id)?;
+            Ok(request_renewal(tx, &node)?)
+        };
+        self.update(renew).await?;
         Ok(Response::new(RenewNodeCertificateResponse {}))
     }
 
@@ -251,7 +218,8 @@ impl Nodes for ControlService {
                 let stored = resource.and_then(|resource| records::read(&resource));
                 nodes.push(describe(id, revoked, stored));
             }
-            nodes.sort_by(|a, b| removal_order(b).cmp(&removal_order(a)));
+            nodes.sort_by_cached_key(|node| (node.removed_unix_seconds, node.node_id.clone()));
+            nodes.reverse();
             Ok(ListRemovedNodesResponse { nodes })
         });
         Ok(response.await?)
@@ -271,12 +239,6 @@ impl Nodes for ControlService {
     }
 }
 
-impl ControlService {
-    pub fn nodes_server(&self) -> NodesServer<ControlService> {
-        NodesServer::new(self.clone())
-    }
-}
-
 /// Combines a revocation with its removal record.
 fn describe(
     id: &str,
@@ -289,10 +251,6 @@ fn describe(
         certificate_expires_unix_seconds: revoked.expiry.map_or(0, |expiry| expiry.seconds),
         ..info
     }
-}
-
-fn removal_order(node: &RemovedNode) -> (i64, &str) {
-    (node.removed_unix_seconds, &node.node_id)
 }
 
 /// Lifts a node's revocation and recreates the node as a worker that is down.
@@ -323,7 +281,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         ..Default::default()
     });
     tx.update(cluster)?;
-    delete_record(tx, id)?;
+    records::delete::<StoredRemovedNode>(tx, id)?;
     tx.create(node)?;
     Ok(removed)
 }

@@ -39,16 +39,12 @@ impl ControlService {
         };
         let store = self.store.clone();
         let ports = self.ports.clone();
-        let service = self
-            .write(async move {
-                let endpoint = service.spec().endpoint.as_ref();
-                let claim = claim_ports(ports, &service.id, endpoint).await?;
-                store
-                    .update(|tx: &mut Tx| create(tx, service, &claim))
-                    .await
-            })
-            .await?;
-        let service = Some(Arc::unwrap_or_clone(service));
+        let write = async move {
+            let endpoint = service.spec().endpoint.as_ref();
+            let claim = claim_ports(ports, &service.id, endpoint).await?;
+            store.update(|tx| create(tx, service, &claim)).await
+        };
+        let service = Some(Arc::unwrap_or_clone(self.write(write).await?));
         Ok(Response::new(CreateServiceResponse { service }))
     }
 
@@ -76,7 +72,7 @@ impl ControlService {
         required(&request.service_id)?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.service_id.as_str();
-            fetch_for_update::<Service>(tx, "service", id)?;
+            fetch_for_update::<Service>(tx, id)?;
             records::delete_history(tx, id)?;
             Ok(tx.delete::<Service>(id)?)
         };
@@ -96,15 +92,13 @@ impl Scan for ListServicesRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         let runtimes = Values::new(&filters.runtimes)?;
-        let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
         let by_runtime = runtimes.selector(By::Runtime);
-        let by = first_or_all([by_name, by_name_prefix, by_id_prefix, by_runtime]);
+        let by = first_or_all(names.selectors().into_iter().chain([by_runtime]));
         tx.try_each(by, |service: Arc<Service>| {
-            let annotations = service.spec().annotations.as_ref();
+            let Annotations { name, labels, .. } = service.spec().annotations();
             let runtime = || runtime_name(service.spec().task());
-            let name = annotations.map_or("", |annotations| &annotations.name);
             if names.all_match(&service.id, name)
-                && labels_match(&filters.labels, annotations.map(|a| &a.labels))
+                && labels_match(&filters.labels, labels)
                 && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
             {
                 emit(Arc::unwrap_or_clone(service))?;

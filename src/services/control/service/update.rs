@@ -68,7 +68,7 @@ impl ControlService {
 
 fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     check_no_ingress_attachment(tx, &change.spec)?;
-    let mut service = fetch_for_update::<Service>(tx, "service", &change.id)?;
+    let mut service = fetch_for_update::<Service>(tx, &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
     let new = if change.rollback {
         service.previous_spec()

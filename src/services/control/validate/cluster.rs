@@ -45,10 +45,7 @@ fn check_cert_expiry(spec: &ClusterSpec) -> ControlResult<()> {
 
 #[allow(deprecated)] // Old clients may still send it; it is checked and otherwise ignored.
 fn check_acceptance_policy(spec: &ClusterSpec) -> ControlResult<()> {
-    let policies = spec
-        .acceptance_policy
-        .iter()
-        .flat_map(|policy| &policy.policies);
+    let policies = spec.acceptance_policy().policies.iter();
     for secret in policies.filter_map(|policy| policy.secret.as_ref()) {
         if !secret.alg.eq_ignore_ascii_case(POLICY_ALGORITHM) {
             return Err(ControlError::InvalidArgument(format!(

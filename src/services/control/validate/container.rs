@@ -33,16 +33,12 @@ fn check_secrets(references: &[SecretReference]) -> ControlResult<()> {
         if reference.secret_id.is_empty() || reference.secret_name.is_empty() {
             return Err(ControlError::invalid("malformed secret reference"));
         }
-        match &reference.target {
-            Some(secret_reference::Target::File(file)) => {
-                check_target("secret", &reference.secret_name, file, &mut used_names)?;
-            }
-            None => {
-                return Err(ControlError::invalid(
-                    "malformed secret reference, no target provided",
-                ));
-            }
-        }
+        let Some(secret_reference::Target::File(file)) = &reference.target else {
+            return Err(ControlError::invalid(
+                "malformed secret reference, no target provided",
+            ));
+        };
+        check_target("secret", &reference.secret_name, file, &mut used_names)?;
     }
     Ok(())
 }
@@ -148,10 +144,9 @@ fn check_health(health: &HealthConfig) -> ControlResult<()> {
         ("StartPeriod", &health.start_period),
         ("StartInterval", &health.start_interval),
     ] {
+        let Some(duration) = duration else { continue };
         let field = format!("ContainerSpec: {field} in HealthConfig");
-        let nanos = duration
-            .as_ref()
-            .map_or(Ok(0), |duration| validate::duration_nanos(&field, duration))?;
+        let nanos = validate::duration_nanos(&field, duration)?;
         if nanos != 0 && nanos < HEALTH_DURATION_NANOS_MIN {
             return Err(ControlError::InvalidArgument(format!(
                 "{field} cannot be less than one millisecond"

@@ -67,29 +67,15 @@ pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> C
         .and_then(|cluster| max_replicas(cluster.spec.as_ref()?).ok())
         .unwrap_or(DEFAULT_MAX_REPLICAS);
     // A replica limit below the default does not lower the completion and size limits.
-    let scaled = |factor| {
-        replicas_max
-            .max(DEFAULT_MAX_REPLICAS)
-            .saturating_mul(factor)
-    };
-    let (new, old) = (
-        TaskTotals::of(spec),
-        old.map(TaskTotals::of).unwrap_or_default(),
-    );
+    let base = replicas_max.max(DEFAULT_MAX_REPLICAS);
+    let completions_max = base.saturating_mul(COMPLETIONS_PER_REPLICA);
+    let bytes_max = base.saturating_mul(BYTES_PER_REPLICA);
+    let new = TaskTotals::of(spec);
+    let old = old.map(TaskTotals::of).unwrap_or_default();
     for (unit, requested, current, limit) in [
         ("replicas", new.concurrent, old.concurrent, replicas_max),
-        (
-            "completions",
-            new.total,
-            old.total,
-            scaled(COMPLETIONS_PER_REPLICA),
-        ),
-        (
-            "bytes of task specs",
-            new.bytes,
-            old.bytes,
-            scaled(BYTES_PER_REPLICA),
-        ),
+        ("completions", new.total, old.total, completions_max),
+        ("bytes of task specs", new.bytes, old.bytes, bytes_max),
     ] {
         if requested > limit.max(current) {
             return Err(ControlError::invalid(format!(

@@ -98,35 +98,21 @@ fn check_runtime(runtime: Option<&task_spec::Runtime>, service: &Annotations) ->
 }
 
 fn check_generic_runtime(runtime: &GenericRuntimeSpec) -> ControlResult<()> {
-    if runtime.kind.chars().count() < GENERIC_KIND_CHARS_MIN {
-        return Err(ControlError::InvalidArgument(format!(
-            "Generic runtime: invalid name {:?}: must be at least 3 characters long",
-            runtime.kind
-        )));
-    }
-    if BUILT_IN_KINDS
-        .iter()
-        .any(|kind| runtime.kind.eq_ignore_ascii_case(kind))
-    {
-        return Err(ControlError::InvalidArgument(format!(
-            "Generic runtime: {} is a reserved name",
-            runtime.kind
-        )));
-    }
-    let Some(payload) = &runtime.payload else {
-        return Err(ControlError::invalid("Generic runtime is missing payload"));
+    let kind = &runtime.kind;
+    let is_reserved = BUILT_IN_KINDS.contains(&kind.to_ascii_lowercase().as_str());
+    let reason: &str = if kind.chars().count() < GENERIC_KIND_CHARS_MIN {
+        &format!("Generic runtime: invalid name {kind:?}: must be at least 3 characters long")
+    } else if is_reserved {
+        &format!("Generic runtime: {kind} is a reserved name")
+    } else {
+        match &runtime.payload {
+            None => "Generic runtime is missing payload",
+            Some(any) if any.type_url.is_empty() => "Generic runtime is missing payload type",
+            Some(any) if any.value.is_empty() => "Generic runtime has an empty payload",
+            Some(_) => return Ok(()),
+        }
     };
-    if payload.type_url.is_empty() {
-        return Err(ControlError::invalid(
-            "Generic runtime is missing payload type",
-        ));
-    }
-    if payload.value.is_empty() {
-        return Err(ControlError::invalid(
-            "Generic runtime has an empty payload",
-        ));
-    }
-    Ok(())
+    Err(ControlError::invalid(reason))
 }
 
 fn check_mode(spec: &ServiceSpec) -> ControlResult<()> {
@@ -169,14 +155,9 @@ fn check_update_configs(spec: &ServiceSpec) -> ControlResult<()> {
     }
     for (field, config) in [("update", &spec.update), ("rollback", &spec.rollback)] {
         let Some(config) = config else { continue };
-        validate::non_negative_duration(
-            &format!("TaskSpec: {field}-delay"),
-            config.delay.as_ref(),
-        )?;
-        validate::non_negative_duration(
-            &format!("TaskSpec: {field}-monitor"),
-            config.monitor.as_ref(),
-        )?;
+        for (name, value) in [("delay", &config.delay), ("monitor", &config.monitor)] {
+            validate::non_negative_duration(&format!("TaskSpec: {field}-{name}"), value.as_ref())?;
+        }
         if !(0.0..=1.0).contains(&config.max_failure_ratio) {
             return Err(ControlError::InvalidArgument(format!(
                 "TaskSpec: {field}-maxfailureratio cannot be less than 0 or bigger than 1"
