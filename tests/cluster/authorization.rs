@@ -382,11 +382,9 @@ async fn wrong_tokens_are_rejected_and_rate_limited() {
     let mut wrong = valid.clone();
     let last = wrong.pop().expect("non-empty token");
     wrong.push(if last == '0' { '1' } else { '0' });
-    for token in [wrong.as_str(), "", "SWMTKN-1-x-y"]
-        .iter()
-        .cycle()
-        .take(WRONG_TOKENS_MAX)
-    {
+    let guesses = [wrong.as_str(), "SWMTKN-1-x-y"].into_iter().cycle();
+    // A missing token is rejected too, but does not count as a guess.
+    for token in std::iter::once("").chain(guesses.take(WRONG_TOKENS_MAX)) {
         let status = join(&manager, token).await.expect_err("a wrong token");
         let actual = (status.code(), status.message());
         let text = "A valid join token is necessary to join this cluster";
