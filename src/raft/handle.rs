@@ -279,7 +279,7 @@ impl Handle {
     }
 
     /// Removes a member, and returns once the change is committed. Fails with
-    /// [`RaftError::CannotRemoveMember`] if no reachable quorum would remain.
+    /// [`RaftError::CannotRemoveMember`] if no reachable, caught-up quorum would remain.
     pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
         let member = RaftMember {
             raft_id,

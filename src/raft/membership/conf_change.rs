@@ -3,9 +3,10 @@
 //! The caller gets its response when the change is applied on the leader. If leadership is lost
 //! first, the outcome is unknown.
 //!
-//! Removing a voter must leave a reachable quorum, unless it is forced. The leader does not rely
-//! on earlier contact for this: it sends heartbeats and counts only the voters that respond. A
-//! voter that has only just died therefore does not count.
+//! Removing a voter must leave a quorum that can commit at once, unless the removal is forced. The
+//! leader sends heartbeats and counts only the voters that respond and have caught up. A voter that
+//! has only just died therefore does not count. Nor does one that is still receiving old entries or
+//! a snapshot: every write would wait for the end of that transfer.
 
 use super::{Members, check_removal};
 use crate::api::raftpb;
@@ -60,9 +61,11 @@ impl Change {
 }
 
 enum Stage {
-    /// Waiting for the remaining voters to respond.
+    /// Waiting for the remaining voters to respond and to catch up.
     Probing {
         responded: BTreeSet<u64>,
+        /// The index that a voter must have stored: the commit index when probing began.
+        target: u64,
         deadline: Instant,
     },
     Approved,
@@ -79,12 +82,13 @@ pub struct ConfChanges {
 
 impl ConfChanges {
     /// Accepts or rejects a change. Returns true if the caller must send heartbeats, whose
-    /// responses are awaited until `deadline`.
+    /// responses are awaited until `deadline`. `committed` is the leader's commit index.
     pub fn begin(
         &mut self,
         change: Change,
         members: &Members,
         force: bool,
+        committed: u64,
         deadline: Instant,
     ) -> bool {
         if self.current.is_some() {
@@ -98,14 +102,12 @@ impl ConfChanges {
         }
         let removes_voter = change.kind == ChangeKind::Remove && members.is_voter(raft_id);
         if removes_voter && !force {
-            let responded = BTreeSet::new();
-            self.current = Some((
-                change,
-                Stage::Probing {
-                    responded,
-                    deadline,
-                },
-            ));
+            let stage = Stage::Probing {
+                responded: BTreeSet::new(),
+                target: committed,
+                deadline,
+            };
+            self.current = Some((change, stage));
             return true;
         }
         if removes_voter {
@@ -137,23 +139,36 @@ impl ConfChanges {
     }
 
     /// Returns the entry to propose once the change is approved. Fails a removal if too few voters
-    /// have responded by the deadline.
-    pub fn poll(&mut self, leader: u64, members: &Members, now: Instant) -> Option<Entry> {
+    /// are ready by the deadline. `matched` returns the highest index that a voter has stored.
+    pub fn poll(
+        &mut self,
+        leader: u64,
+        members: &Members,
+        matched: impl Fn(u64) -> u64,
+        now: Instant,
+    ) -> Option<Entry> {
         let (change, stage) = self.current.as_mut()?;
         match stage {
             Stage::Proposed => return None,
             Stage::Approved => {}
             Stage::Probing {
                 responded,
+                target,
                 deadline,
             } => {
                 let raft_id = change.member.raft_id;
+                let is_ready = |id| responded.contains(&id) && matched(id) >= *target;
                 let voters = members
                     .voters()
-                    .map(|id| (id, id == leader || responded.contains(&id)));
+                    .map(|id| (id, id == leader || is_ready(id)));
                 if let Err(shortage) = check_removal(voters, raft_id) {
                     if now >= *deadline {
-                        tracing::warn!(raft_id = format!("{raft_id:x}"), %shortage, "cannot remove voter");
+                        tracing::warn!(
+                            raft_id = format!("{raft_id:x}"),
+                            ready = shortage.reachable,
+                            needed = shortage.needed,
+                            "cannot remove voter: too few others are reachable and caught up"
+                        );
                         self.abort(RaftError::CannotRemoveMember.into());
                     }
                     return None;

@@ -683,10 +683,11 @@ impl<L: LogStore> Node<L> {
             .forced_removals
             .lock()
             .contains(&change.member.raft_id);
+        let committed = self.raw.raft.raft_log.committed;
         let deadline = now + self.shared.election_timeout;
         if self
             .conf_changes
-            .begin(change, &self.members, force, deadline)
+            .begin(change, &self.members, force, committed, deadline)
         {
             self.raw.ping();
         }
@@ -697,7 +698,8 @@ impl<L: LogStore> Node<L> {
             return;
         }
         let raft = &mut self.raw.raft;
-        let Some(entry) = self.conf_changes.poll(raft.id, &self.members, now) else {
+        let matched = |id| raft.prs().get(id).map_or(0, |progress| progress.matched);
+        let Some(entry) = self.conf_changes.poll(raft.id, &self.members, matched, now) else {
             return;
         };
         // `MsgPropose` would reject the entry: raft-rs cannot decode SwarmKit's number for

@@ -145,6 +145,8 @@ pub struct Host {
     pub disk: Disk,
     /// Hosts can communicate only within their partition.
     pub partition: u8,
+    /// Whether the host receives heartbeats but no entries or snapshots, as during a long transfer.
+    pub is_lagging: bool,
     /// The host named by `--join-addr`.
     pub join_via: Option<usize>,
     addr: String,
@@ -816,8 +818,10 @@ impl Cluster {
 
     fn send(&mut self, from: usize, mut message: raftpb::Message) {
         let is_lost = self.rng.random_bool(self.loss_probability);
+        let has_data = !message.entries.is_empty() || message.snapshot.is_some();
+        let arrives = |to: &usize| !(is_lost || has_data && self.hosts[*to].is_lagging);
         let sender = self.member(from).unwrap();
-        let Some(to) = self.route(from, message.to()).filter(|_| !is_lost) else {
+        let Some(to) = self.route(from, message.to()).filter(arrives) else {
             if message.snapshot.is_some() {
                 sender.handle.report_snapshot(message.to(), false);
             }

@@ -12,6 +12,7 @@
 //! | `demote` HOST... | Request removal from the raft group |
 //! | `renumber` HOST... | Restart at a new address |
 //! | `partition`, `heal` HOST... | Move to, or back from, a separate network |
+//! | `lag`, `catch_up` HOST... | Stop, or resume, delivering entries and snapshots to the host |
 //! | `fill_log`, `fill_store` HOST... | Fill the disk of the raft log, or of the store |
 //! | `free` HOST... | Make space on a full disk |
 //! | `corrupt` HOST... | Corrupt an applied entry |
@@ -62,6 +63,8 @@ impl Script {
             "renumber" => cluster.change_address(host)?,
             "partition" => cluster.hosts[host].partition = 1,
             "heal" => cluster.hosts[host].partition = 0,
+            "lag" => cluster.hosts[host].is_lagging = true,
+            "catch_up" => cluster.hosts[host].is_lagging = false,
             "fill_log" => disk.lock().fault = Some(Fault::LogFull),
             "fill_store" => disk.lock().fault = Some(Fault::StoreFull),
             "free" => disk.lock().fault = None,
