@@ -24,8 +24,8 @@ struct Case {
     name: &'static str,
     nodes: usize,
     tasks: usize,
-    /// Tasks need a plugin that every third node has.
-    constrained: bool,
+    /// Whether the tasks need the network plugin that only every third node has.
+    needs_plugin: bool,
 }
 
 impl Case {
@@ -34,13 +34,13 @@ impl Case {
             name,
             nodes,
             tasks,
-            constrained: false,
+            needs_plugin: false,
         }
     }
 
     const fn constrained(self) -> Case {
         Case {
-            constrained: true,
+            needs_plugin: true,
             ..self
         }
     }
@@ -99,7 +99,7 @@ fn node(number: usize) -> Node {
     }
 }
 
-fn task(number: usize, constrained: bool) -> Task {
+fn task(number: usize, needs_plugin: bool) -> Task {
     let network = NetworkAttachment {
         network: Some(Network {
             id: "network".to_owned(),
@@ -119,7 +119,7 @@ fn task(number: usize, constrained: bool) -> Task {
             state: TaskState::Pending as i32,
             ..TaskStatus::default()
         }),
-        networks: constrained.then_some(network).into_iter().collect(),
+        networks: needs_plugin.then_some(network).into_iter().collect(),
         ..Task::default()
     }
 }
@@ -146,7 +146,7 @@ fn run(case: &Case) -> Run {
     loading += start.elapsed();
     for number in 0..case.tasks {
         // Create tasks lazily so that they do not inflate memory use.
-        let task = task(number, case.constrained);
+        let task = task(number, case.needs_plugin);
         let start = Instant::now();
         state.observe_task(&task, now);
         loading += start.elapsed();

@@ -195,8 +195,8 @@ async fn measure_open(dir: &Path, tasks: u64) {
     let open_ms = start.elapsed().as_secs_f64() * 1e3;
     let store = Store::open(stores.db.clone()).expect("open the store");
     if tasks > 0 {
-        let found = store.view(|tx| tx.get::<Task>(&task_id(tasks / 2)));
-        assert!(found.expect("read succeeds").is_some());
+        let result = store.view(|tx| tx.get::<Task>(&task_id(tasks / 2)));
+        assert!(result.expect("read succeeds").is_some());
     }
     let first_ms = start.elapsed().as_secs_f64() * 1e3;
     println!(
@@ -218,18 +218,19 @@ fn mean_us(calls: u64, mut call: impl FnMut(u64)) -> f64 {
 
 fn measure_reads(store: &Store, tasks: u64) {
     let get = |number: u64| {
-        let found = store.view(|tx| tx.get::<Task>(&task_id(number)));
-        black_box(found.expect("read succeeds"));
+        let result = store.view(|tx| tx.get::<Task>(&task_id(number)));
+        black_box(result.expect("read succeeds"));
     };
     // A prime stride visits no task twice and has no locality.
-    let uncached = mean_us(20_000.min(tasks), |n| get(n * 7919 % tasks));
-    let cached = mean_us(200_000, |n| get(n % 100));
+    let uncached_us = mean_us(20_000.min(tasks), |n| get(n * 7919 % tasks));
+    let cached_us = mean_us(200_000, |n| get(n % 100));
     let nodes = tasks.div_ceil(TASKS_PER_NODE);
     let by_node = |node: u64, expected: usize| {
-        let found = store.view(|tx| tx.find::<Task>(By::NodeId(node_id(node))));
-        assert_eq!(found.expect("read succeeds").len(), expected);
+        let result = store.view(|tx| tx.find::<Task>(By::NodeId(node_id(node))));
+        assert_eq!(result.expect("read succeeds").len(), expected);
     };
     let tasks_per_node = TASKS_PER_NODE.min(tasks) as usize;
+    // The cold reads visit a different node each time; the warm ones repeat one node.
     let by_node_cold_us = mean_us(200.min(nodes), |n| {
         by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), tasks_per_node)
     });
@@ -248,22 +249,22 @@ fn measure_reads(store: &Store, tasks: u64) {
         }),
         1
     );
-    let by_state = Instant::now();
+    let count_start = Instant::now();
     assert_eq!(count(By::TaskState(TaskState::Running)), tasks);
     assert_eq!(count(By::TaskState(TaskState::Failed)), 0);
-    let by_state = by_state.elapsed().as_secs_f64();
+    let by_state_seconds = count_start.elapsed().as_secs_f64();
     let before = resident_mb();
-    let scan = Instant::now();
-    let mut seen = 0;
-    let scanned = store.view(|tx| tx.each::<Task>(By::All, |_| seen += 1));
-    scanned.expect("scan succeeds");
-    assert_eq!(seen, tasks);
+    let scan_start = Instant::now();
+    let mut task_count = 0;
+    let scan_result = store.view(|tx| tx.each::<Task>(By::All, |_| task_count += 1));
+    scan_result.expect("scan succeeds");
+    assert_eq!(task_count, tasks);
     println!(
-        "  get {cached:.2} us cached, {uncached:.1} us uncached; 100 tasks of a node {:.3} ms warm, \
-         {:.3} ms cold; by state {by_state:.2} s; scan {:.2} s, {:+.0} MB; resident {:.0} MB",
+        "  get {cached_us:.2} us cached, {uncached_us:.1} us uncached; 100 tasks of a node {:.3} ms warm, \
+         {:.3} ms cold; by state {by_state_seconds:.2} s; scan {:.2} s, {:+.0} MB; resident {:.0} MB",
         by_node_warm_us / 1e3,
         by_node_cold_us / 1e3,
-        scan.elapsed().as_secs_f64(),
+        scan_start.elapsed().as_secs_f64(),
         resident_mb() - before,
         resident_mb()
     );
@@ -335,7 +336,7 @@ async fn set_snapshot_interval(store: &Store, snapshot_interval: u64) {
         log_entries_for_slow_followers: 500,
         ..Default::default()
     };
-    let set = store.update::<_, StoreError>(|tx| {
+    let update = store.update::<_, StoreError>(|tx| {
         let mut cluster = match tx.get::<Cluster>("cluster")? {
             Some(cluster) => (*cluster).clone(),
             None => tx
@@ -351,11 +352,12 @@ async fn set_snapshot_interval(store: &Store, snapshot_interval: u64) {
         spec.raft = Some(raft);
         tx.update(cluster).map(drop)
     });
-    set.await.expect("update the cluster");
+    update.await.expect("update the cluster");
 }
 
 /// Writes a backup of the running store, as the manager does, and returns its size in bytes.
 fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
+    // A manager runs its backups at low priority too.
     let _ = rustix::process::nice(10);
     let staging = dir.join("raft/backup");
     store.checkpoint(&staging).expect("take a checkpoint");
@@ -392,17 +394,18 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
 /// Measures write latency without background work, during log compactions and during backups.
 async fn measure_writes(dir: &Path, tasks: u64) {
     let (member, store, _) = start_member(dir).await;
+    // Start well above the numbers of the tasks that are already stored.
     let next_task_number = Arc::new(AtomicU64::new(tasks + 1_000_000));
     // For the baseline, 0 disables compaction by entry count.
     set_snapshot_interval(&store, 0).await;
-    let (median, baseline) = write_latency(&store, &next_task_number).await;
-    println!("  writes of {WRITERS} callers: median {median:.2} ms, p99 {baseline:.2} ms");
+    let (median, baseline_p99) = write_latency(&store, &next_task_number).await;
+    println!("  writes of {WRITERS} callers: median {median:.2} ms, p99 {baseline_p99:.2} ms");
     set_snapshot_interval(&store, 1000).await;
-    let (_, compacting) = write_latency(&store, &next_task_number).await;
-    let increase = |p99: f64| (p99 / baseline - 1.0) * 100.0;
+    let (_, compaction_p99) = write_latency(&store, &next_task_number).await;
+    let increase = |p99: f64| (p99 / baseline_p99 - 1.0) * 100.0;
     println!(
-        "  with a compaction every 1000 entries: p99 {compacting:.2} ms, {:+.0} %",
-        increase(compacting)
+        "  with a compaction every 1000 entries: p99 {compaction_p99:.2} ms, {:+.0} %",
+        increase(compaction_p99)
     );
     let done = Arc::new(AtomicBool::new(false));
     let backups = {
@@ -417,13 +420,13 @@ async fn measure_writes(dir: &Path, tasks: u64) {
             (count, bytes)
         })
     };
-    let (_, backing_up) = write_latency(&store, &next_task_number).await;
+    let (_, backup_p99) = write_latency(&store, &next_task_number).await;
     done.store(true, Ordering::Relaxed);
     let (count, bytes) = backups.join().expect("join the backup thread");
     println!(
-        "  during {count} backups of {} MB: p99 {backing_up:.2} ms, {:+.0} %",
+        "  during {count} backups of {} MB: p99 {backup_p99:.2} ms, {:+.0} %",
         bytes >> 20,
-        increase(backing_up)
+        increase(backup_p99)
     );
     member.stop().await.expect("stop the raft member");
 }

@@ -174,7 +174,7 @@ impl Writer {
 
 /// Performs `writes` writes from `callers` tokio tasks and returns the elapsed time. Adds the
 /// latency of each write to `latencies_us`.
-async fn run(
+async fn run_writes(
     writer: &Writer,
     callers: u64,
     writes: u64,
@@ -234,7 +234,7 @@ fn bench(
                 bencher.iter_custom(|writes| {
                     let times = Mutex::new(Histogram::new(3).expect("valid precision"));
                     let before = cpu_time();
-                    let elapsed = runtime.block_on(run(writer, callers, writes, &times));
+                    let elapsed = runtime.block_on(run_writes(writer, callers, writes, &times));
                     // Ignore runs too short to keep all callers busy.
                     if writes >= callers * 4 {
                         let mut summary = summary.lock();

@@ -20,7 +20,8 @@ use protox::prost_reflect::DescriptorPool;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 const PROTO_DIR: &str = "proto";
-const SCHEMA: &str = "tests/data/swarmkit-wire.json";
+/// A description of SwarmKit's messages and RPCs, with the roles that may call each RPC.
+const WIRE_SCHEMA: &str = "tests/data/swarmkit-wire.json";
 
 /// Rust path by which other generated packages refer to `raftpb`.
 const RAFTPB_PATH: &str = "crate::api::raftpb";
@@ -29,7 +30,7 @@ fn main() {
     rocksdb::link();
 
     println!("cargo:rerun-if-changed={PROTO_DIR}");
-    println!("cargo:rerun-if-changed={SCHEMA}");
+    println!("cargo:rerun-if-changed={WIRE_SCHEMA}");
     let out_dir = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
 
     let files = proto_files(Path::new(PROTO_DIR));
@@ -58,17 +59,17 @@ fn main() {
 
 /// Lists the `.proto` files under `dir`, sorted for reproducible builds.
 fn proto_files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+    let mut files = Vec::new();
     for entry in fs::read_dir(dir).expect("readable proto directory") {
         let path = entry.expect("directory entry").path();
         if path.is_dir() {
-            found.extend(proto_files(&path));
+            files.extend(proto_files(&path));
         } else if path.extension().is_some_and(|ext| ext == "proto") {
-            found.push(path);
+            files.push(path);
         }
     }
-    found.sort();
-    found
+    files.sort();
+    files
 }
 
 /// Returns a code generator that uses ordered maps, which make encoding deterministic.
@@ -87,17 +88,18 @@ fn generate(builder: tonic_prost_build::Builder, descriptors: FileDescriptorSet)
 
 /// Writes the descriptors without source information.
 fn write_descriptors(out_dir: &Path, descriptors: &FileDescriptorSet) {
-    let mut bare = descriptors.clone();
-    for file in &mut bare.file {
+    let mut stripped = descriptors.clone();
+    for file in &mut stripped.file {
         file.source_code_info = None;
     }
-    fs::write(out_dir.join("descriptors.bin"), bare.encode_to_vec()).expect("writable OUT_DIR");
+    fs::write(out_dir.join("descriptors.bin"), stripped.encode_to_vec()).expect("writable OUT_DIR");
 }
 
 /// Writes a getter for each singular sub-message of the objects and specs. As in protobuf's other
 /// language bindings, it returns an empty message if the field is absent.
 fn write_getters(out_dir: &Path, pool: &DescriptorPool) {
     const PACKAGE: &str = "docker.swarmkit.v1.";
+    // Maps `docker.swarmkit.v1.Mount.BindOptions` to `mount::BindOptions`, as prost does.
     let rust_path = |full_name: &str| {
         let mut parts = full_name.strip_prefix(PACKAGE)?.split('.');
         let name = parts.next_back()?.to_upper_camel_case();
@@ -114,7 +116,7 @@ fn write_getters(out_dir: &Path, pool: &DescriptorPool) {
         let has_getters = ["/objects.proto", "/specs.proto", "/types.proto"]
             .iter()
             .any(|name| file.name().ends_with(name));
-        let Some(owner) =
+        let Some(message_type) =
             rust_path(message.full_name()).filter(|_| has_getters && !message.is_map_entry())
         else {
             continue;
@@ -128,7 +130,7 @@ fn write_getters(out_dir: &Path, pool: &DescriptorPool) {
             {
                 let name = field.name().to_snake_case();
                 code += &format!(
-                    "impl {owner} {{
+                    "impl {message_type} {{
                         #[inline]
                         pub fn {name}(&self) -> &{kind} {{
                             static EMPTY: LazyLock<{kind}> = LazyLock::new(Default::default);
@@ -163,7 +165,8 @@ fn clear_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescripto
     }
 }
 
-/// Our extension package. All its methods require the manager role.
+/// The protobuf package of the RPCs that this project adds to SwarmKit's. They all require the
+/// manager role.
 const EXTENSION_PACKAGE: &str = "swarmmanager.v1";
 
 /// gRPC services whose calls a follower forwards to the leader if they arrive on the remote port.
@@ -203,7 +206,7 @@ struct Method {
 
 /// Writes the authorization table, sorted by path for binary search.
 fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
-    let schema = fs::read_to_string(SCHEMA).expect("readable wire schema");
+    let schema = fs::read_to_string(WIRE_SCHEMA).expect("readable wire schema");
     let schema: serde_json::Value = serde_json::from_str(&schema).expect("wire schema is JSON");
     let mut methods: BTreeMap<String, Method> = BTreeMap::new();
     for (package, content) in schema["packages"].as_object().expect("packages") {
@@ -231,11 +234,11 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
     for service in extension_files.flat_map(|file| &file.service) {
         for rpc in &service.method {
             let path = format!("/{EXTENSION_PACKAGE}.{}/{}", service.name(), rpc.name());
-            let leader_only = FORWARDED_EXTENSIONS.contains(&service.name());
+            let is_forwarded = FORWARDED_EXTENSIONS.contains(&service.name());
             let method = Method {
                 roles: vec!["Role::Manager"],
-                forward_remote: leader_only,
-                forward_local: leader_only,
+                forward_remote: is_forwarded,
+                forward_local: is_forwarded,
                 client_stream: rpc.client_streaming(),
                 server_stream: rpc.server_streaming(),
                 ..Method::default()
@@ -268,6 +271,6 @@ fn role_variant(unit: &str) -> &'static str {
     match unit {
         "swarm-worker" => "Role::Worker",
         "swarm-manager" => "Role::Manager",
-        other => panic!("unknown role {other} in {SCHEMA}"),
+        other => panic!("unknown role {other} in {WIRE_SCHEMA}"),
     }
 }

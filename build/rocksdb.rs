@@ -2,8 +2,8 @@
 //!
 //! The `rocksdb` crate calls functions that RocksDB 8 removed, so the system library is used only
 //! if its version fits. Otherwise the sources that ship with `librocksdb-sys` are compiled.
-//! `librocksdb-sys` cannot make this choice, so `.cargo/config.toml` limits it to generating the
-//! bindings.
+//! `librocksdb-sys` cannot make this choice, so `.cargo/config.toml` has that crate only generate
+//! the bindings, and this script does the linking.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -71,14 +71,14 @@ fn system_library_dir() -> Option<PathBuf> {
 /// The archive is kept with the output of `librocksdb-sys`, which is specific to the RocksDB
 /// version, target and profile. Changes to this package or its features then do not rebuild it.
 fn compile_bundled() -> PathBuf {
-    let cache = path_from_env("DEP_ROCKSDB_OUT_DIR");
-    let archive = cache.join("librocksdb.a");
+    let cache_dir = path_from_env("DEP_ROCKSDB_OUT_DIR");
+    let archive = cache_dir.join("librocksdb.a");
     if archive.exists() {
-        return cache;
+        return cache_dir;
     }
     let root = path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
-    let work = path_from_env("OUT_DIR").join("rocksdb");
-    fs::create_dir_all(&work).expect("writable OUT_DIR");
+    let build_dir = path_from_env("OUT_DIR").join("rocksdb");
+    fs::create_dir_all(&build_dir).expect("writable OUT_DIR");
 
     let mut build = cc::Build::new();
     let list = fs::read_to_string(root.join("rocksdb_lib_sources.txt")).expect("source list");
@@ -91,7 +91,7 @@ fn compile_bundled() -> PathBuf {
         .chunks(includes.len().div_ceil(TRANSLATION_UNITS))
         .enumerate()
     {
-        let unit = work.join(format!("unit{index}.cc"));
+        let unit = build_dir.join(format!("unit{index}.cc"));
         fs::write(&unit, chunk.concat()).expect("writable OUT_DIR");
         build.file(unit);
     }
@@ -119,11 +119,11 @@ fn compile_bundled() -> PathBuf {
         .opt_level(if is_optimized { 2 } else { 0 })
         .debug(false)
         .cargo_metadata(false)
-        .out_dir(&work)
+        .out_dir(&build_dir)
         .compile("rocksdb");
-    fs::rename(work.join("librocksdb.a"), archive).expect("writable target directory");
-    fs::remove_dir_all(work).expect("writable OUT_DIR");
-    cache
+    fs::rename(build_dir.join("librocksdb.a"), archive).expect("writable target directory");
+    fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
+    cache_dir
 }
 
 fn path_from_env(name: &str) -> PathBuf {

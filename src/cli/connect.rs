@@ -14,11 +14,13 @@ pub const DEFAULT_SOCKET: &str = "/var/run/swarmd.sock";
 /// Short, because a local socket accepts immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Connects to the control socket of a `swarmd`.
 pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
     // Make a trial connection first, because tonic would hide the OS error.
     if let Err(error) = UnixStream::connect(path).await {
         anyhow::bail!(
-            "cannot reach the manager at {}: {error}; is swarmd running, and is this its --listen-control-api? (see --socket)",
+            "cannot reach the manager at {}: {error}; is swarmd running, and does --socket match \
+             its --listen-control-api?",
             path.display()
         );
     }

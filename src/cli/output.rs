@@ -130,7 +130,7 @@ mod tests {
     use crate::api::types::{Annotations, Service, ServiceSpec};
 
     #[test]
-    fn columns_are_aligned_and_control_characters_are_harmless() {
+    fn table_aligns_columns_and_replaces_control_characters() {
         let text = table(
             &["ID", "NAME"],
             [

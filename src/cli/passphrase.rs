@@ -15,7 +15,7 @@ const PASSPHRASE_ENV: &str = "SWARM_BACKUP_PASSPHRASE";
 /// Passphrase options.
 #[derive(Debug, clap::Args)]
 pub struct PassphraseArgs {
-    /// File with the passphrase of a sealed backup (default: $SWARM_BACKUP_PASSPHRASE)
+    /// File with the passphrase of an encrypted backup (default: $SWARM_BACKUP_PASSPHRASE)
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
 }
@@ -39,7 +39,7 @@ impl PassphraseArgs {
 /// Warns on standard error if a backup needs a root CA passphrase and none is set.
 pub fn warn_if_ca_passphrase_missing(manifest: &Manifest) {
     if manifest.ca_key_encrypted
-        && !CaPassphrases::from_env().is_ok_and(|found| found.has_current())
+        && !CaPassphrases::from_env().is_ok_and(|passphrases| passphrases.has_current())
     {
         eprintln!(
             "Warning: the root CA key in this backup is encrypted, and SWARM_ROOT_CA_PASSPHRASE is \

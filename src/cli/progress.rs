@@ -29,7 +29,8 @@ impl ByteProgress {
 
     /// Reports the progress of the current step, whose name is `step`.
     pub fn show(&self, step: &str, bytes_done: u64, bytes_total: u64) {
-        if let Some(line) = self.due_line(self.bar.elapsed(), step, bytes_done, bytes_total) {
+        if let Some(line) = self.take_line_if_due(self.bar.elapsed(), step, bytes_done, bytes_total)
+        {
             eprintln!("{line}");
         }
         if self.bar.message() != step {
@@ -39,8 +40,14 @@ impl ByteProgress {
         self.bar.set_position(bytes_done);
     }
 
-    /// Returns a progress line if one is due, and schedules the next.
-    fn due_line(&self, elapsed: Duration, step: &str, done: u64, total: u64) -> Option<String> {
+    /// Returns a progress line if the bar is hidden and a line is due, and schedules the next line.
+    fn take_line_if_due(
+        &self,
+        elapsed: Duration,
+        step: &str,
+        done: u64,
+        total: u64,
+    ) -> Option<String> {
         (self.bar.is_hidden() && elapsed >= self.next_line_at.get()).then(|| {
             self.next_line_at.set(elapsed + LINE_INTERVAL);
             format!("{step}: {} of {}", HumanBytes(done), HumanBytes(total))
@@ -62,7 +69,8 @@ mod tests {
             bar: ProgressBar::hidden(),
             ..ByteProgress::start()
         };
-        let line_at = |seconds| progress.due_line(Duration::from_secs(seconds), "writing", 1, 2048);
+        let line_at =
+            |seconds| progress.take_line_if_due(Duration::from_secs(seconds), "writing", 1, 2048);
         assert_eq!(line_at(4), None);
         assert_eq!(line_at(5).unwrap(), "writing: 1 B of 2.00 KiB");
         assert_eq!(line_at(9), None);

@@ -12,7 +12,7 @@ pub fn parse_bytes(text: &str) -> Result<i64, String> {
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(lower.len());
     let (number, suffix) = lower.split_at(digits_end);
-    let shift = match suffix.trim().trim_end_matches('b').trim_end_matches('i') {
+    let unit_bits = match suffix.trim().trim_end_matches('b').trim_end_matches('i') {
         "" => 0,
         "k" => 10,
         "m" => 20,
@@ -27,7 +27,7 @@ pub fn parse_bytes(text: &str) -> Result<i64, String> {
     let number: f64 = number
         .parse()
         .map_err(|_| format!("invalid size {text:?}: expected a value such as 64m or 1.5g"))?;
-    let bytes = number * (1u64 << shift) as f64;
+    let bytes = number * (1u64 << unit_bits) as f64;
     if bytes > i64::MAX as f64 {
         return Err(format!("size {text:?} is too large"));
     }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn sizes_use_binary_suffixes() {
         assert_eq!(parse_bytes("64m"), Ok(64 << 20));
         assert_eq!(parse_bytes("1.5GiB"), Ok(3 << 29));
         assert_eq!(parse_bytes("4096"), Ok(4096));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn cpus() {
+    fn cpu_counts_are_exact_to_nine_decimals() {
         assert_eq!(parse_cpus("0.5"), Ok(500_000_000));
         assert_eq!(parse_cpus(".25"), Ok(250_000_000));
         assert_eq!(parse_cpus("2"), Ok(2_000_000_000));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn durations_are_parsed_and_formatted() {
         assert_eq!(parse_duration("1m30s").map(|d| d.seconds), Ok(90));
         assert_eq!(parse_duration("0").map(|d| d.seconds), Ok(0));
         assert!(parse_duration("soon").is_err());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn ages() {
+    fn age_uses_one_unit_and_is_never_negative() {
         let at = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
         assert_eq!(age(Some(&at(99)), &at(100)), "1 second ago");
         assert_eq!(age(Some(&at(0)), &at(7_200)), "2 hours ago");

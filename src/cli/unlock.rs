@@ -98,9 +98,9 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let mut text = Zeroizing::new(Vec::new());
-        let read = output.take(INPUT_BYTES_MAX).read_to_end(&mut text);
+        let result = output.take(INPUT_BYTES_MAX).read_to_end(&mut text);
         // The receiver is gone after a timeout.
-        let _ = sender.send((read.map(|_| text), child.wait()));
+        let _ = sender.send((result.map(|_| text), child.wait()));
     });
     let Ok((text, status)) = receiver.recv_timeout(timeout) else {
         let _ = rustix::process::kill_process_group(process_group, Signal::KILL);
@@ -112,7 +112,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
     UnlockKey::parse_all(&String::from_utf8_lossy(&text)).with_context(|| flag.to_owned())
 }
 
-/// Returns true if an environment variable must be withheld from child processes.
+/// Returns true for our own variables, such as `SWARM_JOIN_TOKEN`, which the command must not see.
 fn may_hold_secret(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b"SWARM_")
 }
@@ -128,8 +128,8 @@ mod tests {
         let file = dir.path().join("key");
         std::fs::write(&file, format!("{}\n", key.text().as_str())).unwrap();
         assert_eq!(read(&file).unwrap(), vec![key.clone()]);
-        let print = format!("cat {}", file.display());
-        assert_eq!(from_command(&print).unwrap(), vec![key.clone()]);
+        let print_key = format!("cat {}", file.display());
+        assert_eq!(from_command(&print_key).unwrap(), vec![key.clone()]);
         for (command, expected) in [
             ("false", "--unlock-key-command failed"),
             ("echo SWMKEY-needle", "invalid key string"),

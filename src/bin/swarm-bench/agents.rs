@@ -73,11 +73,11 @@ pub async fn run(
     args: AgentsArgs,
     shutdown: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    let needed = args.count + SPARE_FILES;
+    let files_needed = args.count + SPARE_FILES;
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     anyhow::ensure!(
-        needed <= limit,
-        "the nodes need {needed} open files, but the limit is {limit}; raise it with `ulimit -n`"
+        files_needed <= limit,
+        "the nodes need {files_needed} open files, but the limit is {limit}; raise it with `ulimit -n`"
     );
     let plan = Plan::with_settings(&args.sim)?;
     let uses_control_socket = args.join_addr.is_none();
@@ -163,8 +163,8 @@ async fn remove_nodes(socket: &Path, ids: Vec<String>) -> anyhow::Result<()> {
             };
             async move { control.remove_node(request).await }
         });
-        let removed = futures::future::join_all(removals).await;
-        for error in removed.into_iter().filter_map(Result::err) {
+        let results = futures::future::join_all(removals).await;
+        for error in results.into_iter().filter_map(Result::err) {
             eprintln!("Warning: cannot remove node: {}", error.message());
         }
     }

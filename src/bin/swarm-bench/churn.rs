@@ -1,8 +1,9 @@
 //! `swarm-bench churn`: checks that a manager's resource use levels off under constant change.
 //!
-//! The number of live objects stays constant, so any lasting growth is a leak. On top of a fixed
-//! set of stacks, each cycle deploys one more stack, updates some of the fixed services and removes
-//! the new stack again. Meanwhile one service crashes in a loop and one watch client never reads.
+//! The number of live objects stays constant, so any lasting growth is a leak. The run starts with a
+//! fixed set of [`Stack`]s. Each cycle deploys one more stack, updates some of the fixed services
+//! and removes the new stack again. Meanwhile one service crashes in a loop and one watch client
+//! never reads.
 
 use std::time::{Duration, Instant};
 

@@ -27,7 +27,7 @@ pub struct FailoverArgs {
 
 pub async fn run(format: Format, args: FailoverArgs) -> anyhow::Result<()> {
     let FailoverArgs { managers, runs, .. } = args;
-    args.cluster.prepare()?;
+    args.cluster.isolate_if_engine()?;
     let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
     let mut cluster = Cluster::start(&args.cluster, managers).await?;
     let mut outages = Vec::new();

@@ -56,18 +56,18 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
     for (number, (outcome, fault)) in (1..).zip(cases) {
         eprintln!("join {number} of {}", cases.len());
         let link = Arc::new(ThrottledLink::new(args.mbit));
-        let (ended_after, latencies) =
+        let (event_after, latencies) =
             measure(&args.cluster, &cluster, number, link, state_bytes, fault).await?;
         let writes = latencies.len();
         let [median, p99, max] = percentiles(latencies, [50, 99, 100]);
         match format {
             Format::Table => print_text(&format!(
-                "joiner {outcome} after {ended_after:.1?}: {writes} writes, median {median:.1?}, \
+                "joiner {outcome} after {event_after:.1?}: {writes} writes, median {median:.1?}, \
                  p99 {p99:.1?}, max {max:.1?}\n"
             ))?,
             Format::Json => rows.push(serde_json::json!({
                 "joiner": outcome,
-                "after_ms": ended_after.as_millis() as u64,
+                "after_ms": event_after.as_millis() as u64,
                 "writes": writes,
                 "median_us": median.as_micros() as u64,
                 "p99_us": p99.as_micros() as u64,
@@ -82,7 +82,8 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
 }
 
 /// Joins a manager, sending it the signal `fault`, if any, halfway through the state transfer.
-/// Returns the time until that signal or the promotion to voter, and the write latencies.
+/// Returns the time until the event (that signal, or else the promotion to voter) and the latencies
+/// of the writes made meanwhile. `number` names the joiner's state directory.
 async fn measure(
     args: &ClusterArgs,
     cluster: &Cluster,
@@ -105,7 +106,7 @@ async fn measure(
     let started = Instant::now();
     let timeout = JOIN_TIMEOUT + 3 * link.transfer_time(state_bytes);
     let mut latencies = Vec::new();
-    let mut ended_after = None;
+    let mut event_after = None;
     loop {
         let sent_at = Instant::now();
         tokio::time::timeout(JOIN_TIMEOUT, create_config(&mut control, vec![0]))
@@ -117,23 +118,23 @@ async fn measure(
             started.elapsed() < timeout,
             "join timed out after {timeout:.0?}"
         );
-        match (ended_after, fault) {
-            (Some(ended_after), _) if started.elapsed() >= ended_after + OBSERVATION_PERIOD => {
-                return Ok((ended_after, latencies));
+        match (event_after, fault) {
+            (Some(event_after), _) if started.elapsed() >= event_after + OBSERVATION_PERIOD => {
+                return Ok((event_after, latencies));
             }
             (None, Some(signal))
                 if link.forwarded_bytes.load(Ordering::Relaxed) >= state_bytes / 2 =>
             {
                 let pid = Pid::from_raw(joiner.pid()?.try_into()?).context("invalid process ID")?;
                 kill_process(pid, signal)?;
-                ended_after = Some(started.elapsed());
+                event_after = Some(started.elapsed());
             }
             (None, None) => {
                 let members = leader.status().await?.members;
                 let is_voter = members
                     .iter()
                     .any(|member| member.addr == proxy_addr && !member.learner);
-                ended_after = is_voter.then(|| started.elapsed());
+                event_after = is_voter.then(|| started.elapsed());
             }
             _ => {}
         }

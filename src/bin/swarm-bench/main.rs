@@ -90,9 +90,10 @@ async fn main() -> ExitCode {
     let cli = Cli::parse();
     raise_open_files_limit();
     let command_handles_signals = matches!(cli.command, Command::Agents(_));
+    // On an existing cluster, the first signal only stops the writes, so that they can be undone.
     let must_clean_up = matches!(&cli.command, Command::Writes(args) if args.managers.is_none());
     let stop = CancellationToken::new();
-    let aborted = async {
+    let abort_signal = async {
         if must_clean_up {
             shutdown_signal().await?;
             eprintln!("Removing the benchmark's configs; interrupt again to leave them.");
@@ -104,7 +105,7 @@ async fn main() -> ExitCode {
     // directories.
     let result = tokio::select! {
         result = run(cli, &stop) => result,
-        signal_result = aborted, if !command_handles_signals => {
+        signal_result = abort_signal, if !command_handles_signals => {
             signal_result.and_then(|()| Err(anyhow::anyhow!("stopped by a signal: nothing was measured")))
         }
     };

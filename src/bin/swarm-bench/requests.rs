@@ -70,8 +70,9 @@ pub async fn create_config(control: &mut Control, data: Vec<u8>) -> tonic::Resul
     Ok(response.into_inner().config.unwrap_or_default().id)
 }
 
-/// Creates `count` configs and appends their IDs to `ids`.
-/// Returns the latencies. A failure cancels `stop`, after which only the requests in flight finish.
+/// Creates `count` configs and returns the latencies. A failure cancels `stop`, and once `stop` is
+/// cancelled no further request starts. Even then, the IDs of the created configs are appended to
+/// `ids`, so that the caller can remove them.
 pub async fn create_configs(
     control: &Control,
     count: usize,

@@ -37,7 +37,7 @@ pub fn service_spec(
         }),
         mode: Some(Mode::Replicated(ReplicatedService { replicas })),
         update: Some(UpdateConfig {
-            // The default would add seconds of idle time to every update.
+            // The default monitor period would add seconds of idle time to every update.
             monitor: Some(time::from_std(Duration::from_millis(1))),
             ..Default::default()
         }),

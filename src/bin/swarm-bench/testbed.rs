@@ -1,8 +1,8 @@
 //! A temporary cluster with simulated nodes, and cheap ways to wait for it to converge.
 //!
 //! Waiting must not add load to the manager under test, so tasks are counted, never listed.
-//! `swarmd` serves its counters through gRPC. An Engine computes the same responses by reading
-//! every task, so its Prometheus gauges are polled instead.
+//! `swarmd` serves its counters through gRPC. A Docker Engine would answer the same requests by
+//! reading every task, so its Prometheus gauges are polled instead.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant, SystemTime};

@@ -48,7 +48,7 @@ pub async fn run(format: Format, args: WritesArgs, stop: &CancellationToken) -> 
         !args.follower || args.managers > Some(1),
         "--follower needs at least 2 managers"
     );
-    args.cluster.prepare()?;
+    args.cluster.isolate_if_engine()?;
     let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
     // Declared here to keep the managers running until the function returns.
     let cluster;

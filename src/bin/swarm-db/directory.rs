@@ -12,7 +12,8 @@ use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::state_dir::StateDir;
 
-/// A state directory, or the temporary conversion of a Docker Engine's swarm directory.
+/// An open state directory. A Docker Engine's swarm directory is first converted to a temporary one,
+/// so that the commands need to read only one format.
 pub struct Directory {
     pub inspection: Inspection,
     /// The temporary conversion; `None` for a `swarmd` state directory.
@@ -24,13 +25,13 @@ impl Directory {
     pub fn open(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
         if is_docker_directory(path) {
             let mut source = Source::open(path, keys, OnCorruption::Fail)?;
-            let (inspection, scratch) = TempConversion::create(&mut source, Mode::InPlace)?;
-            for warning in &scratch.summary.warnings {
+            let (inspection, conversion) = TempConversion::create(&mut source, Mode::InPlace)?;
+            for warning in &conversion.summary.warnings {
                 eprintln!("warning: {warning}");
             }
             return Ok(Directory {
                 inspection,
-                docker: Some(scratch),
+                docker: Some(conversion),
             });
         }
         let dir = StateDir::open_shared(path)?;

@@ -1,4 +1,7 @@
-//! Read-only access to the data keys in a stopped node's key file.
+//! Read-only access to a stopped node's data keys (DEKs), which encrypt its raft log and store.
+//!
+//! They are kept in the PEM headers of the node's TLS key file. With autolock, the unlock key
+//! encrypts them in turn; it is then the key encryption key (KEK).
 
 use anyhow::{Context as _, bail, ensure};
 use zeroize::Zeroizing;
@@ -14,7 +17,7 @@ pub struct NodeKeys {
     pub locked: bool,
 }
 
-/// Loads the data keys from the PEM headers of the node key.
+/// Loads the data keys of a state directory, trying each of the unlock `keys`.
 pub fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys> {
     let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
     ensure!(

@@ -48,8 +48,8 @@ Exit status:
   2  corrupt or unreadable data (inspect: a manager would refuse to start)
   3  the directories differ (diff)
 
-An unsealed backup or a checkpoint under raft/checkpoints (even of a running node) can be used
-in place of a state directory, but has no raft log.
+A backup without a passphrase or a checkpoint under raft/checkpoints (even of a running node) can
+be used in place of a state directory, but has no raft log.
 
 A copy of /var/lib/docker/swarm can be read too. It is converted in $TMPDIR, which needs 100 MiB
 plus three times the size of the data.
@@ -67,33 +67,33 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Summarize the directory and report whether a manager can start from it
-    Inspect(inspect::Arguments),
+    Inspect(inspect::Args),
     /// Check the indexes against the objects
-    Check(check::Arguments),
+    Check(check::Args),
     /// Verify the checksums and authentication tags of every file
-    Verify(verify::Arguments),
+    Verify(verify::Args),
     /// List the objects in a table
     Ls(objects::ListArgs),
     /// Print one object, with secrets hidden
     Get(objects::GetArgs),
     /// List raft log entries
-    Log(log::Arguments),
+    Log(log::Args),
     /// Back up a stopped node
-    Backup(backup::Arguments),
+    Backup(backup::Args),
     /// Restore a backup to a new state directory
-    Restore(restore::Arguments),
+    Restore(restore::Args),
     /// Create a state directory from a Docker Engine's swarm directory
-    ImportDocker(import::Arguments),
+    ImportDocker(import::Args),
     /// Compare surviving managers after quorum loss and choose one to recover from
-    Recover(recover::Arguments),
+    Recover(recover::Args),
     /// Allow a one-shot swarmd flag, such as --force-new-cluster, to take effect again
-    Rearm(rearm::Arguments),
+    Rearm(rearm::Args),
     /// Renew a stopped manager's certificate offline
-    RenewCerts(renew_certs::Arguments),
+    RenewCerts(renew_certs::Args),
     /// Show disk usage
-    Stats(stats::Arguments),
+    Stats(stats::Args),
     /// Compare the objects in two directories
-    Diff(diff::Arguments),
+    Diff(diff::Args),
     /// Export the state as an unencrypted SwarmKit snapshot
     Export(export::ExportArgs),
     /// Export the state and the raft log, unencrypted
@@ -107,22 +107,22 @@ enum Command {
 
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
-        Command::Inspect(arguments) => inspect::run(&arguments),
-        Command::Check(arguments) => check::run(&arguments),
-        Command::Verify(arguments) => verify::run(&arguments),
-        Command::Ls(arguments) => objects::list(&arguments),
-        Command::Get(arguments) => objects::get(&arguments),
-        Command::Log(arguments) => log::run(&arguments),
-        Command::Backup(arguments) => backup::run(&arguments),
-        Command::Restore(arguments) => restore::run(&arguments),
-        Command::ImportDocker(arguments) => import::run(&arguments),
-        Command::Recover(arguments) => recover::run(&arguments),
-        Command::Rearm(arguments) => rearm::run(&arguments),
-        Command::RenewCerts(arguments) => renew_certs::run(&arguments),
-        Command::Stats(arguments) => stats::run(&arguments),
-        Command::Diff(arguments) => diff::run(&arguments),
-        Command::Export(arguments) => export::export(&arguments),
-        Command::Decrypt(arguments) => export::decrypt(&arguments),
+        Command::Inspect(args) => inspect::run(&args),
+        Command::Check(args) => check::run(&args),
+        Command::Verify(args) => verify::run(&args),
+        Command::Ls(args) => objects::list(&args),
+        Command::Get(args) => objects::get(&args),
+        Command::Log(args) => log::run(&args),
+        Command::Backup(args) => backup::run(&args),
+        Command::Restore(args) => restore::run(&args),
+        Command::ImportDocker(args) => import::run(&args),
+        Command::Recover(args) => recover::run(&args),
+        Command::Rearm(args) => rearm::run(&args),
+        Command::RenewCerts(args) => renew_certs::run(&args),
+        Command::Stats(args) => stats::run(&args),
+        Command::Diff(args) => diff::run(&args),
+        Command::Export(args) => export::export(&args),
+        Command::Decrypt(args) => export::decrypt(&args),
         Command::ManPages { dir } => clap_mangen::generate_to(Cli::command(), dir)
             .map(|()| Outcome::Success)
             .map_err(anyhow::Error::from),

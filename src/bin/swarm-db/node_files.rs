@@ -37,14 +37,15 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     let root = RootCa::from_roots(&roots, time::system_now())
         .with_context(|| error_context(&root_path))?;
     let path = key_file.certificate_path();
-    let pair = key_file.peek().with_context(|| error_context(&path))?;
-    pair.key
+    let cert_and_key = key_file.peek().with_context(|| error_context(&path))?;
+    cert_and_key
+        .key
         .validate()
         .with_context(|| error_context(&key_file.key_path()))?;
     // A backup is started with --force-new-cluster, which accepts an expired certificate.
     let expiry = Expiry::ignore_if(inspection.is_backup());
     let chain = root
-        .verify_with(&pair.certificate_pem, time::system_now(), expiry)
+        .verify_with(&cert_and_key.certificate_pem, time::system_now(), expiry)
         .with_context(|| error_context(&path))?;
     let subject = chain.leaf().node_subject()?;
     if let Part::Read(LogReport {

@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 
 use swarm_manager::storage::{files, state_dir};
 
-const STAGING: &str = ".importing";
+const STAGING_DIR: &str = ".importing";
 /// The top-level files and directories that an import creates.
 const ENTRY_NAMES: [&str; 4] = ["certificates", "state.json", "node.json", "raft"];
 
@@ -29,12 +29,13 @@ impl Staging {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries.with_context(|| format!("cannot list {}", target.display()))?,
         };
-        let interrupted = target.join(STAGING).exists();
+        let was_interrupted = target.join(STAGING_DIR).exists();
         for entry in entries {
             let name = entry?.file_name();
-            let is_ours = name == STAGING || ENTRY_NAMES.iter().any(|part| name == *part);
+            let is_from_import =
+                name == STAGING_DIR || ENTRY_NAMES.iter().any(|known| name == *known);
             ensure!(
-                name == "lost+found" || (interrupted && is_ours),
+                name == "lost+found" || (was_interrupted && is_from_import),
                 "{} is not empty (it contains {}); move it away, or choose another directory",
                 target.display(),
                 name.display()
@@ -66,16 +67,16 @@ impl Staging {
 
     /// Returns the directory to build the state in.
     pub fn path(&self) -> PathBuf {
-        self.target.join(STAGING)
+        self.target.join(STAGING_DIR)
     }
 
     /// Durably moves the state into place.
     pub fn commit(self) -> io::Result<()> {
-        for part in ENTRY_NAMES
+        for name in ENTRY_NAMES
             .iter()
-            .filter(|part| self.path().join(part).exists())
+            .filter(|name| self.path().join(name).exists())
         {
-            fs::rename(self.path().join(part), self.target.join(part))?;
+            fs::rename(self.path().join(name), self.target.join(name))?;
         }
         files::sync_directory(&self.target)?;
         files::remove_directory(&self.path())?;
@@ -87,7 +88,7 @@ impl Staging {
         if !self.path().exists() {
             return Ok(());
         }
-        for path in ENTRY_NAMES.map(|part| self.target.join(part)) {
+        for path in ENTRY_NAMES.map(|name| self.target.join(name)) {
             if path.is_file() {
                 fs::remove_file(&path)?;
             }

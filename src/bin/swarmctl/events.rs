@@ -61,6 +61,7 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
     })
 }
 
+/// Converts the filters to one watch entry per object type. Each action is one bit of a mask.
 fn watch_entries(filters: Vec<Filter>) -> Vec<WatchEntry> {
     let (mut types, mut action_mask) = (Vec::new(), 0);
     for filter in filters {

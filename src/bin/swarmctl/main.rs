@@ -55,16 +55,16 @@ Examples:
   swarmctl task ls --format json
 
 Exit codes:
-  0  done
+  0  success
   1  failed, or refused by the manager
-  2  wrong usage
+  2  invalid usage
   3  the managers have no leader: more than half of them must be online";
 
 /// Exit code of a command that needs a leader when there is none.
 const EXIT_NO_LEADER: u8 = 3;
 
 #[derive(Parser)]
-#[command(name = "swarmctl", version, about = "Runs a Swarm cluster from the command line", after_help = EXAMPLES)]
+#[command(name = "swarmctl", version, about = "Manage a Swarm cluster", after_help = EXAMPLES)]
 #[command(args_override_self = true)]
 struct Cli {
     /// Control socket of a manager
@@ -212,7 +212,8 @@ fn parse() -> Result<Cli, clap::Error> {
     }
 }
 
-/// Replaces clap's tip for an unknown flag: for `--env`, suggests `--env-add`, not `--env-rm`.
+/// Improves clap's tip for an unknown flag that `docker run` or `service create` would accept. For
+/// example, `service update --env` gets `--env-add`, where clap would suggest `--env-rm`.
 fn suggest_flag(mut error: clap::Error) -> clap::Error {
     let (ErrorKind::UnknownArgument, Some(flag)) =
         (error.kind(), error.get(ContextKind::InvalidArg))
@@ -220,7 +221,7 @@ fn suggest_flag(mut error: clap::Error) -> clap::Error {
         return error;
     };
     let flag = flag.to_string();
-    let long = match flag.as_str() {
+    let long_name = match flag.as_str() {
         "-e" => "env",
         "-l" => "label",
         "-p" | "--ports" => "publish",
@@ -232,7 +233,7 @@ fn suggest_flag(mut error: clap::Error) -> clap::Error {
         command.find_subcommand(word).unwrap_or(command)
     });
     let mut flags = command.get_arguments().filter_map(clap::Arg::get_long);
-    let tip = if let Some(name) = flags.find(|name| name.trim_end_matches("-add") == long) {
+    let tip = if let Some(name) = flags.find(|name| name.trim_end_matches("-add") == long_name) {
         error.remove(ContextKind::SuggestedArg);
         format!("use --{name}")
     } else if matches!(command.get_name(), "create" | "update") {
@@ -261,7 +262,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         return Ok(output::print_completion::<Cli>(shell, "swarmctl")?);
     }
     if let Command::Backup(command) = &cli.command
-        && command.run_locally(format)?
+        && command.try_run_offline(format)?
     {
         return Ok(());
     }

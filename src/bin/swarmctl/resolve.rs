@@ -18,9 +18,9 @@ fn not_found(kind: &str, reference: &str) -> anyhow::Error {
     anyhow::anyhow!("{kind} {reference} not found")
 }
 
-fn single_match<T>(kind: &str, reference: &str, mut found: Vec<T>) -> anyhow::Result<T> {
-    match found.len() {
-        1 => Ok(found.remove(0)),
+fn single_match<T>(kind: &str, reference: &str, mut matches: Vec<T>) -> anyhow::Result<T> {
+    match matches.len() {
+        1 => Ok(matches.remove(0)),
         0 => Err(not_found(kind, reference)),
         n => bail!("{kind} {reference} is ambiguous ({n} matches found)"),
     }
@@ -43,8 +43,10 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
         service_id: reference.to_string(),
         ..Default::default()
     };
-    if let Some(found) = if_found(context.control.get_service(request).await)? {
-        return found.service.ok_or_else(|| not_found("service", reference));
+    if let Some(response) = if_found(context.control.get_service(request).await)? {
+        return response
+            .service
+            .ok_or_else(|| not_found("service", reference));
     }
     let request = ListServicesRequest {
         filters: Some(list_services_request::Filters {
@@ -52,9 +54,9 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
             ..Default::default()
         }),
     };
-    let found = context.list(request).await?;
-    if !found.is_empty() {
-        return single_match("service", reference, found);
+    let matches = context.list(request).await?;
+    if !matches.is_empty() {
+        return single_match("service", reference, matches);
     }
     let all = services(context).await?;
     let has_prefix = |service: &Service| {
@@ -83,8 +85,8 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
     let request = GetNodeRequest {
         node_id: reference.to_string(),
     };
-    if let Some(found) = if_found(context.control.get_node(request).await)? {
-        return found.node.ok_or_else(|| not_found("node", reference));
+    if let Some(response) = if_found(context.control.get_node(request).await)? {
+        return response.node.ok_or_else(|| not_found("node", reference));
     }
     let request = ListNodesRequest {
         filters: Some(list_nodes_request::Filters {
@@ -92,9 +94,9 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
             ..Default::default()
         }),
     };
-    let found = context.list(request).await?;
-    if !found.is_empty() {
-        return single_node(reference, found);
+    let matches = context.list(request).await?;
+    if !matches.is_empty() {
+        return single_node(reference, matches);
     }
     let all = nodes(context).await?;
     // The name filter only matches hostnames, not the name in a node's spec.
@@ -111,17 +113,17 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
     Err(node_not_found(reference, &all))
 }
 
-/// Returns the only match. A live node is not preferred to a down node of the same name, because
-/// `node rm NAME` would then pick the live one.
-fn single_node(reference: &str, found: Vec<Node>) -> anyhow::Result<Node> {
-    if found.len() > 1 {
-        let matches: Vec<_> = found.iter().map(describe_node).collect();
+/// Returns the only match. A name shared by a live node and a down one is ambiguous too: if the live
+/// node were preferred, `node rm NAME` would remove it instead of the leftover.
+fn single_node(reference: &str, matches: Vec<Node>) -> anyhow::Result<Node> {
+    if matches.len() > 1 {
+        let descriptions: Vec<_> = matches.iter().map(describe_node).collect();
         bail!(
             "node {reference} is ambiguous; use an ID: {}",
-            matches.join(", ")
+            descriptions.join(", ")
         );
     }
-    single_match("node", reference, found)
+    single_match("node", reference, matches)
 }
 
 fn describe_node(node: &Node) -> String {
@@ -129,6 +131,7 @@ fn describe_node(node: &Node) -> String {
     format!("{} ({}, {})", node_name(node), node.id, state.as_str_name())
 }
 
+/// The shortest reference that is tried as an ID prefix.
 const ID_PREFIX_LEN_MIN: usize = 4;
 const SUGGESTIONS_MAX: usize = 3;
 /// Minimum [`similarity`] of a suggestion.
@@ -201,10 +204,13 @@ pub async fn networks(context: &mut Context) -> anyhow::Result<Vec<Network>> {
 /// Finds a network by name, or else by ID or ID prefix.
 pub async fn network(context: &mut Context, name: &str) -> anyhow::Result<Network> {
     let mut all = networks(context).await?;
-    if let Some(index) = all.iter().position(|found| network::name(found) == name) {
+    if let Some(index) = all
+        .iter()
+        .position(|network| network::name(network) == name)
+    {
         return Ok(all.swap_remove(index));
     }
-    all.retain(|found| name.len() >= ID_PREFIX_LEN_MIN && found.id.starts_with(name));
+    all.retain(|network| name.len() >= ID_PREFIX_LEN_MIN && network.id.starts_with(name));
     single_match("network", name, all)
 }
 
@@ -215,9 +221,9 @@ pub async fn clusters(context: &mut Context) -> anyhow::Result<Vec<Cluster>> {
 }
 
 pub async fn cluster(context: &mut Context, reference: &str) -> anyhow::Result<Cluster> {
-    let mut found = clusters(context).await?;
-    found.retain(|cluster| cluster.id == reference || cluster_name(cluster) == reference);
-    single_match("cluster", reference, found)
+    let mut matches = clusters(context).await?;
+    matches.retain(|cluster| cluster.id == reference || cluster_name(cluster) == reference);
+    single_match("cluster", reference, matches)
 }
 
 /// Finds a task by ID, ID prefix, or slot such as `web.3` (the newest task there).
@@ -225,8 +231,8 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
     let request = GetTaskRequest {
         task_id: reference.to_string(),
     };
-    if let Some(found) = if_found(context.control.get_task(request).await)? {
-        return found.task.ok_or_else(|| not_found("task", reference));
+    if let Some(response) = if_found(context.control.get_task(request).await)? {
+        return response.task.ok_or_else(|| not_found("task", reference));
     }
     if let Some((name, slot)) = reference.rsplit_once('.')
         && let Ok(slot) = slot.parse::<u64>()
@@ -290,8 +296,8 @@ async fn by_id_or_name<R: ListRequest<Object: StoreObject>>(
         by_id.clear();
     }
     let by_name = context.list(request(values, vec![])).await?;
-    let found = if by_name.is_empty() { by_id } else { by_name };
-    single_match(R::Object::TABLE.name(), reference, found)
+    let matches = if by_name.is_empty() { by_id } else { by_name };
+    single_match(R::Object::TABLE.name(), reference, matches)
 }
 
 /// Finds a secret by ID, name or ID prefix, in that order.
@@ -323,7 +329,7 @@ pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Co
 pub struct Names {
     nodes: HashMap<String, String>,
     /// Nodes that are down, with the time of the last change of their record.
-    down: HashMap<String, prost_types::Timestamp>,
+    down_since: HashMap<String, prost_types::Timestamp>,
     services: HashMap<String, String>,
 }
 
@@ -339,7 +345,7 @@ impl Names {
             .iter()
             .filter(|node| node.status().state() == node_status::State::Down);
         Ok(Names {
-            down: down
+            down_since: down
                 .filter_map(|node| Some((node.id.clone(), node.meta().updated_at?)))
                 .collect(),
             nodes: nodes
@@ -359,7 +365,7 @@ impl Names {
 
     /// Returns the time of a down node's last update, which approximates when it went down.
     pub fn down_since(&self, node_id: &str) -> Option<&prost_types::Timestamp> {
-        self.down.get(node_id)
+        self.down_since.get(node_id)
     }
 
     pub fn service(&self, id: &str) -> String {

@@ -180,19 +180,19 @@ async fn prune(
     if let Some(service) = service {
         filters.service_ids = vec![resolve::service(context, &service).await?.id];
     }
-    let slot = |task: &Task| {
+    let slot_of = |task: &Task| {
         let global_node = (task.slot == 0).then(|| task.node_id.clone());
         (task.service_id.clone(), task.slot, global_node)
     };
-    let mut newest = HashMap::new();
-    let stopped = resolve::tasks_where(context, filters, |task| {
-        let key = newest.entry(slot(task)).or_default();
+    let mut newest_by_slot = HashMap::new();
+    let stopped_tasks = resolve::tasks_where(context, filters, |task| {
+        let key = newest_by_slot.entry(slot_of(task)).or_default();
         *key = slot_order_key(task).max(*key);
         is_prunable(task) && node.as_ref().is_none_or(|node| *node == task.node_id)
     })
     .await?;
-    for task in stopped {
-        if slot_order_key(&task) < newest[&slot(&task)] {
+    for task in stopped_tasks {
+        if slot_order_key(&task) < newest_by_slot[&slot_of(&task)] {
             let request = RemoveTaskRequest {
                 task_id: task.id.clone(),
             };
@@ -203,7 +203,8 @@ async fn prune(
     Ok(())
 }
 
-/// Returns whether a task has stopped and counts towards neither a job nor a restart limit.
+/// Returns whether a task has stopped and is no longer needed to count a job's completions or to
+/// enforce `--restart-max-attempts`.
 fn is_prunable(task: &Task) -> bool {
     task.desired_state() >= TaskState::Shutdown
         && is_terminal(task)

@@ -63,7 +63,9 @@ impl ListArgs {
         for (key, field) in supported {
             let filters = self.filter.iter().filter(|(name, _)| name == key);
             let values: Vec<_> = filters.map(|(_, value)| value.as_str()).collect();
-            rows.retain(|row| values.is_empty() || matches(key, &json!(row)[field], &values));
+            rows.retain(|row| {
+                values.is_empty() || matches_filter(key, &json!(row)[field], &values)
+            });
         }
         if self.quiet {
             print_text(
@@ -83,7 +85,7 @@ impl ListArgs {
 
 /// Tests a field against the values of one filter key. A label map must match all values; a string
 /// must match at least one.
-fn matches(key: &str, field: &Value, values: &[&str]) -> bool {
+fn matches_filter(key: &str, field: &Value, values: &[&str]) -> bool {
     let Value::String(actual) = field else {
         return values.iter().all(|label| match label.split_once('=') {
             Some((name, value)) => field[name] == value,
@@ -99,7 +101,8 @@ fn matches(key: &str, field: &Value, values: &[&str]) -> bool {
 /// Expands a template per row. The prefix `table` adds a header and aligns the columns at tabs.
 fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String> {
     let template = template.replace(r"\t", "\t").replace(r"\n", "\n");
-    let columns = template.strip_prefix("table ");
+    let table_template = template.strip_prefix("table ");
+    // The field names of Docker's templates: the column `DESIRED STATE` is `.DesiredState`.
     let names = R::COLUMNS.iter().map(|title| match *title {
         "ID" | "NETWORK ID" => "ID".to_owned(),
         "CREATED" | "UPDATED" => capitalize(title) + "At",
@@ -109,7 +112,7 @@ fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String>
     for row in rows {
         let mut fields = names.clone().zip(row.cells()).collect();
         row.extend_fields(&mut fields);
-        let line = render(columns.unwrap_or(&template), &fields)?;
+        let line = render(table_template.unwrap_or(&template), &fields)?;
         ensure!(
             !line.contains("<no value>"),
             "unknown field in --format: expected one of {}",
@@ -117,10 +120,13 @@ fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String>
         );
         text += &(line + "\n");
     }
-    let Some(columns) = columns else {
+    let Some(table_template) = table_template else {
         return Ok(text);
     };
-    let header = render(columns, &names.zip(R::COLUMNS.iter().copied()).collect())?;
+    let header = render(
+        table_template,
+        &names.zip(R::COLUMNS.iter().copied()).collect(),
+    )?;
     let cells = text
         .lines()
         .map(|line| line.split('\t').map(String::from).collect());
@@ -143,7 +149,8 @@ pub struct InspectArgs {
 }
 
 impl InspectArgs {
-    /// Returns the JSON of `api_object` or, with `--raw`, of `stored` (a protobuf `kind` message).
+    /// Returns `api_object` as Docker's API shows it. With `--raw`, returns the JSON of `stored`
+    /// instead, a protobuf message whose type is `kind`, such as `Service`.
     pub fn document(
         &self,
         kind: &str,
@@ -175,7 +182,7 @@ impl InspectArgs {
 /// Parses `KEY[=VALUE]`.
 pub fn pair(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    anyhow::ensure!(!key.is_empty(), "{text:?} has no key: write KEY=VALUE");
+    anyhow::ensure!(!key.is_empty(), "{text:?} has no key: expected KEY=VALUE");
     Ok((key.to_owned(), value.to_owned()))
 }
 

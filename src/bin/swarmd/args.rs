@@ -111,6 +111,7 @@ pub enum LogLevel {
 }
 
 impl LogLevel {
+    /// Returns the level in the syntax of `RUST_LOG`.
     pub fn directive(self) -> &'static str {
         match self {
             LogLevel::Trace => "trace",
@@ -228,7 +229,7 @@ pub struct NodeFlags {
     /// Election timeout, in ticks
     #[arg(long, default_value_t = 10)]
     pub election_tick: u32,
-    /// Start a sole manager even though its raft log has lost entries
+    /// Start a cluster's only manager even though its raft log has lost entries
     #[arg(long)]
     pub accept_log_loss: bool,
     /// Recover from quorum loss by making this the only manager. Applies once, even if the flag
@@ -245,7 +246,7 @@ pub struct NodeFlags {
     /// even if the flag stays set
     #[arg(long, conflicts_with_all = ["force_new_cluster", "accept_log_loss"])]
     pub rejoin: bool,
-    /// Share the raft group with Docker Engine managers, for `swarmctl migrate`
+    /// Allow Docker Engines to be managers alongside swarmd, as `swarmctl migrate` requires
     #[arg(long)]
     pub allow_engine_managers: bool,
     /// Gossip listener on port 7946, through which Engines find each other for overlay networks

@@ -19,6 +19,7 @@ const COMMAND_LINE_ONLY: [&str; 4] = ["config", "dry-run", "help", "version"];
 
 /// One key of the file and the equivalent arguments.
 struct Setting {
+    /// The flag's name in clap, which is its field name, such as `state_dir`.
     id: clap::Id,
     args: Vec<String>,
 }
@@ -26,7 +27,8 @@ struct Setting {
 /// Appends to `args` the file's settings that neither a flag nor an environment variable overrides.
 /// `leave` takes only `state-dir` from the file, and other subcommands take nothing.
 pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
-    // Errors are left to the final parse, because a flag may require a setting from the file.
+    // This first parse only finds out which flags were given. It ignores errors, because a flag may
+    // require a setting from the file. The caller parses the extended arguments strictly.
     let Ok(matches) = Cli::command()
         .ignore_errors(true)
         .try_get_matches_from(&args)
@@ -50,10 +52,10 @@ pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
 }
 
 /// Reads and validates a file. Only the default file may be missing.
-fn load(explicit: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
-    let path = explicit.unwrap_or(Path::new(DEFAULT_PATH));
+fn load(explicit_path: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
+    let path = explicit_path.unwrap_or(Path::new(DEFAULT_PATH));
     let text = match fs::read_to_string(path) {
-        Err(error) if explicit.is_none() && error.kind() == io::ErrorKind::NotFound => {
+        Err(error) if explicit_path.is_none() && error.kind() == io::ErrorKind::NotFound => {
             return Ok(Vec::new());
         }
         text => text.with_context(|| format!("cannot read {}", path.display()))?,
@@ -81,9 +83,9 @@ fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Resul
         !COMMAND_LINE_ONLY.contains(&key),
         "{key} can only be given as a flag"
     );
-    let parse_error = |arg: &str| command.clone().try_get_matches_from(["swarmd", arg]).err();
+    let clap_error_for = |arg: &str| command.clone().try_get_matches_from(["swarmd", arg]).err();
     let Some(flag) = command.get_arguments().find(|flag| has_name(flag, key)) else {
-        let error = parse_error(&format!("--{key}"));
+        let error = clap_error_for(&format!("--{key}"));
         match error.and_then(|error| Some(error.get(ContextKind::SuggestedArg)?.to_string())) {
             Some(flag) => bail!(
                 "unknown key {key:?}; did you mean {:?}?",
@@ -92,13 +94,13 @@ fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Resul
             None => bail!("unknown key {key:?}; keys are the flags that `swarmd --help` lists"),
         }
     };
-    let with_value = |value: &DeValue| {
+    let to_argument = |value: &DeValue| {
         let arg = match value {
             DeValue::String(text) => format!("--{key}={text}"),
             DeValue::Integer(number) => format!("--{key}={number}"),
             _ => bail!("{key} must be a string or an integer"),
         };
-        if let Some(error) = parse_error(&arg)
+        if let Some(error) = clap_error_for(&arg)
             && matches!(
                 error.kind(),
                 ErrorKind::InvalidValue | ErrorKind::ValueValidation
@@ -115,10 +117,10 @@ fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Resul
         (ArgAction::SetTrue, DeValue::Boolean(false)) => Vec::new(),
         (ArgAction::SetTrue, _) => bail!("{key} must be true or false"),
         (ArgAction::Append, DeValue::Array(items)) => {
-            let args = items.iter().map(|item| with_value(item.get_ref()));
+            let args = items.iter().map(|item| to_argument(item.get_ref()));
             args.collect::<anyhow::Result<_>>()?
         }
-        _ => vec![with_value(value)?],
+        _ => vec![to_argument(value)?],
     };
     Ok(Setting {
         id: flag.get_id().clone(),

@@ -12,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arms the failpoints named in the environment.
 pub fn arm_failpoints() {
-    arm_one(KILL_VARIABLE, |fatal_hit: usize| {
+    arm_from_env(KILL_VARIABLE, |fatal_hit: usize| {
         let hits = AtomicUsize::new(0);
         move || {
             if hits.fetch_add(1, Ordering::SeqCst) + 1 == fatal_hit {
@@ -21,7 +21,7 @@ pub fn arm_failpoints() {
             }
         }
     });
-    arm_one(HOLD_VARIABLE, |file: PathBuf| {
+    arm_from_env(HOLD_VARIABLE, |file: PathBuf| {
         move || {
             while file.exists() {
                 std::thread::sleep(POLL_INTERVAL);
@@ -30,10 +30,11 @@ pub fn arm_failpoints() {
     });
 }
 
-/// Arms the failpoint in `variable` with an action built from the text after the last colon.
-fn arm_one<T: std::str::FromStr, A: Fn() + Send + Sync + 'static>(
+/// Reads `POINT:ARGUMENT` from the environment `variable`, if it is set, and makes that failpoint
+/// run the callback that `make_callback(ARGUMENT)` returns.
+fn arm_from_env<T: std::str::FromStr, A: Fn() + Send + Sync + 'static>(
     variable: &str,
-    action: impl FnOnce(T) -> A,
+    make_callback: impl FnOnce(T) -> A,
 ) {
     let Ok(text) = std::env::var(variable) else {
         return;
@@ -43,7 +44,7 @@ fn arm_one<T: std::str::FromStr, A: Fn() + Send + Sync + 'static>(
         eprintln!("invalid {variable}: {text}");
         return;
     };
-    if let Err(error) = fail::cfg_callback(point, action(argument)) {
+    if let Err(error) = fail::cfg_callback(point, make_callback(argument)) {
         eprintln!("{variable}: cannot arm {point}: {error}");
     }
 }

@@ -11,7 +11,8 @@ use swarm_manager::agent::exec::sim::{Capacity, Plan, SimExecutor};
 use swarm_manager::api::generic;
 use swarm_manager::node::{ExecutorFactory, ExecutorParts};
 
-/// Returns a factory for the executor that the flags select. A paired `swarmd` runs no tasks.
+/// Returns a factory for the executor that the flags select. With `--pair-engine`, the Docker
+/// Engine runs the tasks and `swarmd` runs none.
 pub fn factory(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
     if flags.pair_engine.is_some() {
         return Ok(none_factory());

@@ -48,7 +48,8 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Erases the state of a stopped node, or quarantines it if it has raft data or is locked.
+/// Erases the state of a stopped node. If the node has raft data or is locked, its state may be the
+/// cluster's last copy, and is moved to `quarantine/` instead.
 fn leave_offline(state_dir: &Path) -> anyhow::Result<()> {
     if !state_dir.is_dir() {
         bail!("there is no state directory at {}", state_dir.display());

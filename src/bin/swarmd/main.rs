@@ -124,7 +124,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Claims a flag that can abandon acknowledged writes. `--rejoin` can only with `--join-addr`.
+/// Claims the one-shot flag, if any, that could discard acknowledged writes, so that it takes effect
+/// only in this process (see [`claim_flag`]). `--rejoin` carries that risk only with `--join-addr`.
 fn claim_recovery_flag(flags: &NodeFlags) -> anyhow::Result<Option<OneShotFlag>> {
     if flags.force_new_cluster {
         claim_flag(&flags.state_dir, OneShotFlag::ForceNewCluster)
@@ -135,16 +136,16 @@ fn claim_recovery_flag(flags: &NodeFlags) -> anyhow::Result<Option<OneShotFlag>>
     }
 }
 
-/// Builds the runtime. Tokio starts its workers first, so the first threads are named `net` and all
-/// later ones `blocking`.
+/// Builds the runtime, naming its workers `net` and its blocking threads `blocking`. Tokio does not
+/// say which kind a thread is, but it starts all workers first.
 fn build_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let threads = std::thread::available_parallelism().map_or(WORKER_THREADS_MIN, |n| n.get());
     let threads = threads.max(WORKER_THREADS_MIN);
-    let started = AtomicUsize::new(0);
+    let threads_started = AtomicUsize::new(0);
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name_fn(move || {
-            let is_worker = started.fetch_add(1, Ordering::Relaxed) < threads;
+            let is_worker = threads_started.fetch_add(1, Ordering::Relaxed) < threads;
             if is_worker { "net" } else { "blocking" }.to_owned()
         })
         .enable_all()
@@ -179,7 +180,7 @@ async fn run_node(
     backups: BackupOptions,
     keys: KeyFlags,
 ) -> anyhow::Result<ExitCode> {
-    let is_one_shot = flags.force_new_cluster || claimed_flag.is_some();
+    let has_one_shot_flag = flags.force_new_cluster || claimed_flag.is_some();
     let config = NodeConfig {
         claimed_flag,
         backups,
@@ -192,7 +193,7 @@ async fn run_node(
     };
     let daemon = Daemon::new(config, daemon, shutdown_on_signal()?)?;
     let status = daemon.status();
-    // The daemon is polled first, so that its sockets are bound before a state is reported.
+    // The daemon is polled first, so that its sockets are bound before systemd is told it is ready.
     let result = tokio::select! {
         biased;
         result = daemon.run(|| keys.read()) => result,
@@ -200,8 +201,8 @@ async fn run_node(
     };
     let has_started = !status.borrow().id.is_empty();
     match result {
-        // The flag acts only once, so a restart by systemd would only fail again.
-        Err(error) if is_one_shot && !has_started => {
+        // The one-shot flag is used up, so another start would fail too. Tell systemd not to retry.
+        Err(error) if has_one_shot_flag && !has_started => {
             eprintln!("Error: {}", error_chain(&error));
             Ok(ExitCode::from(EXIT_USAGE))
         }
@@ -209,8 +210,8 @@ async fn run_node(
     }
 }
 
-/// Builds the daemon's configuration. Must run before any thread is started, because adopting a
-/// listener modifies the environment.
+/// Builds the daemon's configuration. Must run before any thread is started, because taking the
+/// socket that systemd has passed in modifies the environment.
 fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
     let mut api_socket = None;
     if let Some(path) = flags.listen_docker_api.clone() {
@@ -270,7 +271,7 @@ fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
     let listen_remote = parse_socket_addr("--listen-addr", &flags.listen_addr)?;
     if let Some(address) = &flags.advertise_addr {
-        // A worker would otherwise find the mistake only when it is promoted.
+        // Validate it now: a worker would otherwise notice a bad address only once it is promoted.
         advertise(Some(address), listen_remote, &all_addresses()?)?;
     }
     Ok(NodeConfig {

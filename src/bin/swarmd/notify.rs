@@ -23,7 +23,7 @@ pub async fn report(mut node: watch::Receiver<LocalNode>) -> Infallible {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         node.mark_changed();
         while node.changed().await.is_ok() {
-            let message = message(&node.borrow_and_update().state);
+            let message = notification(&node.borrow_and_update().state);
             if let Err(error) = send(&socket, &message) {
                 tracing::warn!(%error, "cannot notify the service manager");
             }
@@ -32,7 +32,7 @@ pub async fn report(mut node: watch::Receiver<LocalNode>) -> Infallible {
     std::future::pending().await
 }
 
-fn message(state: &NodeState) -> String {
+fn notification(state: &NodeState) -> String {
     let status = match state {
         NodeState::Pending => return "STATUS=Pending".to_owned(),
         NodeState::Inactive => "Waiting for `docker swarm init` or `docker swarm join`",
@@ -44,6 +44,7 @@ fn message(state: &NodeState) -> String {
     format!("READY=1\nSTATUS={status:.STATUS_CHARS_MAX$}")
 }
 
+/// Sends to the socket `name`, which is a path or, with a leading `@`, an abstract address.
 fn send(name: &OsStr, message: &str) -> io::Result<()> {
     let address = match name.as_encoded_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,

@@ -12,12 +12,12 @@ use prost_types::Timestamp;
 
 /// Renders a task's state and the reason for it.
 pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
-    let since = match explanation.since_unix_seconds {
+    let state_age = match explanation.since_unix_seconds {
         0 => String::new(),
         seconds => format!(", {}", age(Some(&Timestamp { seconds, nanos: 0 }), now)),
     };
     let state = format!(
-        "{}{since}, desired {}",
+        "{}{state_age}, desired {}",
         explanation.state, explanation.desired_state
     );
     let node = match explanation.node_id.as_str() {
@@ -52,7 +52,7 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         ),
     ];
     if !response.update_state.is_empty() {
-        // The stored message alone does not show that a rollback is running or paused.
+        // The stored message does not tell a rollback from an update, so add that here.
         let update = match response.update_state.as_str() {
             "ROLLBACK_STARTED" => format!("rolling back ({})", response.update_message),
             "ROLLBACK_PAUSED" => {
@@ -96,6 +96,7 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
     text
 }
 
+/// Renders where the tasks of a simulated service would be placed, and why nodes were rejected.
 pub fn simulation(response: &SimulateServiceResponse) -> String {
     let mut text = format!(
         "{} of {} tasks would find a node. Nothing was changed.\n",

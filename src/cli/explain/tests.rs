@@ -23,15 +23,16 @@ const NOW: Timestamp = Timestamp {
 
 const MIB: i64 = 1 << 20;
 
-fn node(id: &str, mebibytes: i64) -> Node {
+/// Returns a ready node with `memory_mib` of memory.
+fn node(id: &str, memory_mib: i64) -> Node {
     let mut node = objects::node(id);
     let description = node.description.get_or_insert_default();
-    description.resources.get_or_insert_default().memory_bytes = mebibytes * MIB;
+    description.resources.get_or_insert_default().memory_bytes = memory_mib * MIB;
     node
 }
 
-/// A service whose tasks reserve memory.
-fn service(id: &str, replicas: u64, mebibytes: i64) -> Service {
+/// Returns a replicated service whose tasks each reserve `memory_mib`.
+fn service(id: &str, replicas: u64, memory_mib: i64) -> Service {
     let mut service = objects::service(id);
     let spec = service.spec.get_or_insert_default();
     spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService {
@@ -40,7 +41,7 @@ fn service(id: &str, replicas: u64, mebibytes: i64) -> Service {
     let task = spec.task.get_or_insert_default();
     task.resources = Some(ResourceRequirements {
         reservations: Some(Resources {
-            memory_bytes: mebibytes * MIB,
+            memory_bytes: memory_mib * MIB,
             ..Resources::default()
         }),
         ..ResourceRequirements::default()
@@ -48,7 +49,7 @@ fn service(id: &str, replicas: u64, mebibytes: i64) -> Service {
     service
 }
 
-/// A task of a service, 12 seconds old. Its ID is the service ID and the slot, such as `db1`.
+/// Returns a task that is 12 seconds old. Its ID is the service ID and the slot, such as `db1`.
 fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
     let factory = TaskFactory {
         cluster: None,
@@ -68,7 +69,7 @@ fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
 struct Fixture {
     store: TestStore,
     explainer: Explainer,
-    _scheduling: SchedulerLoop,
+    _scheduler_loop: SchedulerLoop,
 }
 
 impl Fixture {
@@ -86,13 +87,13 @@ impl Fixture {
         });
         created.await.unwrap();
         let scheduler = SchedulerView::default();
-        let mut scheduling = SchedulerLoop::with_view(scheduler.clone());
-        let loaded = store.view(|view| scheduling.load(view, Now::system()));
+        let mut scheduler_loop = SchedulerLoop::with_view(scheduler.clone());
+        let loaded = store.view(|view| scheduler_loop.load(view, Now::system()));
         loaded.unwrap();
         Fixture {
             explainer: Explainer::new(store.store(), scheduler.clone()),
             store,
-            _scheduling: scheduling,
+            _scheduler_loop: scheduler_loop,
         }
     }
 
@@ -135,17 +136,18 @@ fn nodes_with_one_drained() -> Vec<Node> {
 
 #[tokio::test]
 async fn explains_unschedulable_task() {
-    let (old, new) = (service("old", 2, 512), service("db", 3, 1536));
+    // The tasks of `old` leave no active node with the 1536 MiB that a task of `db` needs.
+    let (old, db) = (service("old", 2, 512), service("db", 3, 1536));
     let tasks = vec![
         task(&old, 1, TaskState::Running, "worker-1"),
         task(&old, 2, TaskState::Running, "worker-2"),
         task(&old, 3, TaskState::Running, "worker-2"),
-        task(&new, 1, TaskState::Pending, ""),
-        task(&new, 2, TaskState::Pending, ""),
-        task(&new, 3, TaskState::Pending, ""),
+        task(&db, 1, TaskState::Pending, ""),
+        task(&db, 2, TaskState::Pending, ""),
+        task(&db, 3, TaskState::Pending, ""),
     ];
-    let fixture = Fixture::new(nodes_with_one_drained(), vec![old, new], tasks).await;
-    let explained = "\
+    let fixture = Fixture::new(nodes_with_one_drained(), vec![old, db], tasks).await;
+    let task_text = "\
 Task:    db.1 (db1)
 State:   PENDING, 12 seconds ago, desired RUNNING
 Node:    none yet
@@ -160,7 +162,7 @@ Suggestions:
   a node with 1.5 GiB of memory free, or smaller reservations
   swarmctl node activate worker-4
 ";
-    assert_eq!(fixture.explain_task("db1").await, explained);
+    assert_eq!(fixture.explain_task("db1").await, task_text);
     let summary = "\
 Service:  db (db)
 Running:  0 of 3
@@ -170,7 +172,7 @@ Reason:   0 of 3 tasks are running; 3 tasks: no suitable node: 3 with less than 
 ";
     assert_eq!(
         fixture.explain_service("db").await,
-        format!("{summary}{explained}")
+        format!("{summary}{task_text}")
     );
     assert!(
         fixture
@@ -242,9 +244,9 @@ async fn failed_job_task_in_slot_zero_names_its_replacement() {
         id: "successor".to_owned(),
         ..task(&job, 0, TaskState::Running, "worker-2")
     };
-    let neighbour = task(&job, 1, TaskState::Running, "worker-1");
+    let other_slot = task(&job, 1, TaskState::Running, "worker-1");
     let nodes = vec![node("worker-1", 0), node("worker-2", 0)];
-    let fixture = Fixture::new(nodes, vec![job], vec![failed, successor, neighbour]).await;
+    let fixture = Fixture::new(nodes, vec![job], vec![failed, successor, other_slot]).await;
     let output = fixture.explain_task("job0").await;
     assert!(output.contains("replaced by task successor"), "{output}");
 }
@@ -265,11 +267,11 @@ async fn each_stage_is_explained() {
 
     let mut down = node("worker-2", 0);
     down.status.get_or_insert_default().state = node_status::State::Down as i32;
-    let mut ended = task(&web, 5, TaskState::Failed, "worker-1");
-    ended.desired_state = TaskState::Shutdown as i32;
-    ended.status = Some(TaskStatus {
+    let mut failed = task(&web, 5, TaskState::Failed, "worker-1");
+    failed.desired_state = TaskState::Shutdown as i32;
+    failed.status = Some(TaskStatus {
         err: "task: non-zero exit (1)".to_owned(),
-        ..ended.status.unwrap_or_default()
+        ..failed.status.unwrap_or_default()
     });
     let mut delayed = task(&web, 6, TaskState::Ready, "worker-1");
     delayed.desired_state = TaskState::Ready as i32;
@@ -283,7 +285,7 @@ async fn each_stage_is_explained() {
         task(&web, 2, TaskState::Assigned, "worker-1"),
         task(&web, 3, TaskState::Running, "worker-2"),
         task(&web, 4, TaskState::Running, "worker-1"),
-        ended,
+        failed,
         delayed,
     ];
     let nodes = vec![node("worker-1", 0), down];

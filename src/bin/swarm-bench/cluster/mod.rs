@@ -37,9 +37,9 @@ pub struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    /// Prepares this process for starting managers. With `--engine`, this restarts the program in
-    /// private namespaces, so it must be called before any other work.
-    pub fn prepare(&self) -> anyhow::Result<()> {
+    /// With `--engine`, restarts this program in private network and mount namespaces. Call it before
+    /// any other work, which the restart would repeat.
+    pub fn isolate_if_engine(&self) -> anyhow::Result<()> {
         if self.engine {
             engine::enter_private_network()?;
         }
@@ -121,7 +121,7 @@ impl Cluster {
         timeout: Duration,
         attempt: impl AsyncFnMut() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let crash = async {
+        let detect_crash = async {
             loop {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 self.managers
@@ -131,7 +131,7 @@ impl Cluster {
         };
         tokio::select! {
             result = retry(timeout, attempt) => result,
-            result = crash => result,
+            result = detect_crash => result,
         }
     }
 }

@@ -74,6 +74,7 @@ mod tests {
 
     #[test]
     fn parses_proc_files() {
+        // 250 ticks of user time and 50 of system time, after a name that contains parentheses.
         let stat = "7 (a (b) c) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 9 0 1 1 1";
         assert_eq!(cpu_time(stat), Some(Duration::from_secs(3)));
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 1 kB\n";

@@ -116,7 +116,7 @@ pub async fn run(format: Format, args: OrchestrateArgs) -> anyhow::Result<()> {
         args.scale > 0.0 && args.scale <= 10.0,
         "--scale must be above 0 and at most 10"
     );
-    args.cluster.prepare()?;
+    args.cluster.isolate_if_engine()?;
     let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
     let mut rows = Vec::new();
     for workload in &args.work {
@@ -157,7 +157,8 @@ async fn measure(workload: Workload, args: &OrchestrateArgs) -> anyhow::Result<V
                 .swarmctl
                 .clone()
                 .unwrap_or(sibling_program("swarmctl")?);
-            run.list_configs(&swarmctl, scaled(100)).await?;
+            let total_mb = scaled(100);
+            run.list_configs(&swarmctl, total_mb).await?;
         }
     }
     Ok(run.into_rows())

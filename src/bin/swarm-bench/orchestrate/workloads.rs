@@ -204,7 +204,8 @@ impl Run {
                 let replicas = LARGE_SERVICE_REPLICAS.min(self.tasks - earlier_tasks);
                 service_spec(replicas, bare_container(), None)
             });
-        // Requests are sent all at once, or later ones would queue behind earlier ones' tasks.
+        // Send all requests at once. Otherwise each would wait behind the writes that create the
+        // tasks of the earlier services.
         let requests = specs.map(|spec| services::create_service(&self.testbed.control, spec));
         let service_ids = futures::future::try_join_all(requests).await?;
         self.testbed.wait_running(&service_ids, self.tasks).await?;

@@ -17,7 +17,7 @@ use swarm_manager::storage::state_dir::StateDir;
     after_help = "Example:\n  swarm-db backup /var/lib/swarmd /var/backups/swarmd\n\nA running \
      manager is backed up with `swarmctl backup create`."
 )]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped node; not modified
     dir: PathBuf,
     /// Parent directory for the backup; created if missing
@@ -32,18 +32,18 @@ pub struct Arguments {
 }
 
 /// Writes the backup and prints its path.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    crate::directory::reject_docker(&arguments.dir)?;
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    crate::directory::reject_docker(&args.dir)?;
     // Make backup files accessible to the owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let dir = StateDir::open_shared(&arguments.dir)?;
-    let keys = node_keys(&dir, &arguments.unlock.read()?)?;
-    let passphrase = arguments.passphrase.read()?;
+    let dir = StateDir::open_shared(&args.dir)?;
+    let keys = node_keys(&dir, &args.unlock.read()?)?;
+    let passphrase = args.passphrase.read()?;
     let options = OfflineBackupOptions {
-        directory: &arguments.to,
+        directory: &args.to,
         passphrase: passphrase.as_ref(),
         locked: keys.locked,
-        without_log: arguments.without_log,
+        without_log: args.without_log,
     };
     let progress = ByteProgress::start();
     let result = back_up_stopped(&dir, &keys.ring, &options, &mut |update| {

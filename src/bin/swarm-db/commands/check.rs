@@ -14,7 +14,7 @@ use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::check::Report;
 
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped node
     dir: PathBuf,
     #[command(flatten)]
@@ -24,10 +24,10 @@ pub struct Arguments {
 }
 
 /// Prints the report. The outcome is `Corrupt` if the indexes are inconsistent.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
     let report = inspection.check()?;
-    print::to_stdout(|out| match arguments.format.format {
+    print::to_stdout(|out| match args.format.format {
         Format::Table => Ok(out.write_all(text(&report).as_bytes())?),
         format => Ok(print::value(out, format, &json(&report))?),
     })?;

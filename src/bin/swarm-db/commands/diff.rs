@@ -33,7 +33,7 @@ a directory cannot be opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped node
     first: PathBuf,
     /// State directory to compare with
@@ -50,17 +50,19 @@ pub struct Arguments {
     show_secrets: bool,
 }
 
-/// One output row.
+/// One object that differs.
 #[derive(Serialize)]
-struct Line {
+struct DiffRow {
     /// `added`, `removed`, `changed` or `unreadable`.
-    what: &'static str,
+    #[serde(rename = "what")]
+    change: &'static str,
     table: &'static str,
     id: String,
     name: String,
     /// The differing fields of a changed object.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     fields: Vec<Field>,
+    /// An explanation in place of `fields`, if the differing fields cannot be named.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
 }
@@ -72,21 +74,21 @@ struct Field {
     new: Value,
 }
 
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    let keys = arguments.unlock.read()?;
-    let first = Directory::open(&arguments.first, &keys)?;
-    let second = match &arguments.second_unlock_key_file {
-        Some(file) => Directory::open(&arguments.second, &unlock::read(file)?)?,
-        None => Directory::open(&arguments.second, &keys)?,
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let keys = args.unlock.read()?;
+    let first = Directory::open(&args.first, &keys)?;
+    let second = match &args.second_unlock_key_file {
+        Some(file) => Directory::open(&args.second, &unlock::read(file)?)?,
+        None => Directory::open(&args.second, &keys)?,
     };
-    // A broken pipe leaves this value in place. It is the best guess: usually only long output,
-    // which lists differences, is cut off.
+    // If the reader of the output goes away, the comparison stops and this value is returned. That
+    // usually happens only to long output, which means that there were differences.
     let mut outcome = Outcome::Different;
     print::to_stdout(|out| {
-        let format = arguments.format.format;
+        let format = args.format.format;
         let summaries = match format {
-            Format::Table => print_table(out, &first, &second, arguments)?,
-            _ => print_document(out, format, &first, &second, arguments)?,
+            Format::Table => print_table(out, &first, &second, args)?,
+            _ => print_document(out, format, &first, &second, args)?,
         };
         outcome = match () {
             () if summaries.iter().any(|summary| summary.unreadable > 0) => Outcome::Corrupt,
@@ -103,11 +105,11 @@ fn for_each_difference(
     first: &Inspection,
     second: &Inspection,
     show_secrets: bool,
-    mut add: impl FnMut(&Line) -> std::io::Result<()>,
+    mut add: impl FnMut(&DiffRow) -> std::io::Result<()>,
 ) -> anyhow::Result<Vec<DiffSummary>> {
     let mut result: anyhow::Result<()> = Ok(());
     let summaries = diff(first, second, |table, difference| {
-        result = to_line(table, &difference, show_secrets).and_then(|line| Ok(add(&line)?));
+        result = to_row(table, &difference, show_secrets).and_then(|row| Ok(add(&row)?));
         continue_if(result.is_ok())
     })?;
     result?;
@@ -118,12 +120,11 @@ fn print_table(
     out: &mut impl Write,
     first: &Inspection,
     second: &Inspection,
-    arguments: &Arguments,
+    args: &Args,
 ) -> anyhow::Result<Vec<DiffSummary>> {
     let mut list = List::new(&mut *out, Format::Table, &COLUMNS)?;
-    let summaries = for_each_difference(first, second, arguments.show_secrets, |line| {
-        list.add(line, cells)
-    })?;
+    let summaries =
+        for_each_difference(first, second, args.show_secrets, |row| list.add(row, cells))?;
     list.end()?;
     let rows = summaries.iter().map(|summary| {
         let numbers = [
@@ -147,45 +148,44 @@ fn print_document(
     format: Format,
     first: &Inspection,
     second: &Inspection,
-    arguments: &Arguments,
+    args: &Args,
 ) -> anyhow::Result<Vec<DiffSummary>> {
     let mut document = Document::map(out, format)?;
     document.begin_list("differences")?;
-    let summaries = for_each_difference(first, second, arguments.show_secrets, |line| {
-        document.item(line)
-    })?;
+    let summaries =
+        for_each_difference(first, second, args.show_secrets, |row| document.item(row))?;
     document.end()?;
     document.field("tables", &summaries)?;
     document.end()?;
     Ok(summaries)
 }
 
-fn cells(line: &Line) -> Vec<String> {
-    let fields = match &line.reason {
+fn cells(row: &DiffRow) -> Vec<String> {
+    let fields = match &row.reason {
         Some(reason) => reason.clone(),
         None => {
-            let listed = line.fields.iter().take(LISTED_FIELDS_MAX);
+            let listed = row.fields.iter().take(LISTED_FIELDS_MAX);
             let mut paths: Vec<String> = listed.map(|field| field.path.clone()).collect();
-            if let Some(more @ 1..) = line.fields.len().checked_sub(LISTED_FIELDS_MAX) {
+            if let Some(more @ 1..) = row.fields.len().checked_sub(LISTED_FIELDS_MAX) {
                 paths.push(format!("and {more} more"));
             }
             paths.join(", ")
         }
     };
     vec![
-        line.what.to_owned(),
-        line.table.to_owned(),
-        line.id.clone(),
-        line.name.clone(),
+        row.change.to_owned(),
+        row.table.to_owned(),
+        row.id.clone(),
+        row.name.clone(),
         fields,
     ]
 }
 
-fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<Line> {
-    let make_line = |what, object: &AnyObject| {
+fn to_row(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<DiffRow> {
+    let make_row = |change, object: &AnyObject| {
         let summary = line(object);
-        Line {
-            what,
+        DiffRow {
+            change,
             table: table.name(),
             id: summary.id,
             name: summary.name,
@@ -194,15 +194,15 @@ fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
         }
     };
     Ok(match difference {
-        Difference::Added(object) => make_line("added", object),
-        Difference::Removed(object) => make_line("removed", object),
-        Difference::Changed { old, new } => Line {
+        Difference::Added(object) => make_row("added", object),
+        Difference::Removed(object) => make_row("removed", object),
+        Difference::Changed { old, new } => DiffRow {
             fields: changed_fields(old, new, show_secrets)?,
             reason: (old == new).then(|| "fields that this release does not know".into()),
-            ..make_line("changed", new)
+            ..make_row("changed", new)
         },
-        Difference::Unreadable { side, reason } => Line {
-            what: "unreadable",
+        Difference::Unreadable { side, reason } => DiffRow {
+            change: "unreadable",
             table: table.name(),
             id: String::new(),
             name: String::new(),
@@ -230,7 +230,8 @@ fn changed_fields(
     Ok(differences)
 }
 
-/// Collects the differences below `path`. Both arrays hold the old value, then the new one.
+/// Collects the differences below the JSON `path`. They are found in `unredacted`, but reported with
+/// the values from `shown`. Both arrays hold the old value, then the new one.
 fn compare(path: &str, unredacted: [&Value; 2], shown: [&Value; 2], differences: &mut Vec<Field>) {
     if unredacted[0] == unredacted[1] {
         return;

@@ -97,48 +97,49 @@ struct LogSummary {
 }
 
 /// Writes a snapshot to a file.
-pub fn export(arguments: &ExportArgs) -> anyhow::Result<Outcome> {
-    validate_output_path(&arguments.dir, &arguments.file)?;
-    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
+pub fn export(args: &ExportArgs) -> anyhow::Result<Outcome> {
+    validate_output_path(&args.dir, &args.file)?;
+    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
     eprintln!("{PLAINTEXT_WARNING}");
-    let path = &arguments.file;
+    let path = &args.file;
     let context = || format!("cannot write {}", path.display());
     let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).with_context(context)?;
     let summary = write_snapshot(&inspection, file.as_file_mut(), path)?;
     file.persist_noclobber(path).with_context(context)?;
     sync_directory(parent_of(path)).with_context(context)?;
-    print_summary(&summary, arguments.format.format)?;
+    print_summary(&summary, args.format.format)?;
     Ok(Outcome::Success)
 }
 
 /// Writes a snapshot and the raft log to a directory. Reports corruption if entries were omitted.
-pub fn decrypt(arguments: &DecryptArgs) -> anyhow::Result<Outcome> {
-    validate_output_path(&arguments.dir, &arguments.out)?;
-    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
+pub fn decrypt(args: &DecryptArgs) -> anyhow::Result<Outcome> {
+    validate_output_path(&args.dir, &args.out)?;
+    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
     eprintln!("{PLAINTEXT_WARNING}");
-    let out = &arguments.out;
+    let out = &args.out;
     let context = || format!("cannot write {}", out.display());
     let parent = parent_of(out);
     // Removed if anything fails.
-    let staged = tempfile::Builder::new()
+    let staging_dir = tempfile::Builder::new()
         .prefix(".tmp-swarm-db-")
         .permissions(fs::Permissions::from_mode(DIR_MODE))
         .tempdir_in(parent)
         .with_context(context)?;
-    let mut file = create(&staged.path().join(SNAPSHOT_FILE)).with_context(context)?;
+    let mut file =
+        create_private_file(&staging_dir.path().join(SNAPSHOT_FILE)).with_context(context)?;
     let mut summary = write_snapshot(&inspection, &mut file, out)?;
-    let file = create(&staged.path().join(ENTRIES_FILE)).with_context(context)?;
+    let file = create_private_file(&staging_dir.path().join(ENTRIES_FILE)).with_context(context)?;
     let log = write_entries(&inspection, file, summary.applied)?;
-    sync_directory(staged.path()).with_context(context)?;
+    sync_directory(staging_dir.path()).with_context(context)?;
     // If the target appeared meanwhile, this fails unless it is an empty directory.
-    fs::rename(staged.path(), out).with_context(context)?;
+    fs::rename(staging_dir.path(), out).with_context(context)?;
     // The directory was renamed, so disable its cleanup.
-    drop(staged.keep());
+    drop(staging_dir.keep());
     sync_directory(parent).with_context(context)?;
-    let complete = log.omitted == 0;
+    let is_complete = log.omitted == 0;
     summary.log = Some(log);
-    print_summary(&summary, arguments.format.format)?;
-    Ok(Outcome::from_intact(complete))
+    print_summary(&summary, args.format.format)?;
+    Ok(Outcome::from_intact(is_complete))
 }
 
 /// Rejects an output path that exists or is inside the state directory.
@@ -158,7 +159,7 @@ fn validate_output_path(dir: &Path, output: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn create(path: &Path) -> io::Result<File> {
+fn create_private_file(path: &Path) -> io::Result<File> {
     File::options()
         .write(true)
         .create_new(true)

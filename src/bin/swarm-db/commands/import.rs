@@ -35,7 +35,7 @@ Exit status: 0 on success, 2 if SOURCE is corrupt, 1 on any other error.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES, group = clap::ArgGroup::new("mode").required(true))]
-pub struct Arguments {
+pub struct Args {
     /// Swarm directory of a stopped Engine manager
     source: PathBuf,
     /// State directory to create; must be empty or absent
@@ -87,7 +87,8 @@ impl EngineState {
         Ok(state)
     }
 
-    /// Returns the contents of `node.json`. With `new_addr`, the Engine's addresses are ignored.
+    /// Returns the contents of `node.json`, in which `swarmd` keeps its addresses. They are derived
+    /// from `new_addr` if it is given, or else are the Engine's, which advertised `advertise`.
     fn node_settings(&self, advertise: &str, new_addr: Option<SocketAddr>) -> serde_json::Value {
         let Some(addr) = new_addr else {
             return serde_json::json!({
@@ -107,39 +108,39 @@ impl EngineState {
 }
 
 /// Imports the directory and prints the next steps.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let summary = import(arguments)?;
-    print::to_stdout(|out| match arguments.format.format {
-        Format::Table => Ok(print_text(out, arguments, &summary)?),
+    let summary = import(args)?;
+    print::to_stdout(|out| match args.format.format {
+        Format::Table => Ok(print_text(out, args, &summary)?),
         format => Ok(print::value(out, format, &summary)?),
     })?;
     Ok(Outcome::Success)
 }
 
-fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
-    check_arguments(arguments)?;
-    let engine = EngineState::load(&arguments.source)?;
-    let mut source = open_source(arguments)?;
+fn import(args: &Args) -> anyhow::Result<Summary> {
+    check_arguments(args)?;
+    let engine = EngineState::load(&args.source)?;
+    let mut source = open_source(args)?;
     ensure!(
         !source.identity.cluster_id.starts_with("FIPS."),
         "cannot import {}: the cluster requires FIPS mode, which swarmd does not support",
-        arguments.source.display()
+        args.source.display()
     );
-    let root_path = tls::root_path(&arguments.source.join("certificates"));
+    let root_path = tls::root_path(&args.source.join("certificates"));
     let context = || format!("cannot use {} (every node has a copy)", root_path.display());
-    let roots = fs::read(&root_path).with_context(context)?;
+    let root_pem = fs::read(&root_path).with_context(context)?;
     ensure!(
-        Certificate::parse_bundle(&roots).is_ok_and(|roots| !roots.is_empty()),
+        Certificate::parse_bundle(&root_pem).is_ok_and(|roots| !roots.is_empty()),
         context()
     );
 
-    let mode = if arguments.takeover {
-        Mode::Takeover(arguments.advertise_addr)
+    let mode = if args.takeover {
+        Mode::Takeover(args.advertise_addr)
     } else {
         Mode::InPlace
     };
-    let mut summary = if arguments.dry_run {
+    let mut summary = if args.dry_run {
         let mut summary = TempConversion::create(&mut source, mode)?.1.summary;
         if let Err(error) = check_running_managers(&summary, mode) {
             summary
@@ -148,35 +149,35 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
         }
         summary
     } else {
-        let staging = Staging::begin(&arguments.state_dir)?;
+        let staging = Staging::begin(&args.state_dir)?;
         let (dir, certificates) = (staging.path(), staging.path().join("certificates"));
-        // The node key and the unlock key stay the same; the data key is new.
+        // Keep the node's TLS key and unlock key. The raft data gets a new encryption key.
         let key_file = KeyFile::new(&certificates, source.kek.clone());
         key_file.write(
             &source.cert_and_key.certificate_pem,
             &source.cert_and_key.key,
             None,
         )?;
-        write_atomic(&tls::root_path(&certificates), &roots, FILE_MODE)?;
+        write_atomic(&tls::root_path(&certificates), &root_pem, FILE_MODE)?;
         let summary = docker::convert(&mut source, &dir, &key_file.data_keys()?, mode)?.1;
         check_running_managers(&summary, mode)?;
 
-        let settings = engine.node_settings(&source.identity.address, arguments.advertise_addr);
+        let settings = engine.node_settings(&source.identity.address, args.advertise_addr);
         write_atomic(
             &dir.join("node.json"),
             &serde_json::to_vec_pretty(&settings)?,
             FILE_MODE,
         )?;
-        let managers = arguments.source.join("state.json");
-        if arguments.in_place && managers.exists() && remotes::load(&managers).is_ok() {
-            write_atomic(&dir.join("state.json"), &fs::read(managers)?, FILE_MODE)?;
+        let manager_list = args.source.join("state.json");
+        if args.in_place && manager_list.exists() && remotes::load(&manager_list).is_ok() {
+            write_atomic(&dir.join("state.json"), &fs::read(manager_list)?, FILE_MODE)?;
         }
         staging
             .commit()
-            .with_context(|| format!("cannot write {}", arguments.state_dir.display()))?;
+            .with_context(|| format!("cannot write {}", args.state_dir.display()))?;
         summary
     };
-    if let Err(error) = check_certificate(&roots, &source.cert_and_key.certificate_pem) {
+    if let Err(error) = check_certificate(&root_pem, &source.cert_and_key.certificate_pem) {
         summary.warnings.push(format!(
             "{error}; run `swarm-db renew-certs` on the new directory"
         ));
@@ -190,14 +191,14 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
 }
 
 /// Opens the source. An error suggests `--accept-log-loss` only if that would help.
-fn open_source(arguments: &Arguments) -> anyhow::Result<Source> {
-    let keys = arguments.unlock.read()?;
-    let open = |on_corruption| Source::open(&arguments.source, &keys, on_corruption);
-    if arguments.accept_log_loss {
+fn open_source(args: &Args) -> anyhow::Result<Source> {
+    let keys = args.unlock.read()?;
+    let open = |on_corruption| Source::open(&args.source, &keys, on_corruption);
+    if args.accept_log_loss {
         return open(OnCorruption::Truncate);
     }
     match open(OnCorruption::Fail) {
-        Err(error) if arguments.takeover && open(OnCorruption::Truncate).is_ok() => {
+        Err(error) if args.takeover && open(OnCorruption::Truncate).is_ok() => {
             Err(error
                 .context("cannot import all writes (--accept-log-loss imports the older ones)"))
         }
@@ -205,13 +206,13 @@ fn open_source(arguments: &Arguments) -> anyhow::Result<Source> {
     }
 }
 
-fn check_certificate(roots: &[u8], certificate: &[u8]) -> anyhow::Result<()> {
-    RootCa::from_roots(roots, time::system_now())?.verify(certificate, time::system_now())?;
+fn check_certificate(root_pem: &[u8], certificate: &[u8]) -> anyhow::Result<()> {
+    RootCa::from_roots(root_pem, time::system_now())?.verify(certificate, time::system_now())?;
     Ok(())
 }
 
-fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
-    let (source, target) = (&arguments.source, &arguments.state_dir);
+fn check_arguments(args: &Args) -> anyhow::Result<()> {
+    let (source, target) = (&args.source, &args.state_dir);
     fs::read_dir(source).with_context(|| format!("cannot open {}", source.display()))?;
     ensure!(
         docker::is_docker_directory(source),
@@ -229,8 +230,7 @@ fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
         target.display()
     );
     ensure!(
-        arguments
-            .advertise_addr
+        args.advertise_addr
             .is_none_or(|addr| !addr.ip().is_unspecified() && addr.port() > 0),
         "--advertise-addr needs a non-zero IP address and port"
     );
@@ -270,7 +270,7 @@ fn is_listening(addr: &str) -> bool {
         .is_ok_and(|addr| TcpStream::connect_timeout(&addr, PROBE_TIMEOUT).is_ok())
 }
 
-fn print_text(out: &mut impl Write, arguments: &Arguments, summary: &Summary) -> io::Result<()> {
+fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Result<()> {
     let rows = summary
         .objects
         .iter()
@@ -302,11 +302,11 @@ fn print_text(out: &mut impl Write, arguments: &Arguments, summary: &Summary) ->
             "Entries after index {commit_index} may have been acknowledged, and are kept."
         )?;
     }
-    let (source, dir) = (arguments.source.display(), arguments.state_dir.display());
-    if arguments.dry_run {
+    let (source, dir) = (args.source.display(), args.state_dir.display());
+    if args.dry_run {
         return writeln!(out, "Dry run: nothing was written to {dir}.");
     }
-    let flag = if arguments.in_place {
+    let flag = if args.in_place {
         " --allow-engine-managers"
     } else {
         ""
@@ -316,7 +316,7 @@ fn print_text(out: &mut impl Write, arguments: &Arguments, summary: &Summary) ->
         "The Engine must never use the directory {source} again; move it away.\n\
          Start the manager with:\n  swarmd --state-dir {dir}{flag} (and its usual flags)"
     )?;
-    if arguments.takeover && summary.managers.len() > 1 {
+    if args.takeover && summary.managers.len() > 1 {
         writeln!(
             out,
             "Then run `docker swarm leave --force` on the former managers, join them again, and \

@@ -16,7 +16,7 @@ use swarm_manager::storage::inspect::{
 use swarm_manager::storage::{StoreError, Table};
 
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped node
     dir: PathBuf,
     #[command(flatten)]
@@ -29,12 +29,12 @@ pub struct Arguments {
 }
 
 /// Prints the report. Succeeds if a manager can start from the directory.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    let keys = arguments.unlock.read()?;
-    let inspection = Directory::open(&arguments.dir, &keys)?;
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let keys = args.unlock.read()?;
+    let inspection = Directory::open(&args.dir, &keys)?;
     let mut report = inspection.report();
     if let Some(docker) = &inspection.docker {
-        describe_docker_source(&mut report, &arguments.dir, &docker.summary);
+        describe_docker_source(&mut report, &args.dir, &docker.summary);
     } else if report.startup.usable
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
@@ -44,11 +44,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     for warning in inspection.warnings() {
         report.startup.text += &format!("; warning: {warning}");
     }
-    let limit = match arguments.limit {
+    let limit = match args.limit {
         0 => usize::MAX,
         limit => limit,
     };
-    print::to_stdout(|out| match arguments.format.format {
+    print::to_stdout(|out| match args.format.format {
         Format::Table => print_text(out, &inspection, &report, limit),
         format => print_document(out, format, &inspection, &report, limit),
     })?;
@@ -179,6 +179,7 @@ fn print_objects(
 /// The result of [`list_objects`].
 #[derive(Default)]
 struct Listing {
+    /// The number of objects scanned, including the `unreadable` ones.
     visited: usize,
     unreadable: usize,
     /// The errors of the first few unreadable objects.
@@ -196,21 +197,21 @@ fn list_objects(
     limit: usize,
     mut print: impl FnMut(&ObjectLine) -> io::Result<()>,
 ) -> io::Result<Listing> {
-    let (mut listing, mut printed) = (Listing::default(), Ok(()));
-    let scanned = inspection.each_object(kind, |object| {
+    let (mut listing, mut print_result) = (Listing::default(), Ok(()));
+    let scan_result = inspection.each_object(kind, |object| {
         listing.visited += 1;
         match object {
-            Ok(object) => printed = print(&line(&object)),
+            Ok(object) => print_result = print(&line(&object)),
             Err(error) => {
                 listing.unreadable += 1;
                 listing.errors.push(error.to_string());
                 listing.errors.truncate(LISTED_ERRORS_MAX);
             }
         }
-        continue_if(printed.is_ok() && listing.visited < limit)
+        continue_if(print_result.is_ok() && listing.visited < limit)
     });
-    listing.scan_error = scanned.err();
-    printed.map(|()| listing)
+    listing.scan_error = scan_result.err();
+    print_result.map(|()| listing)
 }
 
 fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {

@@ -28,7 +28,7 @@ Exit status: 0 on success, 2 if an entry cannot be read, 1 if the log cannot be 
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped node
     dir: PathBuf,
     /// Index of the first entry to print
@@ -63,28 +63,28 @@ struct EntryOutput<'a> {
 }
 
 /// Prints the entries. The outcome is `Corrupt` if any is unreadable or missing.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
     let range = inspection
         .entry_range()
         .context("cannot read the raft log")?;
-    if arguments.from > 0 && arguments.from < *range.start() {
+    if args.from > 0 && args.from < *range.start() {
         eprintln!(
             "the log starts at index {}; earlier entries have been compacted",
             range.start()
         );
     }
-    let (mut readable, mut printed) = (true, 0u64);
+    let (mut all_readable, mut entries_printed) = (true, 0u64);
     print::to_stdout(|out| {
-        let mut list = List::new(out, arguments.format.format, &COLUMNS)?;
+        let mut list = List::new(out, args.format.format, &COLUMNS)?;
         let mut result: anyhow::Result<()> = Ok(());
-        inspection.each_entry(arguments.from..=arguments.to, |line| {
-            readable &= line.unreadable.is_none();
-            result = entry_output(&line, arguments).and_then(|entry_output| {
+        inspection.each_entry(args.from..=args.to, |line| {
+            all_readable &= line.unreadable.is_none();
+            result = entry_output(&line, args).and_then(|entry_output| {
                 Ok(list.add(&entry_output, |entry_output| cells(entry_output.line))?)
             });
-            printed += 1;
-            continue_if(result.is_ok() && printed != arguments.limit)
+            entries_printed += 1;
+            continue_if(result.is_ok() && entries_printed != args.limit)
         })?;
         result?;
         Ok(list.end()?)
@@ -92,15 +92,15 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     // raft-engine silently truncates a log at corruption, so check for that separately.
     if let Some(corruption) = inspection.log_corruption()? {
         eprintln!("later entries are missing: {corruption}");
-        readable = false;
+        all_readable = false;
     }
-    Ok(Outcome::from_intact(readable))
+    Ok(Outcome::from_intact(all_readable))
 }
 
-fn entry_output<'a>(line: &'a EntryLine, arguments: &Arguments) -> anyhow::Result<EntryOutput<'a>> {
-    let objects = if arguments.objects {
+fn entry_output<'a>(line: &'a EntryLine, args: &Args) -> anyhow::Result<EntryOutput<'a>> {
+    let objects = if args.objects {
         let objects = line.actions.iter().map(|action| match &action.object {
-            Some(object) => object_json(object, arguments.show_secrets),
+            Some(object) => object_json(object, args.show_secrets),
             None => Ok(Value::Null),
         });
         Some(objects.collect::<anyhow::Result<_>>()?)

@@ -102,27 +102,27 @@ pub fn cells(line: &ObjectLine) -> Vec<String> {
 }
 
 impl ListArgs {
-    /// Calls `f` with each selected object.
-    fn each(
+    /// Calls `visit` with each selected object.
+    fn for_each_selected(
         &self,
         inspection: &Inspection,
-        mut f: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
+        mut visit: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
     ) -> anyhow::Result<()> {
         let table = self.common.table;
         if let Some(id) = &self.id {
             if let Some(object) = inspection.object(table, id).transpose() {
-                let _ = f(object);
+                let _ = visit(object);
             }
         } else if let Some(name) = &self.name {
-            inspection.each_named(table, name, f)?;
+            inspection.each_named(table, name, visit)?;
         } else if let Some(index) = &self.index {
             let index = index_by_name(index)?;
-            inspection.each_in_index(table, index, self.value.as_deref(), f)?;
+            inspection.each_in_index(table, index, self.value.as_deref(), visit)?;
         } else {
             let prefix = self.prefix.as_deref().unwrap_or_default();
             inspection.each_object(table, |object| match object {
                 Ok(object) if !has_prefix(&object, prefix) => ControlFlow::Continue(()),
-                other => f(other),
+                other => visit(other),
             })?;
         }
         Ok(())
@@ -135,17 +135,17 @@ fn has_prefix(object: &AnyObject, prefix: &str) -> bool {
 }
 
 /// Prints the list. Unreadable rows are reported and make the outcome `Corrupt`.
-pub fn list(arguments: &ListArgs) -> anyhow::Result<Outcome> {
-    if let Some(index) = &arguments.index {
+pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
+    if let Some(index) = &args.index {
         let index = index_by_name(index)?;
-        check_lookup(arguments.common.table, index, arguments.value.as_deref())?;
+        check_lookup(args.common.table, index, args.value.as_deref())?;
     }
-    let inspection = arguments.common.open()?;
+    let inspection = args.common.open()?;
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
-        let mut list = List::new(out, arguments.common.format.format, &COLUMNS)?;
+        let mut list = List::new(out, args.common.format.format, &COLUMNS)?;
         let mut print_result: io::Result<()> = Ok(());
-        let scan_result = arguments.each(&inspection, |object| {
+        let scan_result = args.for_each_selected(&inspection, |object| {
             match object {
                 Ok(object) => print_result = list.add(&line(&object), cells),
                 Err(error) => {
@@ -163,11 +163,11 @@ pub fn list(arguments: &ListArgs) -> anyhow::Result<Outcome> {
 }
 
 /// Prints one object. An ID takes precedence over a name; an ambiguous name is an error.
-pub fn get(arguments: &GetArgs) -> anyhow::Result<Outcome> {
-    let inspection = arguments.common.open()?;
-    let object = find(&inspection, arguments.common.table, &arguments.object)?;
-    let json = object_json(&object, arguments.show_secrets)?;
-    print::to_stdout(|out| Ok(print::value(out, arguments.common.format.format, &json)?))?;
+pub fn get(args: &GetArgs) -> anyhow::Result<Outcome> {
+    let inspection = args.common.open()?;
+    let object = find(&inspection, args.common.table, &args.object)?;
+    let json = object_json(&object, args.show_secrets)?;
+    print::to_stdout(|out| Ok(print::value(out, args.common.format.format, &json)?))?;
     Ok(Outcome::Success)
 }
 
@@ -175,20 +175,20 @@ fn find(inspection: &Inspection, table: Table, name_or_id: &str) -> anyhow::Resu
     if let Some(object) = inspection.object(table, name_or_id)? {
         return Ok(object);
     }
-    let (mut found, mut matches, mut read_error) = (None, 0u64, None);
+    let (mut last_match, mut match_count, mut read_error) = (None, 0u64, None);
     inspection.each_named(table, name_or_id, |object| {
-        matches += 1;
+        match_count += 1;
         match object {
-            Ok(object) => found = Some(object),
+            Ok(object) => last_match = Some(object),
             Err(error) => read_error = Some(error),
         }
         ControlFlow::Continue(())
     })?;
-    match (found, read_error) {
-        (Some(object), None) if matches == 1 => Ok(object),
+    match (last_match, read_error) {
+        (Some(object), None) if match_count == 1 => Ok(object),
         (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", table.name()),
         (Some(_), _) => bail!(
-            "{matches} {} objects are named {name_or_id}; use an ID from `swarm-db ls`",
+            "{match_count} {} objects are named {name_or_id}; use an ID from `swarm-db ls`",
             table.name()
         ),
         (None, None) => bail!(

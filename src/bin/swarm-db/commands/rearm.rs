@@ -3,23 +3,22 @@
 use std::path::PathBuf;
 
 use super::Outcome;
-use clap::Args;
 use swarm_manager::storage::safety::OneShotFlag;
 use swarm_manager::storage::state_dir::StateDir;
 
-#[derive(Args)]
-pub struct Arguments {
+#[derive(clap::Args)]
+pub struct Args {
     /// State directory of a stopped node
     state_dir: PathBuf,
     /// The swarmd flag to re-enable, without the leading --
     flag: OneShotFlag,
 }
 
-pub fn run(Arguments { state_dir, flag }: &Arguments) -> anyhow::Result<Outcome> {
+pub fn run(Args { state_dir, flag }: &Args) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(state_dir)?;
     // Check that the directory exists: `StateDir::open` would create a mistyped one.
     drop(StateDir::open_shared(state_dir)?);
     flag.rearm(&StateDir::open(state_dir)?)?;
-    println!("{flag} acts at the next start that has it.");
+    println!("{flag} takes effect the next time swarmd starts with it.");
     Ok(Outcome::Success)
 }

@@ -1,4 +1,6 @@
 //! `swarm-db recover`: chooses the manager to recover from after quorum loss.
+//!
+//! It compares the raft logs of the *survivors*, the managers whose directories still exist.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -32,7 +34,7 @@ Exit status: 0 if the directories could be compared, 1 if not.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Arguments {
+pub struct Args {
     /// State directories (or copies) of all surviving managers, which must be stopped
     #[arg(long, value_name = "DIR", num_args = 1.., required = true)]
     plan: Vec<PathBuf>,
@@ -42,10 +44,10 @@ pub struct Arguments {
     unlock: UnlockArgs,
 }
 
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    let keys = arguments.unlock.read()?;
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let keys = args.unlock.read()?;
     let (mut conversions, mut survivors) = (Vec::new(), Vec::new());
-    for path in &arguments.plan {
+    for path in &args.plan {
         let dir = Directory::open(path, &keys)?;
         // An Engine's directory is read through a temporary conversion, which is deleted on drop.
         conversions.push(dir.docker);
@@ -53,7 +55,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     }
     // In the output, replace the path of each temporary conversion with that of its source.
     let with_source_paths = |mut text: String| {
-        for (path, survivor) in arguments.plan.iter().zip(&survivors) {
+        for (path, survivor) in args.plan.iter().zip(&survivors) {
             if is_docker_directory(path) {
                 text = text.replace(
                     &*survivor.dir().path().to_string_lossy(),
@@ -68,7 +70,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     for survivor in &mut plan.survivors {
         survivor.state_dir = with_source_paths(survivor.state_dir.clone());
     }
-    print::to_stdout(|out| match arguments.format.format {
+    print::to_stdout(|out| match args.format.format {
         Format::Table => print_text(out, &plan),
         format => Ok(print::value(out, format, &plan)?),
     })?;

@@ -7,7 +7,7 @@ use super::Outcome;
 use swarm_manager::api::time;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{CaPassphrases, Clock};
-use swarm_manager::manager::expired::recertify;
+use swarm_manager::manager::offline_renewal::renew_certificate;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -17,7 +17,7 @@ Example:
 Use this if a manager's certificate has expired, is missing or was issued with a wrong clock.
 Check the clock, run the command on every manager, then start them as usual. The root CA key is
 read from the manager's state; if it is encrypted, set SWARM_ROOT_CA_PASSPHRASE as for swarmd.")]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped manager
     dir: PathBuf,
     #[command(flatten)]
@@ -25,11 +25,11 @@ pub struct Arguments {
 }
 
 /// Renews the certificate and prints its validity period.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    crate::directory::reject_docker(&arguments.dir)?;
-    let (keys, clock) = (arguments.unlock.read()?, Clock::system());
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    crate::directory::reject_docker(&args.dir)?;
+    let (keys, clock) = (args.unlock.read()?, Clock::system());
     let passphrases = CaPassphrases::from_env()?;
-    let renewal = recertify(&arguments.dir, &keys, &passphrases, &clock)?;
+    let renewal = renew_certificate(&args.dir, &keys, &passphrases, &clock)?;
     let format_time = time::rfc3339_secs;
     let before = match renewal.before {
         Some((from, to)) => format!(

@@ -25,7 +25,7 @@ Example:
 The result is a single-manager cluster with the backup's objects, keys and tokens. Workers
 reconnect at the address they know; other managers must rejoin. The node's own tasks are not
 restored.")]
-pub struct Arguments {
+pub struct Args {
     /// Backup directory
     backup: PathBuf,
     /// State directory to create; must be empty or absent
@@ -37,30 +37,29 @@ pub struct Arguments {
 }
 
 /// Restores the backup and prints the command that starts the manager.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let backup = Backup::open(&arguments.backup, arguments.passphrase.read()?.as_ref())?;
-    let key = backup.read_small_file(KEY_FILE)?;
-    let name = arguments.backup.join(KEY_FILE).display().to_string();
+    let backup = Backup::open(&args.backup, args.passphrase.read()?.as_ref())?;
+    let key_file = backup.read_small_file(KEY_FILE)?;
+    let name = args.backup.join(KEY_FILE).display().to_string();
     let created = time::rfc3339_secs(backup.header().created_unix_s);
-    let mut unlock_key_hint = format!("at {created}, when the backup was made");
+    let mut key_valid_when = format!("at {created}, when the backup was made");
     if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
         let _ = write!(
-            unlock_key_hint,
+            key_valid_when,
             " (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)"
         );
     }
-    let ring = parse_node_keys(&key, &name, &unlock_key_hint, &arguments.unlock.read()?)?.ring;
+    let ring = parse_node_keys(&key_file, &name, &key_valid_when, &args.unlock.read()?)?.ring;
     warn_if_ca_passphrase_missing(backup.manifest());
     let progress = ByteProgress::start();
-    let restored = backup::restore(&backup, &arguments.dir, &ring, &mut |update| {
+    let restored = backup::restore(&backup, &args.dir, &ring, &mut |update| {
         progress.show(update.step.name(), update.bytes_done, update.bytes_total);
         ControlFlow::Continue(())
     });
     progress.finish();
     restored?;
-    let _ =
-        io::stdout().write_all(report(&backup, &arguments.dir.display().to_string()).as_bytes());
+    let _ = io::stdout().write_all(report(&backup, &args.dir.display().to_string()).as_bytes());
     Ok(Outcome::Success)
 }
 

@@ -15,7 +15,7 @@ use swarm_manager::storage::inspect::Stats;
     after_help = "Exit status: 0 on success, 1 if the directory cannot be opened, 2 if a row \
                   cannot be read."
 )]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped node
     dir: PathBuf,
     #[command(flatten)]
@@ -25,14 +25,14 @@ pub struct Arguments {
 }
 
 /// Prints the statistics. Succeeds if all rows were readable.
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    crate::directory::reject_docker(&arguments.dir)?;
-    let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    crate::directory::reject_docker(&args.dir)?;
+    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
     if let Err(error) = inspection.check_database_open() {
         eprintln!("cannot read the database: {error}");
     }
     let stats = inspection.stats()?;
-    print::to_stdout(|out| match arguments.format.format {
+    print::to_stdout(|out| match args.format.format {
         Format::Table => Ok(print_text(out, &stats)?),
         format => Ok(print::value(out, format, &stats)?),
     })?;

@@ -31,12 +31,12 @@ const ADVICE: &str = "to recover, keep a copy of the directory, then run `swarmd
      only the log is corrupt";
 
 /// The remedy if only log entries that the database already holds are corrupt.
-const ADVICE_START: &str = "the corrupt log entries are already applied and no data is lost: start \
+const ADVICE_NO_DATA_LOST: &str = "the corrupt log entries are already applied and no data is lost: start \
      the manager as usual, and it drops them";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Arguments {
+pub struct Args {
     /// State directory of a stopped node
     dir: PathBuf,
     /// Also check the indexes, as `swarm-db check` does
@@ -57,15 +57,15 @@ struct Output<'a> {
     index: Option<Value>,
 }
 
-pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
-    let keys = arguments.unlock.read()?;
-    let inspection = match Directory::open(&arguments.dir, &keys) {
+pub fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let keys = args.unlock.read()?;
+    let inspection = match Directory::open(&args.dir, &keys) {
         Ok(inspection) => inspection,
         Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
             eprintln!("Error: {}", error_chain(&error));
             return Ok(Outcome::Corrupt);
         }
-        Err(error) if arguments.format.format == Format::Table => return Err(error),
+        Err(error) if args.format.format == Format::Table => return Err(error),
         // For an Engine's directory, `open` itself finds corruption. Report it as JSON or YAML.
         Err(error) => {
             let Corruption {
@@ -85,7 +85,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
                 verification: &verification,
                 index: None,
             };
-            print::to_stdout(|out| Ok(print::value(out, arguments.format.format, &output)?))?;
+            print::to_stdout(|out| Ok(print::value(out, args.format.format, &output)?))?;
             return Ok(Outcome::Corrupt);
         }
     };
@@ -103,16 +103,16 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     if inspection.docker.is_none()
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
-        verification.add_fault(Part::NodeFiles, &arguments.dir, None, error_chain(&error));
+        verification.add_fault(Part::NodeFiles, &args.dir, None, error_chain(&error));
     }
-    let index = if arguments.index {
+    let index = if args.index {
         Some(inspection.check()?)
     } else {
         None
     };
     let index_is_clean = index.as_ref().is_none_or(|index| index.is_clean());
-    let clean = verification.is_clean() && index_is_clean;
-    print::to_stdout(|out| match arguments.format.format {
+    let is_clean = verification.is_clean() && index_is_clean;
+    print::to_stdout(|out| match args.format.format {
         Format::Table => {
             print_text(out, &verification, &inspection)?;
             if let Some(index) = &index {
@@ -122,14 +122,14 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         }
         format => {
             let output = Output {
-                clean,
+                clean: is_clean,
                 verification: &verification,
                 index: index.as_ref().map(check::json),
             };
             Ok(print::value(out, format, &output)?)
         }
     })?;
-    Ok(Outcome::from_intact(clean))
+    Ok(Outcome::from_intact(is_clean))
 }
 
 /// Returns the report for an Engine's directory. `Directory::open` has already verified its data.
@@ -189,7 +189,7 @@ fn print_text(
         (faults, 0)
             if report.faults.iter().all(is_in_log) && inspection.report().startup.usable =>
         {
-            writeln!(out, "{faults} faults; {ADVICE_START}")?
+            writeln!(out, "{faults} faults; {ADVICE_NO_DATA_LOST}")?
         }
         (faults, 0) => writeln!(out, "{faults} faults; {ADVICE}")?,
         (faults, more) => writeln!(out, "{faults} faults, {more} of them not listed; {ADVICE}")?,

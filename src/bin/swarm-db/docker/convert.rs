@@ -71,7 +71,7 @@ pub struct TempConversion {
 }
 
 impl TempConversion {
-    /// Converts `source`. The inspection is valid until the scratch directory is dropped.
+    /// Converts `source`. The `Inspection` is valid until the `TempConversion` is dropped.
     pub fn create(source: &mut Source, mode: Mode) -> anyhow::Result<(Inspection, TempConversion)> {
         let dir =
             TempDir::with_prefix("swarm-db-").context("cannot create a directory in $TMPDIR")?;
@@ -123,7 +123,7 @@ pub fn convert(
     )?;
     let status = inspection.report().startup;
     ensure!(status.usable, Corruption::new(&source.path, status.text));
-    let (mut actual, mut unknown) = (Digests::default(), UnknownFields::default());
+    let (mut actual, mut unknown_fields) = (Digests::default(), UnknownFields::default());
     let total_bytes = converter.expected.bytes();
     let (mut object_bytes, mut result) = (0, Ok(()));
     inspection.snapshot()?.write(|chunk| {
@@ -131,7 +131,7 @@ pub fn convert(
         converter
             .progress
             .show("verifying", object_bytes.min(total_bytes), total_bytes);
-        unknown.scan("Snapshot", &chunk);
+        unknown_fields.scan("Snapshot", &chunk);
         result = actual.add_snapshot(chunk.into());
         result.is_ok()
     })?;
@@ -155,7 +155,7 @@ pub fn convert(
         log_bytes: converter.log_bytes,
         objects: actual.counts(),
         object_bytes,
-        unknown_fields: unknown.report(),
+        unknown_fields: unknown_fields.report(),
         warnings: source.warnings.clone(),
     };
     Ok((inspection, summary))
@@ -166,14 +166,15 @@ struct Converter {
     /// The size of the source's entries, of which `copied_bytes` have been written.
     log_bytes: u64,
     copied_bytes: u64,
-    /// The objects that the target must hold.
+    /// Hashes of the objects that the target must hold, computed from the source.
     expected: Digests,
     progress: ByteProgress,
 }
 
 impl Converter {
-    /// Writes the target. Returns a forced recovery plan, which only a takeover executes. Both
-    /// modes need its list of the members at the end of the source's log.
+    /// Writes the raft data to `target`. Returns the plan that `--force-new-cluster` would follow.
+    /// Only a takeover executes it, but both modes need its list of the members as of the end of the
+    /// source's log.
     fn write(
         &mut self,
         source: &mut Source,
@@ -206,7 +207,12 @@ impl Converter {
         self.append(source, unapplied, &mut log, None)?;
         log.append(&[], Some(&hard_state))?;
 
-        let plan = ForcePlan::new(&log, &store.membership(), store.applied(), false)?;
+        let plan = ForcePlan::new(
+            &log,
+            &store.membership(),
+            store.applied(),
+            /* discard_uncommitted */ false,
+        )?;
         // The log's header has the member's original address; replace it with the current one.
         let identity = &mut source.identity;
         if let Some(member) = plan
@@ -219,8 +225,9 @@ impl Converter {
         }
         if let Mode::Takeover(addr) = mode {
             let addr = addr.map_or(identity.address.clone(), |addr| addr.to_string());
-            // A takeover is an offline `--force-new-cluster`.
-            plan.execute(&mut log, &addr, false)?;
+            // A takeover is an offline `--force-new-cluster`. Clear the marker, or `swarmd` would
+            // record that one-shot flag as used although the operator never passed it.
+            plan.execute(&mut log, &addr, /* detached */ false)?;
             log.set_marker(FORCED_MARKER, None)?;
             replay(&log, &store)?;
         }
@@ -246,6 +253,7 @@ impl Converter {
             .add_snapshot(data)
             .map_err(|error| Corruption::new(&path, error))?;
         incoming.accept(metadata.index(), metadata.term())?;
+        // The callback reports no size, so the progress is an estimate of one batch per call.
         let installed = incoming.install(&|| {
             self.progress.show(
                 "snapshot",

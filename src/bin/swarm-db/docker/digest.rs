@@ -1,5 +1,6 @@
-//! A stand-in for the object store that keeps only a hash per object. It verifies an import, so it
-//! does not use the store's code to install snapshots or apply entries.
+//! A stand-in for the object store that keeps only a hash per object. An import is verified
+//! against it. It has its own code to load snapshots and apply entries, so that a bug in the real
+//! store cannot cancel itself out.
 
 use std::collections::BTreeMap;
 
@@ -94,6 +95,7 @@ impl Digests {
     /// Applies a transaction. As in an Engine, the entire transaction is skipped if it creates an
     /// existing object, or updates or removes a missing one.
     pub fn apply(&mut self, request: Bytes) -> anyhow::Result<()> {
+        // The new digest of each object that the transaction touches; `None` for a removal.
         let mut changes = BTreeMap::new();
         for change in proposal::decode(request)?.actions {
             let (action, (table, object)) = change
@@ -104,7 +106,8 @@ impl Digests {
             let exists = changes
                 .get(&key)
                 .map_or(self.0.contains_key(&key), Option::is_some);
-            if exists == (action == Action::Create) {
+            let must_exist = action != Action::Create;
+            if exists != must_exist {
                 return Ok(());
             }
             changes.insert(key, (action != Action::Remove).then(|| digest(&object)));

@@ -8,7 +8,8 @@ use anyhow::{Context as _, ensure};
 use swarm_manager::identity::DekHeaders;
 use swarm_manager::identity::keys::dek::{self, Dek, RecordError};
 
-/// Suffixes of the `wal` and `snap` directories, newest first. Only the newest is encrypted.
+/// The suffixes that successive Docker versions gave the `wal` and `snap` directories, newest first.
+/// Only the newest layout is encrypted.
 const LAYOUT_SUFFIXES: [&str; 3] = ["-v3-encrypted", "-v3", ""];
 /// The maximum size of a protobuf message, and so of a snapshot file.
 const FILE_BYTES_MAX: u64 = 2 << 30;
@@ -44,7 +45,8 @@ impl Corruption {
     }
 }
 
-/// Returns whether a Docker Engine or SwarmKit wrote this directory.
+/// Returns whether a Docker Engine or SwarmKit wrote this directory. Only `swarmd` writes
+/// `raft/FORMAT`.
 pub fn is_docker_directory(dir: &Path) -> bool {
     let has_log = LAYOUT_SUFFIXES
         .iter()
@@ -58,7 +60,7 @@ pub(super) struct RaftFiles {
     /// `(sequence number, raft index, path)` for segments, or `(term, raft index, path)` for
     /// snapshots, in ascending order.
     pub files: Vec<(u64, u64, PathBuf)>,
-    /// The data keys, or `None` in an unencrypted layout.
+    /// The data encryption keys, or `None` in an unencrypted layout.
     keys: Option<Vec<Dek>>,
 }
 

@@ -62,9 +62,9 @@ impl Source {
         );
         let log_dir = segments.dir.clone();
         let wal = Wal::open(segments)?;
-        let mut skipped = Vec::new();
+        let mut corrupt_snapshots = Vec::new();
         let snapshots = RaftFiles::list(path, "snap", &deks)?;
-        let snapshot = snapshot::load(&snapshots, &mut skipped)?;
+        let snapshot = snapshot::load(&snapshots, &mut corrupt_snapshots)?;
         let start = snapshot.as_ref().map(|snapshot| LogPosition {
             index: snapshot.metadata.index(),
             term: snapshot.metadata.term(),
@@ -76,18 +76,21 @@ impl Source {
         let first_entry = scan.entries.first().map(|entry| wal.entry(entry));
         let can_replay_log = matches!(first_entry, Some(Ok(_)))
             && (scan.corruption.is_none() || on_corruption == OnCorruption::Truncate);
-        if !skipped.is_empty() && !can_replay_log {
-            bail!(skipped.remove(0));
+        if !corrupt_snapshots.is_empty() && !can_replay_log {
+            bail!(corrupt_snapshots.remove(0));
         }
+        // The log mentions a snapshot newer than any on disk, and cannot be decrypted without it.
         let LogPosition { index, term } = scan.last_snapshot;
         if index > scan.start.index && matches!(first_entry, Some(Err(_))) {
             let file = snapshots.dir.join(format!("{term:016x}-{index:016x}.snap"));
             bail!(Corruption::new(&file, "the file is missing"));
         }
-        let skipped = skipped.iter().map(|Corruption { file, reason, .. }| {
-            format!("skipped the corrupt snapshot {}: {reason}", file.display())
-        });
-        let mut warnings: Vec<String> = skipped.chain(scan.warning.take()).collect();
+        let warnings = corrupt_snapshots
+            .iter()
+            .map(|Corruption { file, reason, .. }| {
+                format!("skipped the corrupt snapshot {}: {reason}", file.display())
+            });
+        let mut warnings: Vec<String> = warnings.chain(scan.warning.take()).collect();
         if let Some(corruption) = scan.corruption.take() {
             ensure!(
                 on_corruption == OnCorruption::Truncate && scan.owner.is_some(),

@@ -69,6 +69,7 @@ fn entries(source: &Source) -> anyhow::Result<Vec<Entry>> {
         .collect()
 }
 
+/// Appends and commits one entry of term 2 per index.
 fn append_committed(writer: &mut Writer, indexes: std::ops::Range<u64>) {
     for index in indexes {
         writer.entry(index, 2, b"data");
@@ -99,7 +100,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
     append_committed(&mut writer, 20..40);
     // Start mutations below this offset: corruption near the end of the log looks like a torn
     // write.
-    let synced = writer.segment.len();
+    let synced_bytes = writer.segment.len();
     append_committed(&mut writer, 40..60);
     let files = [snapshot, first_segment, writer.flush().to_owned()];
     let read = || {
@@ -110,7 +111,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
     let expected = read().unwrap();
     proptest!(default_cases(), |(file in 0..files.len(), mutation in Mutation::any())| {
         let intact = fs::read(&files[file])?;
-        fs::write(&files[file], mutation.apply(intact.clone(), synced))?;
+        fs::write(&files[file], mutation.apply(intact.clone(), synced_bytes))?;
         let result = read();
         fs::write(&files[file], intact)?;
         match result {
@@ -124,7 +125,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
 fn torn_write_keeps_all_earlier_entries() {
     let mut writer = Writer::new(Cipher::Plain);
     append_committed(&mut writer, 1..4);
-    let synced = writer.segment.len();
+    let synced_bytes = writer.segment.len();
     for index in 4..40 {
         writer.entry(index, 3, &vec![1; 5 * index as usize]);
     }
@@ -137,7 +138,7 @@ fn torn_write_keeps_all_earlier_entries() {
     proptest!(default_cases(), |(lost_sectors in vec(0..intact.len() / 512, 1..6))| {
         let mut torn = intact.clone();
         for sector in lost_sectors {
-            torn[synced.max(sector * 512)..(sector + 1) * 512].fill(0);
+            torn[synced_bytes.max(sector * 512)..(sector + 1) * 512].fill(0);
         }
         fs::write(path, torn)?;
         let source = open(&writer).unwrap();
@@ -157,13 +158,13 @@ proptest! {
         let mut writer = Writer::new(Cipher::Plain);
         append_committed(&mut writer, 1..2);
         let mut terms = vec![2];
-        for ((replaced, cut), term) in writes.into_iter().zip(3..) {
-            terms.truncate(terms.len().saturating_sub(replaced).max(1));
+        for ((replaced_count, starts_segment), term) in writes.into_iter().zip(3..) {
+            terms.truncate(terms.len().saturating_sub(replaced_count).max(1));
             for _ in 0..2 {
                 terms.push(term);
                 writer.entry(terms.len() as u64, term, b"");
             }
-            if cut {
+            if starts_segment {
                 writer.start_segment(terms.len() as u64 + 1);
             }
         }
@@ -207,6 +208,7 @@ proptest! {
     }
 }
 
+/// Encodes a transaction that creates the config `id`, whose data is the single `byte`.
 fn create_config_request(id: &str, byte: u8) -> Vec<u8> {
     let mut config = config(id);
     config.spec.get_or_insert_default().data = vec![byte];

@@ -1,5 +1,6 @@
-//! Recorded swarm directories, and a writer of etcd's file formats for the states that an Engine
-//! does not produce on demand. The integration tests and the benchmark include this file too.
+//! Test fixtures: swarm directories recorded from real Docker Engines, and a writer of etcd's file
+//! formats for states that an Engine does not produce on demand. `tests/store/docker.rs` and
+//! `benches/import.rs` include this file too, and each uses only a part of it.
 #![allow(dead_code)]
 
 use std::fs;
@@ -288,7 +289,7 @@ impl Writer {
             Cipher::Secretbox => dek::seal(plain, Some(key)).unwrap(),
             Cipher::Fernet => {
                 let cipher = cbc::Encryptor::<aes::Aes128>::new_from_slices(&key[16..], &[0; 16]);
-                // The version, then a zero time and IV.
+                // A Fernet token starts with a version byte, an 8-byte time and a 16-byte IV.
                 let mut token = [&[0x80][..], &[0; 24]].concat();
                 token.extend(cipher.unwrap().encrypt_padded_vec_mut::<Pkcs7>(plain));
                 let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key[..16]), &token);

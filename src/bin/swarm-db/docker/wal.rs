@@ -1,9 +1,9 @@
 //! A reader for a Docker Engine's raft log, which has the format of etcd's write-ahead log.
 //!
 //! A segment, named `SEQUENCE-INDEX.wal`, is a series of 8-byte aligned frames: a length word, a
-//! `walpb.Record` and padding. One CRC-32C runs over the data of all records. An entry replaces any
-//! earlier entries from its index on, so the log is scanned once for the positions of the surviving
-//! entries, which are then read one at a time.
+//! `walpb.Record` and padding. One CRC-32C runs over the data of all records. The file is append-only:
+//! when raft overwrites entries, the new entry replaces all earlier ones from its index on. The log
+//! is therefore scanned once to locate the surviving entries, which are then read one at a time.
 
 use std::fs::File;
 use std::ops::Range;
@@ -51,7 +51,9 @@ struct Segment {
 
 /// The position of an entry's frame, and the entry's term.
 pub(super) struct EntryLocation {
+    /// An index into `Wal::segments`.
     segment: usize,
+    /// The byte range within the segment.
     pub frame: Range<usize>,
     term: u64,
 }

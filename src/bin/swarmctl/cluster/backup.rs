@@ -26,8 +26,8 @@ use swarm_manager::storage::backup::{self, Backup};
 pub enum Command {
     /// Back up the running manager and verify the backup
     ///
-    /// The backup contains the cluster state, the node's identity and its data keys. It is written
-    /// on the manager's host.
+    /// The backup contains the cluster state, the node's identity and the keys that encrypt its
+    /// data. It is written on the manager's host.
     #[command(
         after_help = "Examples:\n  swarmctl backup create --dir /var/backups/swarmd\n  swarmctl backup create --dir /mnt/offsite --passphrase-file /root/backup.pass\n\nRestore it with `swarm-db restore`. With autolock, keep the current unlock key: the backup needs it."
     )]
@@ -61,9 +61,9 @@ pub enum Command {
 
 impl Command {
     /// Runs the command if it needs no manager, and returns whether it ran.
-    pub fn run_locally(&self, format: Format) -> anyhow::Result<bool> {
+    pub fn try_run_offline(&self, format: Format) -> anyhow::Result<bool> {
         match self {
-            Command::Ls { dir: Some(dir) } => list_locally(dir, format)?,
+            Command::Ls { dir: Some(dir) } => list_offline(dir, format)?,
             Command::Verify { path, passphrase } => verify(path, passphrase)?,
             _ => return Ok(false),
         }
@@ -103,7 +103,7 @@ pub async fn create(
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
     let status = admin.status(StatusRequest {}).await?.into_inner();
-    // A manager keeps naming a lost leader until its election timeout.
+    // `leader_raft_id` is not enough: it keeps naming a lost leader until the election timeout.
     let reachable = || super::voters(&status).filter(|member| member.reachable);
     let has_leader = reachable().any(|member| member.raft_id == status.leader_raft_id)
         && reachable().count() >= super::quorum_size(&status);
@@ -118,7 +118,7 @@ pub async fn create(
     }
     let mut stream = admin.create_backup(request).await?.into_inner();
     let progress = ByteProgress::start();
-    let finished = loop {
+    let info = loop {
         match stream.message().await?.and_then(|message| message.event) {
             Some(Event::Progress(update)) => {
                 progress.show(&update.step, update.bytes_done, update.bytes_total);
@@ -129,10 +129,10 @@ pub async fn create(
     };
     progress.finish();
     match format {
-        Format::Json => print_message("swarmmanager.v1.BackupInfo", &finished)?,
-        Format::Table => print_text(&format!("{}\n", finished.path))?,
+        Format::Json => print_message("swarmmanager.v1.BackupInfo", &info)?,
+        Format::Table => print_text(&format!("{}\n", info.path))?,
     }
-    if finished.locked {
+    if info.locked {
         eprintln!("Restoring this backup requires the current unlock key. Keep that key.");
     }
     Ok(())
@@ -202,7 +202,7 @@ fn print_list(format: Format, response: &ListBackupsResponse) -> anyhow::Result<
     Ok(())
 }
 
-fn list_locally(dir: &Path, format: Format) -> anyhow::Result<()> {
+fn list_offline(dir: &Path, format: Format) -> anyhow::Result<()> {
     let dir = std::path::absolute(dir)?;
     if !dir.is_dir() {
         bail!("there is no directory {}", dir.display());
@@ -270,9 +270,9 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
     format!("{last}{next}{location}{error}")
 }
 
-fn ago(unix_s: i64) -> String {
+fn ago(unix_seconds: i64) -> String {
     let stamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
-    age(Some(&stamp(unix_s)), &stamp(time::now().seconds))
+    age(Some(&stamp(unix_seconds)), &stamp(time::now().seconds))
 }
 
 #[cfg(test)]

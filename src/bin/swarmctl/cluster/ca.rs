@@ -125,8 +125,8 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-/// Edits the CA configuration. `header` names request metadata to set to `true`. Without it, an
-/// edit that changes nothing sends no request.
+/// Applies `edit` to the cluster's CA configuration. `header` is the key of a gRPC metadata flag to
+/// send along. If there is no flag and `edit` changes nothing, no request is sent.
 async fn update(
     context: &mut Context,
     header: Option<&'static str>,
@@ -153,7 +153,8 @@ async fn update(
     Ok(())
 }
 
-/// Parses `--external-ca` values. The PEM certificate `root` is used where `cacert=` is absent.
+/// Parses `--external-ca` values. `root` is the PEM certificate of the root that a CA signs for,
+/// unless `cacert=` names another. If it is empty, the manager assumes the current root.
 fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
     let parse = |text: &String| {
         let mut external = ExternalCa {
@@ -170,7 +171,7 @@ fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<Exte
             }
         }
         if !external.url.starts_with("https://") {
-            bail!("--external-ca {text}: an address that begins with https:// is needed");
+            bail!("--external-ca {text}: the URL must begin with https://");
         }
         Ok(external)
     };
@@ -244,17 +245,17 @@ async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> 
             print_text(&format!("The root CA is {}\n", root.ca_cert_hash))?;
             return Ok(());
         };
-        let first = rotation
+        let first_pending = rotation
             .pending
             .first()
             .map(pending_text)
             .unwrap_or_default();
         let (done, total) = (rotation.rotated() as u64, rotation.nodes as u64);
-        progress.show(done, total, &first);
+        progress.show(done, total, &first_pending);
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             bail!(
                 "{done} of {total} nodes rotated; the rotation continues, see `swarmctl ca \
-                 show`. {first}"
+                 show`. {first_pending}"
             );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -371,7 +372,7 @@ mod tests {
             );
         }
         for (text, expected) in [
-            ("http://ca", "begins with https://"),
+            ("http://ca", "must begin with https://"),
             ("protocol=scep,url=https://ca", "protocol scep"),
             ("url=https://ca,cacert=/no/such/file", "/no/such/file"),
         ] {

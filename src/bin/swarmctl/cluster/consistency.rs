@@ -2,13 +2,14 @@
 
 use swarm_manager::api::admin::{ConsistencyReport, MemberStateHash};
 
-/// Summarizes the last comparison of the managers' state hashes.
+/// Summarizes the last consistency check, in which the managers compare hashes of their stores at
+/// one raft index.
 pub fn text(report: &ConsistencyReport) -> String {
     let (members, index) = (report.members.len(), report.index);
     let has_hash = |member: &&MemberStateHash| !member.fingerprint.is_empty();
-    let responded = report.members.iter().filter(has_hash).count();
+    let hash_count = report.members.iter().filter(has_hash).count();
     match report.outcome.as_str() {
-        "same" => format!("consistent on {responded} of {members} managers at index {index}"),
+        "same" => format!("consistent on {hash_count} of {members} managers at index {index}"),
         "different" => {
             let diverged = report.members.iter().filter(|member| member.differs);
             let diverged: Vec<_> = diverged.map(|member| member.node_id.as_str()).collect();
@@ -17,7 +18,7 @@ pub fn text(report: &ConsistencyReport) -> String {
                 diverged.join(", ")
             )
         }
-        // Without a majority, it is unknown which managers have diverged.
+        // No hash has a majority, so it is unknown which managers have diverged. List them all.
         outcome => {
             let hashes = report.members.iter().map(|member| {
                 if member.error.is_empty() {

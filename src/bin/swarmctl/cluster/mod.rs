@@ -82,7 +82,7 @@ pub struct UpdateArgs {
     /// Compact the raft log and take a checkpoint after this many raft entries
     #[arg(long)]
     snapshot_interval: Option<u64>,
-    /// Number of checkpoints that each manager keeps for `swarm-db`
+    /// Number of checkpoints (local copies of the store) that each manager keeps for `swarm-db`
     #[arg(long)]
     max_snapshots: Option<u64>,
     /// Default log driver of tasks
@@ -165,10 +165,10 @@ async fn rotate_data_key(context: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Summarizes the current or last data key rotation.
+/// Summarizes the current or last rotation of the key that encrypts this manager's data at rest.
 fn data_key_text(status: &StatusResponse) -> Option<String> {
     let rotation = status.data_key_rotation.as_ref()?;
-    let rows = format!("{} rows seen", rotation.rows_seen);
+    let rows = format!("{} rows scanned", rotation.rows_seen);
     let corrupt = match rotation.corrupt {
         0 => String::new(),
         count => format!(", {count} corrupt: {}", rotation.corrupt_objects.join("; ")),
@@ -195,7 +195,7 @@ async fn status(context: &mut Context) -> anyhow::Result<()> {
 fn status_text(status: &StatusResponse) -> String {
     if status.locked {
         return format!(
-            "Manager {} of cluster {} is locked: it waits for its unlock key and does nothing else.\nGive it with:\n  \
+            "Manager {} of cluster {} is locked.\nUnlock it with:\n  \
              swarmctl unlock\n",
             status.node_id, status.cluster_id
         );
@@ -248,8 +248,11 @@ fn status_text(status: &StatusResponse) -> String {
     for warning in &status.warnings {
         fields.push(("Warning", warning.clone()));
     }
-    for part in &status.unhealthy {
-        fields.push(("Unhealthy", format!("{}: {}", part.name, part.reason)));
+    for component in &status.unhealthy {
+        fields.push((
+            "Unhealthy",
+            format!("{}: {}", component.name, component.reason),
+        ));
     }
     if status.members.iter().any(|member| member.engine) {
         let text = "Docker Engines are managers, so failover takes 10 to 20 s and some features \
@@ -344,7 +347,7 @@ fn version_mismatch_text(status: &StatusResponse) -> Option<String> {
     let version = |member: &MemberStatus| Some(&member.version).filter(|v| !v.is_empty()).cloned();
     let versions = describe_differences(status, version, |version| version.clone())?;
     Some(format!(
-        "in progress: {versions}; feature level {} until all are new",
+        "in progress: {versions}; feature level {} until all managers are upgraded",
         status.feature_level
     ))
 }
@@ -447,9 +450,9 @@ fn no_leader_text(status: &StatusResponse) -> String {
         );
     }
     format!(
-        "\nThe managers have no quorum: {more} more must come back. Missing: {}.\nNothing can be \
-         changed until then; tasks go on running. If the missing managers are lost for good, stop this \
-         one and start it with:\n  swarmd --force-new-cluster (and its usual flags)\n",
+        "\nThe managers have no quorum: {more} more must come back. Missing: {}.\nUntil then, \
+         tasks keep running but the cluster cannot be changed. If the missing managers are \
+         permanently lost, stop this one and start it with:\n  swarmd --force-new-cluster (and its usual flags)\n",
         missing.join(", ")
     )
 }
@@ -568,8 +571,8 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
         manager_join_token: args.rotate_join_token == Some(TokenRole::Manager),
         manager_unlock_key: args.rotate_unlock_key,
     };
-    let rotates = args.rotate_join_token.is_some() || args.rotate_unlock_key;
-    if Some(&spec) == cluster.spec.as_ref() && !rotates {
+    let rotates_a_key = args.rotate_join_token.is_some() || args.rotate_unlock_key;
+    if Some(&spec) == cluster.spec.as_ref() && !rotates_a_key {
         return Ok(print_text(&format!("{}\n", cluster.id))?);
     }
     let request = UpdateClusterRequest {
@@ -591,7 +594,8 @@ async fn print_update(
 ) -> anyhow::Result<()> {
     let has_new_key = args.autolock.is_some() || args.rotate_unlock_key;
     if has_new_key {
-        // The key comes first: if a later request failed, a restart could lock the operator out.
+        // Print the unlock key before any other request can fail. An operator who never saw it could
+        // not restart a manager.
         let key = unlock::fetch_key(context).await?;
         if args.rotate_join_token.is_some() && context.format == Format::Json {
             let tokens = cluster.root_ca().join_tokens();

@@ -64,12 +64,12 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 uses_max: uses,
                 labels: crate::service::flags::pairs(&label)?,
             };
-            let created = context.tokens.create_join_token(request).await?;
-            let created = created.into_inner();
+            let response = context.tokens.create_join_token(request).await?;
+            let response = response.into_inner();
             match context.format {
-                Format::Table => print_text(&format!("{}\n", created.text))?,
+                Format::Table => print_text(&format!("{}\n", response.text))?,
                 Format::Json => {
-                    print_message("swarmmanager.v1.CreateJoinTokenResponse", &created)?;
+                    print_message("swarmmanager.v1.CreateJoinTokenResponse", &response)?;
                 }
             }
             Ok(())
@@ -78,9 +78,9 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Revoke { token: tokens } => {
             for token in tokens {
                 let request = RevokeJoinTokenRequest { token };
-                let revoked = context.tokens.revoke_join_token(request).await?;
-                let revoked = revoked.into_inner().token.unwrap_or_default();
-                print_text(&format!("{}\n", revoked.id))?;
+                let response = context.tokens.revoke_join_token(request).await?;
+                let token = response.into_inner().token.unwrap_or_default();
+                print_text(&format!("{}\n", token.id))?;
             }
             Ok(())
         }
@@ -112,6 +112,7 @@ struct TokenRow {
     created: String,
     expires: String,
     uses: u32,
+    /// 0 for no limit.
     uses_max: u32,
     labels: std::collections::BTreeMap<String, String>,
     /// The nodes that most recently joined with the token, oldest first.

@@ -1,4 +1,7 @@
-//! `swarmctl unlock`, `unlock-key` and `cluster rotate-kek`: key encryption keys.
+//! `swarmctl unlock`, `unlock-key` and `cluster rotate-kek`.
+//!
+//! These commands manage the two key encryption keys (KEKs): the unlock key, which with autolock
+//! protects each manager's keys on disk, and the optional passphrase of the root CA key.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +47,7 @@ pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<
     if unlock_key.is_empty() {
         let term = Term::stderr();
         if !term.is_term() {
-            bail!("no unlock key: give it with --unlock-key-file, - is standard input");
+            bail!("no unlock key given; use --unlock-key-file FILE, or - for standard input");
         }
         term.write_str("Unlock key: ")?;
         unlock_key = term
@@ -71,9 +74,7 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
         let cluster = resolve::cluster(context, "default").await?;
         let spec = cluster.spec.clone().unwrap_or_default();
         if !spec.encryption_config().auto_lock_managers {
-            bail!(
-                "the managers are not locked; `swarmctl cluster update --autolock=true` locks them"
-            );
+            bail!("autolock is off; enable it with `swarmctl cluster update --autolock=true`");
         }
         let request = UpdateClusterRequest {
             cluster_id: cluster.id.clone(),
@@ -112,7 +113,7 @@ pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> std::io::Res
         return print_json(&key_json(key));
     }
     let Some(key) = key else {
-        return print_text("The managers are not locked: they start without an unlock key.\n");
+        return print_text("Autolock is off: managers start without an unlock key.\n");
     };
     print_text(&Zeroizing::new(format!(
         "Unlock key: {}\n\n\

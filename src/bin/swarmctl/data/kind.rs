@@ -16,7 +16,8 @@ use swarm_manager::cli::output::Row;
 use swarm_manager::cli::units::age;
 use swarm_manager::services::control::METADATA_OMIT_DATA;
 
-/// Reading stops at this size. It exceeds the manager's limit, so truncated data is never stored.
+/// The size at which input is truncated. It exceeds the manager's limit for secrets and configs, so
+/// the manager rejects truncated data instead of storing it.
 const READ_BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -33,7 +34,7 @@ pub struct Entry {
     pub labels: BTreeMap<String, String>,
     pub driver: Option<String>,
     pub template_driver: Option<String>,
-    /// RFC 3339 times.
+    /// The creation and update times, in RFC 3339 format.
     pub created: String,
     pub updated: String,
 }
@@ -78,7 +79,7 @@ impl ListRow for Entry {
     }
 }
 
-/// An entry with a DRIVER column.
+/// A row of `secret ls`, which has a DRIVER column that `config ls` lacks.
 #[derive(serde::Serialize)]
 pub struct SecretRow(pub Entry);
 

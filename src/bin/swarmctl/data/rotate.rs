@@ -60,14 +60,15 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
         next.labels
             .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
         let current = oldest_in_use.unwrap_or(newest);
-        // If the rotation to `newest` is unfinished, `newest` is not known to work. `next` then
-        // keeps the `REPLACES_LABEL` copied from `newest`, so that a rollback skips `newest`.
-        let is_unfinished = current.id == newest.id
+        // A rollback of `next` returns to the version in its `REPLACES_LABEL`, normally `current`.
+        // But if services are still switching to `newest`, that version is not known to work. `next`
+        // then keeps the label that it copied from `newest`, so that a rollback skips `newest`.
+        let is_newest_unproven = current.id == newest.id
             && versions.iter().any(|old| replaces(newest, old))
             && services
                 .iter()
                 .any(|service| is_switching(kind, service, newest));
-        if !is_unfinished {
+        if !is_newest_unproven {
             next.labels
                 .insert(REPLACES_LABEL.into(), current.id.clone());
         }
@@ -156,8 +157,8 @@ async fn services_using<'a>(
 ) -> Result<(Vec<Service>, Option<&'a Entry>)> {
     let (mut services, mut oldest) = (Vec::new(), usize::MAX);
     for mut service in resolve::services(context).await? {
-        let used = references(kind, service.spec.get_or_insert_default());
-        let is_used = |version: &Entry| used.iter().any(|(id, _)| **id == version.id);
+        let used_versions = references(kind, service.spec.get_or_insert_default());
+        let is_used = |version: &Entry| used_versions.iter().any(|(id, _)| **id == version.id);
         match versions.iter().position(is_used) {
             Some(_) if is_job(&service) => eprintln!(
                 "Warning: skipping job {}: an update would run it again",

@@ -1,4 +1,6 @@
 //! The conditions that prevent a migration, or that the operator should know about.
+//!
+//! An *Engine* is a Docker Engine (`dockerd`). It is *paired* with the `swarmd` on its host.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +17,8 @@ use swarm_manager::api::types::{Cluster, ContainerSpec, Node, Service, node_stat
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
 const NAMES_SHOWN_MAX: usize = 50;
-/// The port of `swarmd` in `docs/migration.md`. Used until a `swarmd` manager has joined.
+/// The port that `docs/migration.md` recommends for `swarmd`. It is checked for conflicts until a
+/// `swarmd` manager has joined and its real port is known.
 const ASSUMED_SWARMD_PORT: u16 = 2378;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -125,7 +128,10 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
         rotation.map(|_| inventory.cluster.id.clone()),
         "Wait for it to finish.",
     );
-    let members = state.local.iter().flat_map(|local| &local.members);
+    let members = state
+        .local_status
+        .iter()
+        .flat_map(|local_status| &local_status.members);
     findings.add(
         Severity::Blocker,
         "swarmd does not allow Engine managers",
@@ -206,19 +212,19 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
 }
 
 fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventory) {
-    let engines = state
+    let engine_count = state
         .engine_managers()
         .chain(state.paired_worker_engines())
         .count();
-    let swarmds = state.swarmd_managers().count();
+    let swarmd_count = state.swarmd_managers().count();
     findings.add(
-        if engines == 0 {
+        if engine_count == 0 {
             Severity::Blocker
         } else {
             Severity::Risk
         },
         "fewer managers would remain",
-        (engines < swarmds).then(|| format!("{engines} instead of {swarmds}")),
+        (engine_count < swarmd_count).then(|| format!("{engine_count} instead of {swarmd_count}")),
         "Pair each swarmd manager with an Engine, or promote other Engines.",
     );
     let will_be_promoted = |id: &str| state.paired_worker_engines().any(|engine| engine.id == id);
@@ -243,12 +249,13 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.service_names(|service| publishes_port(service, ENGINE_PORT)),
         "Move them to another port.",
     );
-    // Not a risk, because an Engine usually leads when an interrupted revert is resumed.
-    let is_unchecked = inventory.removed_nodes.is_none();
+    // Only a `swarmd` leader can list removed nodes. An Engine usually leads when an interrupted
+    // revert is resumed, so this is only a note; as a risk it would block the resumption.
+    let are_revocations_unchecked = inventory.removed_nodes.is_none();
     findings.add(
         Severity::Note,
         "revoked certificates were not checked in cluster",
-        is_unchecked.then(|| inventory.cluster.id.clone()),
+        are_revocations_unchecked.then(|| inventory.cluster.id.clone()),
         "Only a swarmd leader lists them. If over 10,000 nodes were removed, rotate the root CA.",
     );
     let blacklisted = &inventory.cluster.blacklisted_certificates;
@@ -264,9 +271,9 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Rotate the root CA, then pass --force.",
     );
     let root_key = state
-        .local
+        .local_status
         .as_ref()
-        .and_then(|local| local.root_key.as_ref());
+        .and_then(|local_status| local_status.root_key.as_ref());
     findings.add(
         Severity::Blocker,
         "the root CA key is encrypted in cluster",
@@ -305,6 +312,7 @@ fn stranded_engines(state: &State) -> Vec<String> {
         .paired_worker_engines()
         .map(|engine| (engine, pair::join_addr(engine).map(resolve)))
         .collect();
+    // Repeatedly remove an Engine that can join, which makes its own address usable for the others.
     while let Some(position) = engines.iter().position(|(_, join_addrs)| {
         join_addrs
             .as_ref()

@@ -75,7 +75,7 @@ impl Client {
             .into_inner()
             .nodes;
         nodes.sort_by_cached_key(node_name);
-        let local = if self.is_swarmd {
+        let local_status = if self.is_swarmd {
             Some(
                 self.admin()
                     .status(StatusRequest::default())
@@ -85,7 +85,10 @@ impl Client {
         } else {
             None
         };
-        Ok(State { nodes, local })
+        Ok(State {
+            nodes,
+            local_status,
+        })
     }
 
     pub async fn inventory(&self, direction: Direction) -> anyhow::Result<Inventory> {

@@ -22,7 +22,8 @@ use checks::{Finding, Severity};
 use client::Client;
 use steps::{Direction, RiskPolicy, State, Step};
 
-/// The delay before each attempt at a step. It also lets agents receive the new list of managers.
+/// The delay before each attempt at a step. It also gives the nodes time to receive the list of
+/// managers that the previous step has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a step reports what it is waiting for.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
@@ -79,7 +80,7 @@ struct RunArgs {
 }
 
 impl RunArgs {
-    fn risks(&self) -> RiskPolicy {
+    fn risk_policy(&self) -> RiskPolicy {
         if self.force {
             RiskPolicy::Accept
         } else {
@@ -112,7 +113,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     for finding in &findings {
         eprintln!("{finding}");
     }
-    ensure_unblocked(&findings, args.risks())?;
+    ensure_unblocked(&findings, args.risk_policy())?;
     if let Some(step @ Step::StartSwarmd(_)) = steps.first()
         && !args.force
     {
@@ -122,7 +123,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     if !steps.is_empty() && state.local_swarmd_is_manager() {
         if args.backup_dir.is_none() {
             let schedule = state
-                .local
+                .local_status
                 .and_then(|status| status.backups)
                 .unwrap_or_default();
             ensure!(
@@ -207,7 +208,8 @@ impl Migration<'_> {
         Ok(print_text(&format!("Done: {}.\n", self.direction.goal()))?)
     }
 
-    /// Repeats `step` until it is done, and returns the next step. Given `None`, returns the first.
+    /// Repeats `step` until it is done. Returns the step that follows it, or `None` if the migration
+    /// is complete. If `step` is `None`, performs nothing and returns the first step.
     async fn complete_step(
         &self,
         step: Option<&Step>,
@@ -217,7 +219,8 @@ impl Migration<'_> {
         let mut last_reason = String::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let attempt = tokio::time::timeout(timeout, self.attempt(step, args.risks())).await;
+            let attempt =
+                tokio::time::timeout(timeout, self.perform_if_next(step, args.risk_policy())).await;
             let reason = match attempt.context("the manager does not respond") {
                 Ok(Ok(next)) if next.as_ref() != step || next.is_none() => return Ok(next),
                 Ok(Ok(_)) => step.map_or("", Step::delay_reason).to_owned(),
@@ -235,7 +238,7 @@ impl Migration<'_> {
     }
 
     /// Returns the first remaining step. If that is still `expected`, also performs it.
-    async fn attempt(
+    async fn perform_if_next(
         &self,
         expected: Option<&Step>,
         risks: RiskPolicy,

@@ -41,7 +41,7 @@ impl Direction {
 /// One step, with the names of the nodes that it concerns.
 #[derive(Debug, PartialEq)]
 pub enum Step {
-    /// The only step that is left to the operator.
+    /// Start a `swarmd` manager on the host of this Engine. The operator must do this by hand.
     StartSwarmd(String),
     TakeLeadership,
     AwaitPairs,
@@ -89,7 +89,7 @@ impl fmt::Display for Step {
 pub struct State {
     pub nodes: Vec<Node>,
     /// The status of this host's `swarmd`, if it is a running manager.
-    pub local: Option<StatusResponse>,
+    pub local_status: Option<StatusResponse>,
 }
 
 impl State {
@@ -148,7 +148,7 @@ impl State {
         {
             steps.push(Step::AwaitPromotions);
         }
-        // A demotion in progress comes first, and the manager that serves this command last.
+        // Finish a demotion in progress first. Demote the manager that serves this command last.
         swarmds.sort_by_key(|node| (is_desired_manager(node), self.is_local(node)));
         steps.extend(swarmds.into_iter().map(|node| Step::DemoteSwarmd {
             id: node.id.clone(),
@@ -158,14 +158,14 @@ impl State {
     }
 
     fn leadership_step(&self) -> Option<Step> {
-        self.local
+        self.local_status
             .as_ref()
-            .is_none_or(|local| !local.is_leader)
+            .is_none_or(|local_status| !local_status.is_leader)
             .then_some(Step::TakeLeadership)
     }
 
-    /// Fails if a node is disconnected. `RiskPolicy::Accept` exempts workers, and managers marked
-    /// down.
+    /// Fails if a node is disconnected. `RiskPolicy::Accept` tolerates any disconnected worker, and
+    /// managers that are already marked as down.
     pub fn ensure_connected(&self, risks: RiskPolicy) -> anyhow::Result<()> {
         // A node without a description has never connected.
         for node in self.nodes.iter().filter(|node| node.description.is_some()) {
@@ -180,12 +180,17 @@ impl State {
         Ok(())
     }
 
-    /// Fails if a manager is unreachable or, if this host leads and can tell, is catching up.
+    /// Fails if a manager is unreachable or is still catching up. Only the leader tracks the latter,
+    /// so it is checked only if this host's `swarmd` leads.
     pub fn ensure_managers_healthy(&self) -> anyhow::Result<()> {
         if let Some(node) = self.nodes.iter().find(|node| is_unreachable(node)) {
             bail!("manager {} is unreachable", node_name(node));
         }
-        if let Some(leader) = self.local.as_ref().filter(|local| local.is_leader) {
+        if let Some(leader) = self
+            .local_status
+            .as_ref()
+            .filter(|local_status| local_status.is_leader)
+        {
             for member in &leader.members {
                 ensure!(
                     member.match_index > leader.commit_index.saturating_sub(LAG_MAX),
@@ -224,9 +229,9 @@ impl State {
     }
 
     fn is_local(&self, node: &Node) -> bool {
-        self.local
+        self.local_status
             .as_ref()
-            .is_some_and(|local| local.node_id == node.id)
+            .is_some_and(|local_status| local_status.node_id == node.id)
     }
 
     fn is_paired_with_manager(&self, engine: &Node) -> bool {

@@ -44,7 +44,7 @@ fn mixed_group() -> State {
     });
     State {
         nodes: nodes.collect(),
-        local: Some(StatusResponse {
+        local_status: Some(StatusResponse {
             node_id: "s1".into(),
             is_leader: true,
             ..Default::default()
@@ -94,7 +94,7 @@ fn engines_are_demoted_only_when_all_are_paired() {
     assert_eq!(next_step(&state, ToSwarmd), "demote the Engine on e1, e2");
     pair::unlink(node(&mut state, "e2"));
     assert_eq!(state.steps(ToSwarmd)[0], Step::AwaitPairs);
-    state.local = None;
+    state.local_status = None;
     assert_eq!(state.steps(ToSwarmd)[0], Step::TakeLeadership);
     demote(node(&mut state, "s2"));
     assert_eq!(next_step(&state, ToSwarmd), "start a swarmd manager on e2");
@@ -116,7 +116,7 @@ fn steps_wait_for_lagging_members() {
     state.ensure_managers_healthy().unwrap();
     // Add a member that has acknowledged no entries.
     state
-        .local
+        .local_status
         .as_mut()
         .unwrap()
         .members
@@ -149,9 +149,9 @@ fn force_accepts_risks_but_not_blockers() {
         unknown_fields: vec!["field 99".into()],
         ..Default::default()
     };
-    let risky = check(ToSwarmd, &state, &inventory);
-    assert!(ensure_unblocked(&risky, RiskPolicy::Reject).is_err());
-    assert!(ensure_unblocked(&risky, RiskPolicy::Accept).is_ok());
+    let findings = check(ToSwarmd, &state, &inventory);
+    assert!(ensure_unblocked(&findings, RiskPolicy::Reject).is_err());
+    assert!(ensure_unblocked(&findings, RiskPolicy::Accept).is_ok());
 
     inventory.services.push(service_on_port_2378());
     inventory.volumes.push("data".into());
@@ -234,8 +234,8 @@ fn revert_finds_revocations_that_engines_would_ignore() {
         ..Default::default()
     };
     // Engines know only the revocations in the cluster object.
-    let listed = &mut inventory.cluster.blacklisted_certificates;
-    listed.insert("listed".into(), BlacklistedCertificate::default());
+    let blacklist = &mut inventory.cluster.blacklisted_certificates;
+    blacklist.insert("listed".into(), BlacklistedCertificate::default());
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         ["Risk: Engines would accept the certificates of removed nodes: unlisted"]

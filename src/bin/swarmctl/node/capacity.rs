@@ -26,16 +26,19 @@ fn usage_line(
     amount_of: fn(&Resources) -> i64,
 ) -> String {
     let show = |value: i128| amount(&resource, value);
-    let mut holders: Vec<(i64, &Task)> = Vec::new();
+    let mut reserving_tasks: Vec<(i64, &Task)> = Vec::new();
     for task in tasks {
         let reserved = amount_of(reservations(task));
         let is_live = (TaskState::Assigned..=TaskState::Running).contains(&observed(task));
         if is_live && reserved > 0 {
-            holders.push((reserved, task));
+            reserving_tasks.push((reserved, task));
         }
     }
-    holders.sort_by_key(|(reserved, _)| Reverse(*reserved));
-    let reserved: i128 = holders.iter().map(|(value, _)| i128::from(*value)).sum();
+    reserving_tasks.sort_by_key(|(reserved, _)| Reverse(*reserved));
+    let reserved: i128 = reserving_tasks
+        .iter()
+        .map(|(value, _)| i128::from(*value))
+        .sum();
     let total = node.description().resources.as_ref();
     let total = i128::from(total.map_or(0, amount_of));
     let mut text = format!(
@@ -44,14 +47,14 @@ fn usage_line(
         show(total),
         show(reserved)
     );
-    let largest = holders.iter().take(TASKS_SHOWN);
+    let largest = reserving_tasks.iter().take(TASKS_SHOWN);
     let largest = largest.map(|(value, task)| {
         let value = show(i128::from(*value));
         format!("{} {value}", short_task_name(task))
     });
     let mut largest: Vec<String> = largest.collect();
-    if holders.len() > TASKS_SHOWN {
-        largest.push(format!("{} more", holders.len() - TASKS_SHOWN));
+    if reserving_tasks.len() > TASKS_SHOWN {
+        largest.push(format!("{} more", reserving_tasks.len() - TASKS_SHOWN));
     }
     if !largest.is_empty() {
         text.push_str(&format!(" ({})", largest.join(", ")));

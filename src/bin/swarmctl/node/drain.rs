@@ -1,4 +1,8 @@
 //! `swarmctl node drain`: moves all tasks off a node and optionally waits for their replacements.
+//!
+//! A plain drain stops the node's tasks at once. With `--start-first`, the node is paused instead,
+//! the leader starts a replacement for each replica before stopping it, and the node is drained only
+//! after the replacements have proven stable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,15 +52,15 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     }
     let node = resolve::node(context, &args.node).await?;
     let initial_tasks = tasks_on_node(context, &node.id).await?;
-    let services: BTreeSet<String> = initial_tasks
+    let service_ids: BTreeSet<String> = initial_tasks
         .iter()
         .map(|task| task.service_id.clone())
         .collect();
     let mut deadline = Instant::now() + args.timeout;
     if args.start_first && !is_drained(&node) {
-        move_replicas(context, &node.id, &services, deadline).await?;
+        move_replicas(context, &node.id, &service_ids, deadline).await?;
         let moved_at = Instant::now();
-        monitor_moved(context, &initial_tasks).await?;
+        monitor_replacements(context, &initial_tasks).await?;
         // The monitor period does not count against the timeout.
         deadline += moved_at.elapsed();
     }
@@ -68,9 +72,9 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         if is_down(&resolve::node(context, &node.id).await?) {
             remaining.retain(is_runnable);
         }
-        let replacements = pending_replacements(context, &services, &node.id).await?;
+        let replacements = pending_replacements(context, &service_ids, &node.id).await?;
         let blockers = blockers(&remaining, &replacements);
-        // Not the sum: a stopping task and its starting replacement are one move.
+        // A stopping task and its starting replacement are one move, so take the larger count.
         let in_progress = remaining.len().max(replacements.len());
         let total = initial_tasks.len().max(in_progress);
         let diagnosis = blockers.first().map_or("", String::as_str);
@@ -98,7 +102,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
 async fn move_replicas(
     context: &mut Context,
     node_id: &str,
-    services: &BTreeSet<String>,
+    service_ids: &BTreeSet<String>,
     deadline: Instant,
 ) -> anyhow::Result<()> {
     node::update_spec(context, node_id, false, |spec| {
@@ -135,7 +139,7 @@ async fn move_replicas(
             let mut notes = response.notes;
             notes.extend(blockers(
                 &[],
-                &pending_replacements(context, services, node_id).await?,
+                &pending_replacements(context, service_ids, node_id).await?,
             ));
             if notes.is_empty() {
                 notes = blockers(&tasks_on_node(context, node_id).await?, &[]);
@@ -152,12 +156,12 @@ async fn move_replicas(
 
 /// Watches the replacements of the moved replicas for their service's update monitor period, and
 /// fails if one stops.
-async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow::Result<()> {
+async fn monitor_replacements(context: &mut Context, initial_tasks: &[Task]) -> anyhow::Result<()> {
     let is_replica =
         |task: &&Task| task.slot != 0 && task.job_iteration.is_none() && is_serving(task);
-    let moved: Vec<&Task> = initial_tasks.iter().filter(is_replica).collect();
+    let moved_tasks: Vec<&Task> = initial_tasks.iter().filter(is_replica).collect();
     let mut services = resolve::services(context).await?;
-    services.retain(|service| moved.iter().any(|task| task.service_id == service.id));
+    services.retain(|service| moved_tasks.iter().any(|task| task.service_id == service.id));
     let mut first_replacements: BTreeMap<String, String> = BTreeMap::new();
     let mut progress = Progress::new("services monitored");
     let (started, total) = (Instant::now(), services.len() as u64);
@@ -169,11 +173,11 @@ async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow:
         };
         let mut tasks = resolve::tasks_where(context, filters, |task| {
             task.desired_state < TaskState::Remove as i32
-                && moved.iter().any(|old| old.slot == task.slot)
+                && moved_tasks.iter().any(|old| old.slot == task.slot)
         })
         .await?;
         tasks.sort_by_key(slot_order_key);
-        for old in &moved {
+        for old in &moved_tasks {
             if let Some(cause) = replacement_failure(old, &tasks, &mut first_replacements) {
                 bail!(
                     "{} stopped after it moved, so the node is only paused: {cause}",
@@ -196,17 +200,19 @@ fn replacement_failure(
     tasks: &[Task],
     first_replacements: &mut BTreeMap<String, String>,
 ) -> Option<String> {
-    let mut slot = tasks.iter().filter(|task| {
+    let mut replacements = tasks.iter().filter(|task| {
         task.slot == old.slot && task.service_id == old.service_id && task.id != old.id
     });
-    let newest = slot.clone().next_back()?;
+    let newest = replacements.clone().next_back()?;
     let first = first_replacements
         .entry(old.id.clone())
         .or_insert_with(|| newest.id.clone());
     if *first == newest.id && is_serving(newest) {
         return None;
     }
-    let cause = slot.rfind(|task| is_terminal(task)).map(failures::cause);
+    let cause = replacements
+        .rfind(|task| is_terminal(task))
+        .map(failures::cause);
     Some(
         cause
             .filter(|cause| !cause.is_empty())
@@ -214,6 +220,7 @@ fn replacement_failure(
     )
 }
 
+/// Returns true if the task is running and is meant to keep running.
 fn is_serving(task: &Task) -> bool {
     is_runnable(task) && observed(task) == TaskState::Running
 }
@@ -228,17 +235,17 @@ async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<V
     resolve::tasks_where(context, filters, is_active).await
 }
 
-/// Returns the runnable tasks of `services` that have yet to run, except those on `node_id`.
+/// Returns the runnable tasks of the services that have yet to run, except those on `node_id`.
 async fn pending_replacements(
     context: &mut Context,
-    services: &BTreeSet<String>,
+    service_ids: &BTreeSet<String>,
     node_id: &str,
 ) -> anyhow::Result<Vec<Task>> {
-    if services.is_empty() {
+    if service_ids.is_empty() {
         return Ok(Vec::new());
     }
     let filters = list_tasks_request::Filters {
-        service_ids: services.iter().cloned().collect(),
+        service_ids: service_ids.iter().cloned().collect(),
         ..Default::default()
     };
     resolve::tasks_where(context, filters, |task| {

@@ -276,7 +276,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
         let applied = response.metadata().get(METADATA_APPLIED_INDEX);
         let applied = applied.and_then(|index| index.to_str().ok());
         eprintln!(
-            "From this manager's own copy at log index {}; it may be old.",
+            "Read from this manager's local store at log index {}; the data may be stale.",
             applied.unwrap_or("unknown")
         );
     }
@@ -301,8 +301,8 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
     let duplicate_names = prune::count_duplicate_names(&nodes);
     if duplicate_names > 0 && context.format == Format::Table {
         eprintln!(
-            "{duplicate_names} down nodes share a hostname with another node and may be left from a \
-             rejoin; see `swarmctl node prune --dry-run`."
+            "{duplicate_names} down nodes share a hostname with another node, probably because their \
+             hosts left and joined again; see `swarmctl node prune --dry-run`."
         );
     }
     Ok(())
@@ -389,9 +389,9 @@ async fn set_roles(
     // A demoted manager closes its control socket, so the connected one changes last.
     let connected_id = context.status().await?.node_id;
     let closes_socket = |node: &Node| node.id == connected_id && target == NodeRole::Worker;
-    let (last, first): (Vec<_>, Vec<_>) = nodes.into_iter().partition(closes_socket);
+    let (connected, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(closes_socket);
     let deadline = Instant::now() + args.timeout;
-    for group in [first, last] {
+    for group in [others, connected] {
         for node in &group {
             update_spec(context, &node.id, force, |spec| {
                 spec.set_desired_role(target)
@@ -425,7 +425,7 @@ async fn wait_for_disconnect(context: &Context, deadline: Instant) -> anyhow::Re
     Ok(())
 }
 
-/// Polls a node until its change to the `target` role `is_done`.
+/// Polls a node until `is_done` returns true for it. `target` is the role that it is changing to.
 async fn wait_for_role(
     context: &mut Context,
     id: &str,
@@ -457,10 +457,11 @@ fn has_role(node: &Node, role: NodeRole) -> bool {
         }
 }
 
-/// Returns true if a live manager was demoted and lacks the worker certificate that it needs to be
-/// promoted again.
+/// Returns true if a demoted manager has yet to receive its worker certificate, without which it
+/// cannot be promoted again. Returns false for a manager that is down, which cannot renew. `before`
+/// is the node before the demotion.
 fn awaits_worker_certificate(before: &Node, current: &Node) -> bool {
-    // Readiness alone is not enough: the dispatcher notices a crash later than raft does.
+    // Check raft reachability too, because a crashed node stays ready until its heartbeat expires.
     let is_live = is_reachable(before) && is_ready(before) && is_ready(current);
     is_live && current.role() == NodeRole::Worker && !has_certificate_for(current, NodeRole::Worker)
 }
@@ -476,7 +477,7 @@ fn pending_step(node: &Node, target: NodeRole) -> &'static str {
             "it is unreachable or still catching up (see `swarmctl cluster status`)"
         }
         (NodeRole::Manager, true) => {
-            "it is not a member of the raft group: the other managers have to reach it at its address"
+            "it is not a member of the raft group; check that the managers can reach its address"
         }
         (NodeRole::Worker, true) => "its role is being updated",
     }

@@ -35,6 +35,7 @@ struct PrunedRow {
     id: String,
     name: String,
     status: String,
+    /// The time from [`down_since`], in RFC 3339 format. `age` is its form for tables.
     since: String,
     removed: bool,
     #[serde(skip)]
@@ -73,13 +74,13 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
             })
     });
     let prunable: Vec<&Node> = prunable.collect();
-    let mut removed = HashSet::new();
+    let mut removed_ids = HashSet::new();
     let mut failure = None;
     if !args.dry_run {
         for chunk in prunable.chunks(CONCURRENT_REMOVALS_MAX) {
             let removals = chunk.iter().map(|node| {
                 let mut control = context.control.clone();
-                // Without force: a node that has just come back stays.
+                // Without force, the manager refuses to remove a node that has just reconnected.
                 let request = RemoveNodeRequest {
                     node_id: node.id.clone(),
                     force: false,
@@ -89,7 +90,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
             let responses = futures::future::join_all(removals).await;
             for (node, response) in chunk.iter().zip(responses) {
                 match response {
-                    Ok(_) => drop(removed.insert(node.id.clone())),
+                    Ok(_) => drop(removed_ids.insert(node.id.clone())),
                     Err(status) => failure = Some(status),
                 }
             }
@@ -104,7 +105,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
                 name: node_name(node),
                 status: node.status().state().as_str_name().to_string(),
                 since: since.as_ref().map(time::rfc3339_nano).unwrap_or_default(),
-                removed: removed.contains(&node.id),
+                removed: removed_ids.contains(&node.id),
                 age: age(since.as_ref(), &now),
             }
         })

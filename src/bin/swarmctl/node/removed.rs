@@ -1,4 +1,7 @@
 //! `swarmctl node removed`, `restore`, `replace` and `renew`.
+//!
+//! The managers keep a record of each removed node, in order to reject its certificate. `restore`
+//! recreates the node from that record.
 
 use anyhow::bail;
 
@@ -93,37 +96,37 @@ fn resolve_removed_id(nodes: &[RemovedNode], reference: &str) -> anyhow::Result<
         [node] => Ok(node.node_id.clone()),
         [] => bail!("no removed node {reference}; `swarmctl node removed` lists them"),
         ref several => bail!(
-            "{} removed nodes were called {reference}; give the ID of one",
+            "{} removed nodes are named {reference}; use an ID",
             several.len()
         ),
     }
 }
 
 pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result<()> {
-    let former = resolve::node(context, &args.former).await?;
-    let node = resolve::node(context, &args.node).await?;
-    if former.id == node.id {
-        bail!("cannot replace node {} with itself", former.id);
+    let old_node = resolve::node(context, &args.former).await?;
+    let new_node = resolve::node(context, &args.node).await?;
+    if old_node.id == new_node.id {
+        bail!("cannot replace node {} with itself", old_node.id);
     }
-    let old_spec = former.spec.clone().unwrap_or_default();
+    let old_spec = old_node.spec.clone().unwrap_or_default();
     if old_spec.desired_role() == NodeRole::Manager {
         bail!(
             "{} is a manager; demote it first: swarmctl node demote --wait {}",
-            former.id,
-            former.id
+            old_node.id,
+            old_node.id
         );
     }
-    let is_already_copied = node.spec.as_ref().is_some_and(|spec| {
+    let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
     });
     if !is_already_copied {
-        update_and_print(context, &node.id, |spec| {
+        update_and_print(context, &new_node.id, |spec| {
             spec.annotations.clone_from(&old_spec.annotations);
             spec.availability = old_spec.availability;
         })
         .await?;
     }
-    remove(context, &[former.id], false).await
+    remove(context, &[old_node.id], false).await
 }
 
 pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {

@@ -1,4 +1,7 @@
-//! Assessment of whether a service has reached its spec, from successive views of its tasks.
+//! Assessment of whether a service has converged, that is, whether its tasks match its spec.
+//!
+//! A command that waits for a service polls it, and passes each [`View`] to a
+//! [`ConvergenceTracker`]. *The wait* is the time since the tracker's first view of the spec.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
@@ -16,7 +19,8 @@ use swarm_manager::services::orchestrator::updater::is_dirty;
 /// Number of restarts of one slot during the wait that counts as a crash loop.
 pub const CRASH_LOOP_RESTARTS: usize = 3;
 
-/// `(replica number, "")`, or `(0, node ID)` for a global service.
+/// The place of one task and its replacements: `(replica number, "")` in a replicated service, or
+/// `(0, node ID)` in a global one.
 type Slot = (u64, String);
 
 /// The progress of a service towards its spec.
@@ -153,9 +157,10 @@ impl View {
     }
 }
 
-/// Each slot's latest task, as `done` or `pending`, and one example of each kind of problem.
+/// The state of all slots: each one's latest task, and one example of each kind of problem.
 #[derive(Default)]
 struct SlotSummary<'a> {
+    /// The latest tasks that are running or, in a job, completed. `pending` has the other ones.
     done: Vec<&'a Task>,
     pending: Vec<&'a Task>,
     /// A task that exited and is being replaced.
@@ -163,17 +168,18 @@ struct SlotSummary<'a> {
     /// A task that exited and has no replacement.
     abandoned: Option<&'a Task>,
     /// A task of a slot in a crash loop.
-    looping: Option<&'a Task>,
+    crash_looping: Option<&'a Task>,
 }
 
 /// The tasks seen while waiting for one version of a spec.
 #[derive(Default)]
 pub struct ConvergenceTracker {
     spec_version: Option<Version>,
-    /// Tasks that had ended before the wait; their errors are not reported as new.
+    /// The IDs of tasks that had ended before the wait, whose errors are not reported. `None` until
+    /// the first view.
     ended_before_wait: Option<HashSet<String>>,
     /// The IDs of the tasks seen in each slot, except those in `ended_before_wait`.
-    seen: HashMap<Slot, HashSet<String>>,
+    task_ids_by_slot: HashMap<Slot, HashSet<String>>,
 }
 
 impl ConvergenceTracker {
@@ -198,14 +204,14 @@ impl ConvergenceTracker {
         let is_blocked =
             |task: &&Task| observed(task) < TaskState::Assigned && !error(task).is_empty();
         let blocked = summary.pending.iter().copied().find(is_blocked);
-        let is_active = stopping.is_some() || !summary.pending.iter().all(is_blocked);
+        let is_changing = stopping.is_some() || !summary.pending.iter().all(is_blocked);
         let state = update_state(service);
         let is_updating = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
         let has_no_node = total == 0 && task::is_global(service);
 
-        let phase = if summary.looping.is_some() && !is_updating {
+        let phase = if summary.crash_looping.is_some() && !is_updating {
             Phase::CrashLoop
-        } else if is_active || (is_updating && blocked.is_none()) {
+        } else if is_changing || (is_updating && blocked.is_none()) {
             Phase::Progressing
         } else if blocked.is_none() && (abandoned.is_some() || (is_job && has_no_node)) {
             Phase::Abandoned
@@ -216,8 +222,9 @@ impl ConvergenceTracker {
         } else {
             Phase::Monitoring(monitor)
         };
+        // The tasks that could explain a delay, most serious first.
         let causes = [
-            summary.looping,
+            summary.crash_looping,
             blocked,
             summary.failed,
             abandoned,
@@ -227,7 +234,7 @@ impl ConvergenceTracker {
             phase,
             done,
             total,
-            tasks_seen: self.seen.values().map(HashSet::len).sum(),
+            tasks_seen: self.task_ids_by_slot.values().map(HashSet::len).sum(),
             reason: match causes.into_iter().flatten().next() {
                 Some(task) => view.describe(task),
                 None if has_no_node => "no node is eligible".to_owned(),
@@ -258,8 +265,8 @@ impl ConvergenceTracker {
             let mut recent = tasks
                 .clone()
                 .filter(|task| !ended_before_wait.contains(&task.id));
-            let seen = self.seen.entry(slot).or_default();
-            seen.extend(recent.clone().map(|task| task.id.clone()));
+            let task_ids = self.task_ids_by_slot.entry(slot).or_default();
+            task_ids.extend(recent.clone().map(|task| task.id.clone()));
             let is_current =
                 |task: &&Task| task::is_runnable(task) || task::is_completed_job_task(task);
             let Some(task) = tasks.clone().rfind(is_current) else {
@@ -276,10 +283,10 @@ impl ConvergenceTracker {
                 summary.pending.push(task);
                 summary.failed = summary.failed.or(exited);
             }
-            // With limited restart attempts, keep waiting until they are used up.
-            let is_unlimited = task.spec().restart().max_attempts == 0;
-            if seen.len() > CRASH_LOOP_RESTARTS && is_unlimited && !is_stable(task) {
-                summary.looping.get_or_insert(exited.unwrap_or(task));
+            // With a restart limit, restarts end by themselves, so they are not reported as a loop.
+            let restarts_forever = task.spec().restart().max_attempts == 0;
+            if task_ids.len() > CRASH_LOOP_RESTARTS && restarts_forever && !is_stable(task) {
+                summary.crash_looping.get_or_insert(exited.unwrap_or(task));
             }
         }
         summary
@@ -299,7 +306,7 @@ pub fn monitor_period(service: &Service) -> Duration {
     time::to_std_or_zero(Some(&period.unwrap_or(defaults::UPDATE_MONITOR)))
 }
 
-/// Returns true if the task ended without being told to.
+/// Returns true if the task failed or completed by itself, rather than being stopped or evicted.
 fn has_exited(task: &Task) -> bool {
     (task::has_failed(task) && !task::was_evicted(task)) || observed(task) == TaskState::Complete
 }

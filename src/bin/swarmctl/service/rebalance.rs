@@ -72,7 +72,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         return print_plan(context, &plan);
     }
     if plan.moves.is_empty() && plan.in_progress == 0 {
-        print_text("Nodes are used evenly; nothing moves.\n")?;
+        print_text("Tasks are already spread evenly; nothing to move.\n")?;
         return Ok(());
     }
 
@@ -88,7 +88,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         if response.started == 0 && response.in_progress == 0 && !response.moves.is_empty() {
             let notes = response.notes.join("; ");
             bail!(
-                "{} moves are left and cannot begin: {notes}",
+                "{} remaining moves cannot start: {notes}",
                 response.moves.len()
             );
         }
@@ -107,7 +107,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
             progress.done();
             return Ok(());
         }
-        // Failed moves are planned again, so bound the number of attempts.
+        // The leader plans a failed move again. Give up after two attempts per move on average.
         if moves_started > total * 2 {
             bail!(
                 "{remaining} moves are left, and new tasks keep failing: see `swarmctl service ps`"
@@ -143,7 +143,7 @@ fn print_plan(context: &Context, plan: &RebalanceResponse) -> anyhow::Result<()>
     }
     let rows: Vec<MoveRow> = plan.moves.iter().map(MoveRow::from).collect();
     if rows.is_empty() {
-        print_text("Nodes are used evenly; nothing would move.\n")?;
+        print_text("Tasks are already spread evenly; nothing would move.\n")?;
     } else {
         print_rows(context.format, &rows)?;
     }

@@ -69,10 +69,15 @@ pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Describes the task whose failure ended the latest update, ignoring the `skip` newest ones.
-pub async fn failure_text(context: &mut Context, service_id: &str, skip: usize) -> Option<String> {
+/// Describes the task whose failure ended an update, if one did. `newer_records` selects the update:
+/// 0 is the latest in the history, 1 the one before it.
+pub async fn failure_text(
+    context: &mut Context,
+    service_id: &str,
+    newer_records: usize,
+) -> Option<String> {
     let rows = history(context, service_id).await.ok()?;
-    rows.get(skip)
+    rows.get(newer_records)
         .filter(|row| !row.task.is_empty())
         .map(UpdateRow::reason)
 }

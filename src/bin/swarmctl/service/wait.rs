@@ -24,8 +24,9 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which failed requests are retried, for example during an election.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Default timeouts: for the whole wait, and for a service that cannot progress (`Phase::Blocked`).
+/// The default timeout of a wait.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The default time for which a service may stay [`Phase::Blocked`] without any change.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time that the orchestrator gets to replace exited tasks before the wait fails.
@@ -82,7 +83,7 @@ impl Progress {
 #[derive(clap::Args, Default)]
 pub struct WaitOptions {
     /// Exit without waiting for the service to converge
-    #[arg(short, long, switch())]
+    #[arg(short, long, docker_bool())]
     detach: Option<bool>,
     /// Do not show progress
     #[arg(short, long)]
@@ -100,8 +101,9 @@ impl WaitOptions {
         }
     }
 
-    /// Unless `--detach` is set, waits until all tasks of the `requested` service have run for the
-    /// monitor period or, in a job, completed. Fails on a crash loop, a failed update or a timeout.
+    /// Unless `--detach` is set, waits until all tasks have run for the update monitor period or, in
+    /// a job, completed. Fails on a crash loop, a failed update or a timeout. `requested` is the
+    /// service as the create or update request returned it.
     pub async fn until_converged(
         &self,
         context: &mut Context,
@@ -214,7 +216,8 @@ async fn ensure_update_not_failed(
     }
 }
 
-/// Returns whether a retry may succeed. Leader changes and broken connections have many codes.
+/// Returns whether a retry may succeed. Leader changes and broken connections produce many different
+/// codes, so the permanent ones are listed instead.
 pub fn is_transient(status: &tonic::Status) -> bool {
     use tonic::Code::*;
     !matches!(
@@ -261,7 +264,7 @@ pub async fn until_tasks_deleted(
         }
         if Instant::now() >= deadline {
             bail!(
-                "{} tasks are still there after {} s",
+                "{} tasks still exist after {} s",
                 remaining.len(),
                 limit.as_secs()
             );

@@ -13,8 +13,8 @@ use swarm_manager::api::{defaults, time};
 const HEALTH_RETRIES: i32 = 3;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Returns the warnings for a spec in a cluster of `nodes` nodes.
-pub fn warnings(spec: &ServiceSpec, nodes: usize) -> Vec<String> {
+/// Returns the warnings for a spec in a cluster of `node_count` nodes.
+pub fn warnings(spec: &ServiceSpec, node_count: usize) -> Vec<String> {
     let update = spec.update.unwrap_or_else(defaults::update_config);
     let task = spec.task.clone().unwrap_or_default();
     let constraints = task
@@ -44,11 +44,12 @@ pub fn warnings(spec: &ServiceSpec, nodes: usize) -> Vec<String> {
     if let Some(Mode::Replicated(mode)) = &spec.mode
         && update.order() == UpdateOrder::StartFirst
         && per_node > 0
-        && mode.replicas >= per_node.saturating_mul(nodes as u64)
+        && mode.replicas >= per_node.saturating_mul(node_count as u64)
     {
         warnings.push(format!(
-            "an update starts new tasks first, but no node can take an extra one (max replicas {per_node} on \
-             {nodes} nodes): it will wait for ever unless --update-order is stop-first"
+            "an update starts new tasks first, but no node can take an extra one (max replicas \
+             {per_node} on {node_count} nodes): it will wait forever unless --update-order is \
+             stop-first"
         ));
     }
     warnings
@@ -103,10 +104,11 @@ mod tests {
                 ..Default::default()
             });
         }
-        let found = warnings(&spec, 3);
+        // Three failed checks, 15 s apart, take longer than the default monitor period of 5 s.
+        let messages = warnings(&spec, 3);
         assert!(
-            found.len() == 1 && found[0].contains("up to 45 s"),
-            "{found:?}"
+            messages.len() == 1 && messages[0].contains("up to 45 s"),
+            "{messages:?}"
         );
         spec.update = Some(UpdateConfig {
             monitor: seconds(60),

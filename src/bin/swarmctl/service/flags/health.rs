@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::parse::{edit, set};
+use super::parse::{edit, set_if_given};
 use swarm_manager::api::types::{ContainerSpec, HealthConfig};
 use swarm_manager::cli::units::parse_duration;
 
@@ -48,11 +48,11 @@ impl HealthFlags {
                 Some(command) => check.test = vec!["CMD-SHELL".to_owned(), command.to_owned()],
                 None => {}
             }
-            set(&mut check.interval, &self.health_interval);
-            set(&mut check.timeout, &self.health_timeout);
-            set(&mut check.retries, &self.health_retries);
-            set(&mut check.start_period, &self.health_start_period);
-            set(&mut check.start_interval, &self.health_start_interval);
+            set_if_given(&mut check.interval, &self.health_interval);
+            set_if_given(&mut check.timeout, &self.health_timeout);
+            set_if_given(&mut check.retries, &self.health_retries);
+            set_if_given(&mut check.start_period, &self.health_start_period);
+            set_if_given(&mut check.start_interval, &self.health_start_interval);
             // Changing any setting undoes an earlier `--no-healthcheck`.
             if *check != before && check.test == ["NONE"] {
                 check.test.clear();

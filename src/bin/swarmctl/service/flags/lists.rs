@@ -18,7 +18,7 @@ const ADDITIONS_HEADING: &str = "Entries to add (repeatable)";
 pub fn add_suffix(arg: Arg) -> Arg {
     match arg.get_long() {
         Some(long) if arg.get_help_heading() == Some(ADDITIONS_HEADING) => {
-            // Clap takes only static names.
+            // Leaked because clap takes only `&'static str` names.
             let long: &str = format!("{long}-add").leak();
             arg.long(long).short(None)
         }
@@ -131,20 +131,20 @@ impl Additions {
     pub async fn apply_to_service(
         &self,
         context: &mut Context,
-        rm: &Removals,
+        removals: &Removals,
         spec: &mut ServiceSpec,
     ) -> anyhow::Result<()> {
         merge_map(
             &mut spec.annotations.get_or_insert_default().labels,
             &self.label,
-            &rm.label_rm,
+            &removals.label_rm,
         );
         edit(&mut spec.endpoint, |endpoint| {
             let target = |port: &PortConfig| (port.target_port, port.protocol, port.publish_mode);
-            let removed: Vec<_> = rm.publish_rm.iter().flatten().map(target).collect();
+            let removed_ports: Vec<_> = removals.publish_rm.iter().flatten().map(target).collect();
             endpoint
                 .ports
-                .retain(|port| !removed.contains(&target(port)));
+                .retain(|port| !removed_ports.contains(&target(port)));
             merge(&mut endpoint.ports, &self.publish.concat(), &[], |port| {
                 (port.published_port, target(port))
             });
@@ -152,7 +152,7 @@ impl Additions {
         let task = spec.task.get_or_insert_default();
         edit(&mut task.placement, |placement| {
             let without_spaces = |text: &String| text.replace(' ', "");
-            let removed: Vec<_> = rm.constraint_rm.iter().map(without_spaces).collect();
+            let removed: Vec<_> = removals.constraint_rm.iter().map(without_spaces).collect();
             merge(
                 &mut placement.constraints,
                 &self.constraint,
@@ -162,18 +162,18 @@ impl Additions {
             merge_set(
                 &mut placement.preferences,
                 &self.placement_pref,
-                &rm.placement_pref_rm,
+                &removals.placement_pref_rm,
             );
         });
         edit(&mut task.resources, |resources| {
             edit(&mut resources.reservations, |reserved| {
-                let (add, remove) = (&self.generic_resource, &rm.generic_resource_rm);
+                let (add, remove) = (&self.generic_resource, &removals.generic_resource_rm);
                 merge(&mut reserved.generic, add, remove, |entry| {
                     generic::kind(entry).to_owned()
                 });
             });
         });
-        let (mut added, mut removed) = (self.network.clone(), rm.network_rm.clone());
+        let (mut added, mut removed) = (self.network.clone(), removals.network_rm.clone());
         for name in added
             .iter_mut()
             .map(|config| &mut config.target)
@@ -181,7 +181,8 @@ impl Additions {
         {
             *name = resolve::network(context, name).await?.id;
         }
-        // Old clients list the networks in a deprecated field, which the task's list overrides.
+        // Old clients use the deprecated `spec.networks`, which is ignored once `task.networks` has
+        // entries. Move them over before editing, so that none are lost.
         if task.networks.is_empty() && !(added.is_empty() && removed.is_empty()) {
             task.networks = std::mem::take(&mut spec.networks);
         }
@@ -192,32 +193,36 @@ impl Additions {
     }
 
     /// Edits the lists of the container spec, except for secrets and configs.
-    pub fn apply_to_container(&self, rm: &Removals, spec: &mut ContainerSpec) {
-        merge_env(&mut spec.env, &self.env, &rm.env_rm);
+    pub fn apply_to_container(&self, removals: &Removals, spec: &mut ContainerSpec) {
+        merge_env(&mut spec.env, &self.env, &removals.env_rm);
         merge_map(
             &mut spec.labels,
             &self.container_label,
-            &rm.container_label_rm,
+            &removals.container_label_rm,
         );
-        merge_map(&mut spec.sysctls, &self.sysctl, &rm.sysctl_rm);
-        merge(&mut spec.mounts, &self.mount, &rm.mount_rm, |mount| {
+        merge_map(&mut spec.sysctls, &self.sysctl, &removals.sysctl_rm);
+        merge(&mut spec.mounts, &self.mount, &removals.mount_rm, |mount| {
             mount.target.clone()
         });
-        merge(&mut spec.ulimits, &self.ulimit, &rm.ulimit_rm, |limit| {
-            limit.name.clone()
-        });
-        merge_set(&mut spec.groups, &self.group, &rm.group_rm);
+        merge(
+            &mut spec.ulimits,
+            &self.ulimit,
+            &removals.ulimit_rm,
+            |limit| limit.name.clone(),
+        );
+        merge_set(&mut spec.groups, &self.group, &removals.group_rm);
         spec.hosts.retain(|entry| {
             let (ip, host) = entry.split_once(' ').unwrap_or_default();
-            !rm.host_rm
+            !removals
+                .host_rm
                 .iter()
                 .any(|removed| removed == host || *removed == format!("{host}:{ip}"))
         });
         merge_set(&mut spec.hosts, &self.host, &[]);
         edit(&mut spec.dns_config, |dns| {
-            merge_set(&mut dns.nameservers, &self.dns, &rm.dns_rm);
-            merge_set(&mut dns.search, &self.dns_search, &rm.dns_search_rm);
-            merge_set(&mut dns.options, &self.dns_option, &rm.dns_option_rm);
+            merge_set(&mut dns.nameservers, &self.dns, &removals.dns_rm);
+            merge_set(&mut dns.search, &self.dns_search, &removals.dns_search_rm);
+            merge_set(&mut dns.options, &self.dns_option, &removals.dns_option_rm);
         });
     }
 
@@ -225,7 +230,7 @@ impl Additions {
     pub async fn apply_secrets_and_configs(
         &self,
         context: &mut Context,
-        rm: &Removals,
+        removals: &Removals,
         spec: &mut ContainerSpec,
     ) -> anyhow::Result<()> {
         let (mut secrets, mut configs) = (Vec::new(), Vec::new());
@@ -248,9 +253,9 @@ impl Additions {
             });
         }
         spec.secrets
-            .retain(|old| !rm.secret_rm.contains(&old.secret_name));
+            .retain(|old| !removals.secret_rm.contains(&old.secret_name));
         spec.configs
-            .retain(|old| !rm.config_rm.contains(&old.config_name));
+            .retain(|old| !removals.config_rm.contains(&old.config_name));
         merge(&mut spec.secrets, &secrets, &[], |entry| {
             match &entry.target {
                 Some(secret_reference::Target::File(file)) => Some(file.name.clone()),

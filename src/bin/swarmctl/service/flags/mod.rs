@@ -19,7 +19,7 @@ use prost_types::Duration;
 use crate::Context;
 use crate::view::pair;
 use lists::{Additions, Removals};
-use parse::{Words, edit, set};
+use parse::{Words, edit, set_if_given};
 use swarm_manager::api::types::endpoint_spec::ResolutionMode;
 use swarm_manager::api::types::restart_policy::RestartCondition;
 use swarm_manager::api::types::service_spec::Mode;
@@ -31,13 +31,14 @@ use swarm_manager::cli::units::{parse_bytes, parse_cpus, parse_duration};
 pub use lists::merge_map;
 pub use parse::pairs;
 
-/// Docker's boolean flags, which are written `--flag` or `--flag=false`.
+/// An extension of clap's `Arg` for use in `#[arg(...)]`.
 pub trait BoolFlagExt {
-    fn switch(self) -> Self;
+    /// Makes this a boolean flag in the style of Docker: `--flag`, `--flag=true` or `--flag=false`.
+    fn docker_bool(self) -> Self;
 }
 
 impl BoolFlagExt for Arg {
-    fn switch(self) -> Arg {
+    fn docker_bool(self) -> Arg {
         self.action(ArgAction::Set)
             .num_args(0..=1)
             .require_equals(true)
@@ -110,7 +111,8 @@ impl CreateFlags {
             ModeName::Replicated => Mode::Replicated(ReplicatedService { replicas: 1 }),
             ModeName::Global => Mode::Global(GlobalService {}),
             ModeName::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
-                // Not swapped: each flag is the other's default. `apply` sets the explicit values.
+                // These are only defaults: each of the two flags defaults to the value of the other.
+                // `SharedFlags::apply` then stores the flags that were given.
                 max_concurrent: self.shared.replicas.unwrap_or(1),
                 total_completions: self.shared.max_concurrent.unwrap_or(1),
             }),
@@ -147,12 +149,13 @@ impl UpdateFlags {
         let task = spec.task.get_or_insert_default();
         task.force_update = task.force_update.wrapping_add(self.force.into());
         let container = container_mut(spec)?;
-        set(&mut container.image, &self.image);
-        set(&mut container.args, &self.args);
+        set_if_given(&mut container.image, &self.image);
+        set_if_given(&mut container.args, &self.args);
         self.shared.apply(context, &self.removals, spec).await
     }
 }
 
+// The flags that `create` and `update` have in common.
 #[derive(Args)]
 struct SharedFlags {
     /// Number of tasks, or of completions of a job (default 1)
@@ -193,7 +196,9 @@ impl SharedFlags {
             set_replicas(spec, replicas)?;
         }
         match &mut spec.mode {
-            Some(Mode::ReplicatedJob(job)) => set(&mut job.max_concurrent, &self.max_concurrent),
+            Some(Mode::ReplicatedJob(job)) => {
+                set_if_given(&mut job.max_concurrent, &self.max_concurrent)
+            }
             _ => ensure!(
                 self.max_concurrent.is_none(),
                 "--max-concurrent needs --mode replicated-job"
@@ -242,13 +247,13 @@ struct ContainerFlags {
     #[arg(short, long)]
     user: Option<String>,
     /// Allocate a terminal
-    #[arg(short, long, switch())]
+    #[arg(short, long, docker_bool())]
     tty: Option<bool>,
     /// Run an init process in the container
-    #[arg(long, switch())]
+    #[arg(long, docker_bool())]
     init: Option<bool>,
     /// Mount the root file system read-only
-    #[arg(long, switch())]
+    #[arg(long, docker_bool())]
     read_only: Option<bool>,
     /// Linux capability to add
     #[arg(long, value_parser = parse::capability)]
@@ -272,17 +277,17 @@ struct ContainerFlags {
 
 impl ContainerFlags {
     fn apply(&self, container: &mut ContainerSpec) {
-        set(&mut container.command, &self.entrypoint);
-        set(&mut container.hostname, &self.hostname);
-        set(&mut container.dir, &self.workdir);
-        set(&mut container.user, &self.user);
-        set(&mut container.tty, &self.tty);
-        set(&mut container.init, &self.init);
-        set(&mut container.read_only, &self.read_only);
-        set(&mut container.stop_signal, &self.stop_signal);
-        set(&mut container.stop_grace_period, &self.stop_grace_period);
-        set(&mut container.pids_limit, &self.limit_pids);
-        set(&mut container.oom_score_adj, &self.oom_score_adj);
+        set_if_given(&mut container.command, &self.entrypoint);
+        set_if_given(&mut container.hostname, &self.hostname);
+        set_if_given(&mut container.dir, &self.workdir);
+        set_if_given(&mut container.user, &self.user);
+        set_if_given(&mut container.tty, &self.tty);
+        set_if_given(&mut container.init, &self.init);
+        set_if_given(&mut container.read_only, &self.read_only);
+        set_if_given(&mut container.stop_signal, &self.stop_signal);
+        set_if_given(&mut container.stop_grace_period, &self.stop_grace_period);
+        set_if_given(&mut container.pids_limit, &self.limit_pids);
+        set_if_given(&mut container.oom_score_adj, &self.oom_score_adj);
         let (added, dropped) = (
             &mut container.capability_add,
             &mut container.capability_drop,
@@ -359,16 +364,16 @@ impl TaskFlags {
     fn apply(&self, task: &mut TaskSpec) {
         edit(&mut task.resources, |resources| {
             edit(&mut resources.reservations, |reserved| {
-                set(&mut reserved.nano_cpus, &self.reserve_cpu);
-                set(&mut reserved.memory_bytes, &self.reserve_memory);
+                set_if_given(&mut reserved.nano_cpus, &self.reserve_cpu);
+                set_if_given(&mut reserved.memory_bytes, &self.reserve_memory);
             });
             edit(&mut resources.limits, |limits| {
-                set(&mut limits.nano_cpus, &self.limit_cpu);
-                set(&mut limits.memory_bytes, &self.limit_memory);
+                set_if_given(&mut limits.nano_cpus, &self.limit_cpu);
+                set_if_given(&mut limits.memory_bytes, &self.limit_memory);
             });
         });
         edit(&mut task.placement, |placement| {
-            set(&mut placement.max_replicas, &self.replicas_max_per_node)
+            set_if_given(&mut placement.max_replicas, &self.replicas_max_per_node)
         });
         edit(&mut task.log_driver, |driver| {
             if let Some(name) = &self.log_driver {
@@ -378,13 +383,13 @@ impl TaskFlags {
             driver.options.extend(self.log_opt.iter().cloned());
         });
         let mut policy = task.restart.unwrap_or_else(defaults::restart_policy);
-        set(
+        set_if_given(
             &mut policy.condition,
             &self.restart_condition.map(|name| name as i32),
         );
-        set(&mut policy.delay, &self.restart_delay);
-        set(&mut policy.max_attempts, &self.restart_max_attempts);
-        set(&mut policy.window, &self.restart_window);
+        set_if_given(&mut policy.delay, &self.restart_delay);
+        set_if_given(&mut policy.max_attempts, &self.restart_max_attempts);
+        set_if_given(&mut policy.window, &self.restart_window);
         if task.restart.is_some() || policy != defaults::restart_policy() {
             task.restart = Some(policy);
         }

@@ -17,7 +17,7 @@ use swarm_manager::cli::units::parse_bytes;
 pub type Words = Vec<String>;
 
 /// Overwrites a field if its flag was given.
-pub fn set<T: Clone>(field: &mut impl From<T>, flag: &Option<T>) {
+pub fn set_if_given<T: Clone>(field: &mut impl From<T>, flag: &Option<T>) {
     if let Some(value) = flag {
         *field = value.clone().into();
     }
@@ -53,10 +53,10 @@ pub fn words(text: &str) -> Result<Words> {
 /// Validates an image reference and adds the default tag, except to `host` (a process task).
 pub fn image(text: &str) -> Result<String> {
     let image = ImageRef::parse(text).with_context(|| format!("invalid image {text:?}"))?;
-    let is_complete = text == "host" || image.tag.or(image.digest).is_some();
+    let needs_no_tag = text == "host" || image.tag.or(image.digest).is_some();
     Ok(format!(
         "{text}{}",
-        if is_complete { "" } else { ":latest" }
+        if needs_no_tag { "" } else { ":latest" }
     ))
 }
 

@@ -28,7 +28,7 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
     };
     let config = match std::fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.with_context(error_context)?,
+        result => result.with_context(error_context)?,
     };
     Ok(find_credentials(&config, server)
         .with_context(error_context)?
@@ -79,6 +79,7 @@ fn run_credential_helper(program: &str, server: &str) -> Result<Option<Value>> {
     }
     ensure!(output.status.success(), "{}", output.status);
     let login: Value = serde_json::from_slice(&output.stdout)?;
+    // This user name is how a credential helper marks the secret as an identity token.
     Ok(Some(if login["Username"] == "<token>" {
         json!({ "identitytoken": login["Secret"] })
     } else {

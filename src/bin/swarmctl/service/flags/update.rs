@@ -118,7 +118,7 @@ impl Overrides {
 fn parse_ratio(text: &str) -> Result<f32, String> {
     match text.parse() {
         Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok(ratio),
-        _ => Err("write a number from 0 to 1, such as 0.25".to_string()),
+        _ => Err("expected a number from 0 to 1, such as 0.25".to_string()),
     }
 }
 
