@@ -1,8 +1,8 @@
 //! The dispatcher's state and background tasks for one leadership term.
 //!
-//! RPCs are accepted only after all nodes are in the registry and those that are not down have been
-//! stored as unknown. When the term ends, all sessions, pending calls, queues and timers end with
-//! it.
+//! RPCs are accepted only after all nodes are in the [`Registry`], and every node that is not down
+//! has the state `UNKNOWN` in the store. When the term ends, so do all sessions, pending calls,
+//! queues and timers.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::counters::Counters;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
     AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, PeriodInUse, RECONNECT_TIME,
-    RECONNECT_TIME_PER_NODE, Settings, extra_grace, heartbeat_period, jittered_period,
+    RECONNECT_TIME_PER_NODE, Settings, grace_from_label, heartbeat_period, jittered_period,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -79,9 +79,9 @@ pub struct ActiveTerm {
     /// Rate limiter shared by all assignment streams.
     pub pacer: Pacer,
     /// Limits concurrent registrations.
-    pub registrations: Arc<Semaphore>,
+    pub registration_permits: Arc<Semaphore>,
     /// Limits the blocking threads that assignment streams use.
-    pub assignment_loads: Arc<Semaphore>,
+    pub assignment_load_permits: Arc<Semaphore>,
     /// Cancelled when the term ends, before teardown.
     pub cancel: CancellationToken,
     /// Tracks streams, registrations and pending calls.
@@ -89,6 +89,7 @@ pub struct ActiveTerm {
     /// No node is marked down before this time.
     pub grace_until: Mutex<Instant>,
     cluster_id: String,
+    /// Wakes `run_timers` when the registry's next deadline has moved earlier.
     reset_timer: Notify,
 }
 
@@ -107,8 +108,8 @@ impl ActiveTerm {
         let writer = Writer::new(term, Arc::clone(&registry), settings.queued_reports_max);
         let active = ActiveTerm {
             store: term.store.clone(),
-            assignment_loads: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
-            registrations: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
+            assignment_load_permits: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
+            registration_permits: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
             settings,
             registry,
@@ -160,11 +161,12 @@ impl ActiveTerm {
     pub async fn wait_for_handlers(&self) {
         self.tracker.close();
         if timeout(STOP_WAIT_MAX, self.tracker.wait()).await.is_err() {
-            let left = self.tracker.len();
-            warn!(left, "timed out waiting for agent RPCs to finish");
+            let remaining = self.tracker.len();
+            warn!(remaining, "timed out waiting for agent RPCs to finish");
         }
     }
 
+    /// Returns the cluster's heartbeat period with new random jitter.
     pub fn jittered_period(&self) -> Duration {
         jittered_period(self.cluster_info.borrow().heartbeat_period)
     }
@@ -174,12 +176,12 @@ impl ActiveTerm {
         Instant::now() + period * GRACE_PERIODS
     }
 
-    /// Returns the time that nodes have to register after they all lost their sessions.
+    /// Returns how long nodes may take to register again after they all lost their sessions.
     fn reconnect_grace(&self) -> Duration {
         let period = self.jittered_period();
-        let nodes = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
+        let node_count = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
         let base = (period * GRACE_PERIODS_AFTER_ELECTION).max(period + RECONNECT_TIME);
-        base + RECONNECT_TIME_PER_NODE * nodes
+        base + RECONNECT_TIME_PER_NODE * node_count
     }
 
     /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
@@ -262,6 +264,7 @@ impl ActiveTerm {
         });
     }
 
+    /// Reloads the cluster and nodes after missed events, and returns a new subscription.
     fn resync(&self) -> anyhow::Result<Subscription> {
         let (loaded, events) = read_and_watch(&self.store, &self.cluster_id);
         let (cluster, nodes) = loaded.context("cannot reload cluster and nodes")?;
@@ -269,7 +272,8 @@ impl ActiveTerm {
             self.set_cluster_info(&cluster);
         }
         let present: HashSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
-        // Read with the registry locked, since a node may have joined after the view above.
+        // A node may have joined and registered since `nodes` was read. Before removing a node
+        // from the registry, look it up in the store again, with the registry locked.
         let exists = |id: &str| {
             present.contains(id) || !matches!(self.store.view(|tx| tx.get::<Node>(id)), Ok(None))
         };
@@ -300,6 +304,7 @@ impl ActiveTerm {
                     ?overslept,
                     "manager was stalled; extending heartbeat deadlines"
                 );
+                // After a longer stall, agents have abandoned their sessions and must reconnect.
                 let deadline = if overslept < AGENT_TIMEOUT {
                     self.heartbeat_deadline(period)
                 } else {
@@ -308,7 +313,7 @@ impl ActiveTerm {
                 self.registry.lock().extend_deadlines(deadline);
             }
             self.handle_deadlines();
-            // If the timer overslept, heartbeats may still be queued, so no node is marked late.
+            // If the timer overslept, heartbeats may have arrived that are not yet processed.
             if overslept < period / 5 {
                 self.mark_late_nodes(&mut period_in_use);
             }
@@ -321,7 +326,8 @@ impl ActiveTerm {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
         let period = period_in_use.update(configured, now);
-        // A node within 1.2 periods of its deadline has been silent for 1.8 of its three periods.
+        // The deadline is three periods after the last heartbeat. If at most 1.2 periods remain,
+        // the node has been silent for at least 1.8.
         let limit = now + period * 6 / 5;
         self.with_registry(|registry| {
             for node_id in registry.mark_late(limit) {
@@ -330,21 +336,21 @@ impl ActiveTerm {
         });
     }
 
-    /// Queues a node state. The caller must hold the registry lock, so that a later registration is
-    /// also written later.
+    /// Queues a write of the node's state. The caller must hold the registry lock: otherwise the
+    /// node could register in between, and this write would overwrite its `READY` state.
     fn queue_node_state(&self, node_id: &Arc<str>, state: NodeState, message: &'static str) {
         let update = NodeUpdate::new(state, message);
         self.writer.update_node(Arc::clone(node_id), update);
     }
 
-    /// Returns the node's extra grace period, capped at the orphaning delay. It is the longest of
-    /// its `heartbeat-grace` label, `RECONNECT_TIME` if the follower that forwards its calls has
-    /// failed, and the time left until `grace_until`.
+    /// Returns how much longer to wait for a node that has reached its deadline: the longest of its
+    /// `heartbeat-grace` label, `RECONNECT_TIME` if the follower that forwards its calls has
+    /// failed, and the time left until `grace_until`. Capped at `orphan_tasks_after`.
     fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
         let now = Instant::now();
         let mut grace = self.grace_until.lock().saturating_duration_since(now);
         if let Ok(Some(node)) = self.store.view(|tx| tx.get::<Node>(node_id)) {
-            grace = grace.max(extra_grace(&node));
+            grace = grace.max(grace_from_label(&node));
         }
         if registry.has_lost_forwarder(node_id, now, self.jittered_period() * GRACE_PERIODS) {
             grace = grace.max(RECONNECT_TIME);
@@ -352,6 +358,8 @@ impl ActiveTerm {
         grace.min(self.settings.orphan_tasks_after)
     }
 
+    /// Grants extra time to the nodes whose deadline has passed, or marks them down, or orphans
+    /// their tasks.
     fn handle_deadlines(&self) {
         let expiries = self.with_registry(|registry| {
             let now = Instant::now();

@@ -6,9 +6,9 @@
 //! message.
 //!
 //! An [`AssignmentSet`] tracks what one stream has sent. It stores fingerprints instead of tasks
-//! and keeps only the latest pending change per object. A secret or config is sent with the first
-//! task that uses it and removed with the last. The values of secrets that come from a driver
-//! plugin are fetched just before sending. Volumes are not sent.
+//! and keeps only the latest pending change per object. A task's *dependencies* are its secrets and
+//! configs. Each is sent with the first task that uses it and removed with the last. The values of
+//! secrets that come from a driver plugin are fetched just before sending. Volumes are not sent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::convert::Infallible;
@@ -55,8 +55,10 @@ enum Kind {
 /// The kind and ID of an object.
 type Key = (Kind, Arc<str>);
 
+/// An update or removal of one object that has not been sent yet.
 enum PendingChange {
-    /// An encoded task. Rate limiting can queue many, and a decoded one takes kilobytes.
+    /// An encoded task. Many can pile up while messages are rate-limited, and a decoded task takes
+    /// kilobytes.
     Task(Vec<u8>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
@@ -85,7 +87,7 @@ struct SentTask {
 #[derive(Default)]
 pub struct AssignmentSet {
     tasks: HashMap<Arc<str>, SentTask>,
-    /// The tasks that use a secret or config.
+    /// For each secret or config, the IDs of the tasks that use it.
     users: HashMap<Key, HashSet<Arc<str>>>,
     pending: BTreeMap<Key, PendingChange>,
     /// Sequence number of the last message.
@@ -105,7 +107,7 @@ impl AssignmentSet {
         }
         let encoded = task.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
-        let live = state <= TaskState::Running as i32;
+        let needs_dependencies = state <= TaskState::Running as i32;
         let (id, sent) = self.tasks.remove_entry(task.id.as_str()).unzip();
         let id = id.unwrap_or_else(|| task.id.as_str().into());
         let is_new = sent.is_none();
@@ -122,11 +124,11 @@ impl AssignmentSet {
             sent.fingerprint = fingerprint;
             let previous = std::mem::replace(&mut sent.dependencies, dependencies(task));
             self.release(&id, &(&previous - &sent.dependencies));
-            if live {
+            if needs_dependencies {
                 self.acquire(&id, &sent.dependencies, source)?;
             }
         }
-        let released = !live && !is_new && self.release(&id, &sent.dependencies);
+        let released = !needs_dependencies && !is_new && self.release(&id, &sent.dependencies);
         self.tasks.insert(id, sent);
         Ok(resend || released)
     }
@@ -148,8 +150,8 @@ impl AssignmentSet {
         source: &impl DependencySource,
     ) -> Result<(), StoreError> {
         let present: HashSet<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
-        let gone = self.tasks.keys().filter(|id| !present.contains(&***id));
-        for id in gone.cloned().collect::<Vec<_>>() {
+        let removed_ids = self.tasks.keys().filter(|id| !present.contains(&***id));
+        for id in removed_ids.cloned().collect::<Vec<_>>() {
             self.remove(&id);
         }
         for task in tasks {
@@ -184,8 +186,8 @@ impl AssignmentSet {
         source: &impl DependencySource,
     ) -> Result<(), StoreError> {
         for key in dependencies {
-            let first = !self.users.contains_key(key);
-            if first && let Some(pending) = fetch(key, source)? {
+            let is_first_user = !self.users.contains_key(key);
+            if is_first_user && let Some(pending) = read_dependency(key, source)? {
                 self.pending.insert(key.clone(), pending);
             }
             let users = self.users.entry(key.clone()).or_default();
@@ -197,8 +199,8 @@ impl AssignmentSet {
     /// Removes a task as a user of its dependencies, and queues the removal of unused ones. Returns
     /// whether a removal was queued.
     ///
-    /// This includes dependencies never sent on this stream: the agent may hold them from an
-    /// earlier stream.
+    /// A removal is queued even for a dependency that was never sent on this stream, because the
+    /// agent may still hold it from an earlier stream.
     fn release(&mut self, task_id: &Arc<str>, dependencies: &BTreeSet<Key>) -> bool {
         let mut released = false;
         for key in dependencies {
@@ -216,7 +218,10 @@ impl AssignmentSet {
     }
 }
 
-fn fetch(key: &Key, source: &impl DependencySource) -> Result<Option<PendingChange>, StoreError> {
+fn read_dependency(
+    key: &Key,
+    source: &impl DependencySource,
+) -> Result<Option<PendingChange>, StoreError> {
     let (kind, id) = key;
     Ok(match kind {
         Kind::Secret => source.secret(id)?.map(PendingChange::Secret),
@@ -246,7 +251,7 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
     keys
 }
 
-/// Hashes the fields of a task that matter to the agent.
+/// Hashes all top-level fields of an encoded task except `meta` and `status`.
 pub fn fingerprint(encoded_task: &[u8]) -> Fingerprint {
     const META_FIELD: u32 = 2;
     const STATUS_FIELD: u32 = 9;
@@ -310,7 +315,7 @@ pub async fn start(
         set,
         driver_secrets: DriverSecrets::default(),
         events,
-        batching: BatchTimer::new(ASSIGNMENT_EVENTS_MAX),
+        batch_timer: BatchTimer::new(ASSIGNMENT_EVENTS_MAX),
         node_id: Arc::clone(&session.node_id),
         active: Arc::clone(active),
     };
@@ -334,7 +339,7 @@ struct AssignmentStream {
     driver_secrets: DriverSecrets,
     /// Changes to the node's tasks.
     events: Subscription,
-    batching: BatchTimer,
+    batch_timer: BatchTimer,
 }
 
 impl AssignmentStream {
@@ -347,13 +352,13 @@ impl AssignmentStream {
         loop {
             tokio::select! {
                 biased;
-                () = self.batching.due() => self.send(feed_sender).await?,
-                batch = self.events.recv() => self.handle(batch, feed_sender).await?,
+                () = self.batch_timer.wait_until_due() => self.send(feed_sender).await?,
+                batch = self.events.recv() => self.handle_events(batch, feed_sender).await?,
             }
         }
     }
 
-    async fn handle(
+    async fn handle_events(
         &mut self,
         batch: Result<EventBatch, RecvError>,
         feed_sender: &FeedSender<AssignmentsMessage>,
@@ -361,15 +366,17 @@ impl AssignmentStream {
         match batch {
             Ok(batch) => {
                 for change in &batch.changes {
-                    if self.apply_change(change)? && self.batching.record_event(&self.active.pacer)
+                    if self.apply_change(change)?
+                        && self.batch_timer.record_event(&self.active.pacer)
                     {
                         self.send(feed_sender).await?;
                     }
                 }
             }
             Err(RecvError::Lagged(_)) => {
-                // Leave the pacer's queue, so that other streams do not wait for the load.
-                self.batching.reset();
+                // Give up this stream's place in the `Pacer`'s queue, so that other streams do not
+                // wait behind it while it reloads.
+                self.batch_timer.reset();
                 let set = std::mem::take(&mut self.set);
                 (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
                 if !self.set.pending.is_empty() {
@@ -395,11 +402,12 @@ impl AssignmentStream {
         }
     }
 
+    /// Sends the pending changes, in several messages if they are too large for one.
     async fn send(
         &mut self,
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
-        self.batching.reset();
+        self.batch_timer.reset();
         let mut message = self.set.take_message()?;
         let drivers = &self.active.settings.secret_drivers;
         let users_of = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
@@ -417,7 +425,7 @@ impl AssignmentStream {
         loop {
             let counters = &self.active.counters;
             counters.assignment_bytes.add(message.encoded_len());
-            // `start` handles a closed receiver.
+            // A dropped receiver is not an error here: `start` detects it and ends the stream.
             if !feed_sender.send(message).await || deferred.is_empty() {
                 return Ok(());
             }
@@ -430,8 +438,9 @@ impl AssignmentStream {
     /// Shrinks a complete set if it is too large for the node's Engine (before 20.10). Keeps only
     /// the tasks that the node has accepted, and returns the other changes, to be sent next.
     ///
-    /// An agent drops everything that a complete set lacks, which can fail a task that is just
-    /// starting. The set is therefore never split for other agents, which accept 2 GiB.
+    /// An agent drops every secret, config and task that a complete set lacks, which can fail a
+    /// task that is just starting. The set is therefore never split for newer agents, which accept
+    /// messages of 2 GiB.
     fn shrink_complete_set(&self, message: &mut AssignmentsMessage) -> Vec<AssignmentChange> {
         let bytes = message.encoded_len();
         if bytes > MESSAGE_BYTES_MAX
@@ -472,7 +481,7 @@ async fn load(
     node_id: &str,
     mut set: AssignmentSet,
 ) -> Result<(AssignmentSet, Subscription), DispatcherError> {
-    let permit = Arc::clone(&active.assignment_loads).acquire_owned();
+    let permit = Arc::clone(&active.assignment_load_permits).acquire_owned();
     let Some(Ok(permit)) = active.cancel.run_until_cancelled(permit).await else {
         return Err(DispatcherError::Stopped);
     };
@@ -493,36 +502,36 @@ fn has_stopped_for_good(task: &Task) -> bool {
     is_completed_job_task(task) || (is_terminal(task) && !is_runnable(task))
 }
 
-/// Returns a node's tasks, but only the newest [`STOPPED_TASKS_BYTES_MAX`] of stopped ones. Keeps
-/// all tasks in `sent`, since removing them would delete their containers and logs.
+/// Returns a node's tasks, omitting the oldest stopped ones beyond [`STOPPED_TASKS_BYTES_MAX`].
+/// Tasks in `sent` are never omitted, since the agent would delete their containers and logs.
 fn tasks_to_assign(
     tx: &ReadTx,
     node_id: String,
     sent: &AssignmentSet,
 ) -> Result<Vec<Arc<Task>>, StoreError> {
     let mut tasks = Vec::new();
-    let mut history = BTreeMap::new();
-    let mut history_bytes = 0;
+    let mut stopped_by_age = BTreeMap::new();
+    let mut stopped_bytes = 0;
     tx.each::<Task>(By::NodeId(node_id), |task| {
         if !has_stopped_for_good(task) {
             tasks.push(Arc::clone(task));
             return;
         }
-        history_bytes += task.encoded_len();
-        history.insert(
+        stopped_bytes += task.encoded_len();
+        stopped_by_age.insert(
             (task.meta().version().index, task.id.clone()),
             Arc::clone(task),
         );
-        while history_bytes > STOPPED_TASKS_BYTES_MAX
-            && let Some((_, oldest)) = history.pop_first()
+        while stopped_bytes > STOPPED_TASKS_BYTES_MAX
+            && let Some((_, oldest)) = stopped_by_age.pop_first()
         {
-            history_bytes -= oldest.encoded_len();
+            stopped_bytes -= oldest.encoded_len();
             if sent.tasks.contains_key(oldest.id.as_str()) {
                 tasks.push(oldest);
             }
         }
     })?;
-    tasks.extend(history.into_values());
+    tasks.extend(stopped_by_age.into_values());
     Ok(tasks)
 }
 
@@ -703,6 +712,7 @@ mod tests {
         format!("{sign}{kind} {id}")
     }
 
+    /// Returns whether a task in `state` needs its secrets and configs.
     fn is_live(state: TaskState) -> bool {
         (TaskState::Assigned..=TaskState::Running).contains(&state)
     }
@@ -736,7 +746,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_with_own_and_shared_dependencies() {
+    fn dependencies_are_sent_and_removed_according_to_task_state() {
         for style in [
             ReferenceStyle::Container,
             ReferenceStyle::References,
@@ -997,7 +1007,7 @@ mod tests {
     #[test]
     fn resync_sends_difference() {
         let mut set = AssignmentSet::default();
-        let kept = plain_task("kept", TaskState::Running);
+        let unchanged = plain_task("unchanged", TaskState::Running);
         let changed = plain_task("changed", TaskState::Running);
         let gone = task(
             "gone",
@@ -1006,15 +1016,15 @@ mod tests {
             &["s1"],
             &[],
         );
-        for task in [&kept, &changed, &gone] {
+        for task in [&unchanged, &changed, &gone] {
             update(&mut set, task);
         }
         take_changes(&mut set);
 
         let mut stopping = changed.clone();
         stopping.desired_state = TaskState::Shutdown as i32;
-        let now: Vec<Arc<Task>> = [
-            with_state(&kept, TaskState::Running),
+        let current: Vec<Arc<Task>> = [
+            with_state(&unchanged, TaskState::Running),
             stopping,
             plain_task("new", TaskState::Assigned),
             plain_task("early", TaskState::Pending),
@@ -1022,15 +1032,15 @@ mod tests {
         .into_iter()
         .map(Arc::new)
         .collect();
-        set.resync(&now, &FakeSource).unwrap();
+        set.resync(&current, &FakeSource).unwrap();
         let expected = ["-secret s1", "+task changed", "-task gone", "+task new"];
         assert_eq!(take_changes(&mut set), expected);
         // A resync without differences queues nothing. Leave out "new": it is `ASSIGNED`, and such
         // tasks are always resent.
-        let settled: Vec<Arc<Task>> = now.iter().take(2).cloned().collect();
+        let without_new: Vec<Arc<Task>> = current.iter().take(2).cloned().collect();
         set.remove("new");
         take_changes(&mut set);
-        set.resync(&settled, &FakeSource).unwrap();
+        set.resync(&without_new, &FakeSource).unwrap();
         assert!(take_changes(&mut set).is_empty());
     }
 

@@ -1,9 +1,9 @@
 //! Batching of stream events, and backpressure on the messages to agents.
 //!
-//! Every message causes status reports, which compete with heartbeats for the runtime. All streams
-//! of a leadership term therefore share one [`Pacer`]. Under light load a message is sent almost
-//! immediately. Under heavy load each stream waits in a queue and accumulates events, so messages
-//! become fewer and larger.
+//! Agents respond to every assignment message with status reports, which compete with heartbeats
+//! for the tokio runtime. All streams of a leadership term therefore share one rate limiter, the
+//! [`Pacer`]. Under light load a message is sent almost immediately. Under heavy load each stream
+//! waits in the pacer's queue and accumulates events, so messages become fewer and larger.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use tokio::time::{sleep, timeout};
 /// Minimum delay, so that simultaneous events share a message.
 const MIN_DELAY: Duration = Duration::from_millis(2);
 
-/// At most this many batches become due per [`PERMIT_HOLD_TIME`]: 500 per second.
+/// Each message takes one of this many permits for at least [`PERMIT_HOLD_TIME`], which allows 500
+/// messages per second.
 const PERMITS: usize = 16;
 const PERMIT_HOLD_TIME: Duration = Duration::from_millis(32);
 
@@ -24,9 +25,9 @@ const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A first-come, first-served rate limiter that slows down when the manager is overloaded.
 ///
-/// Each permit is returned by a tokio task, which waits in the same run queues as requests do. The
-/// rate thus falls as their latency rises, long before heartbeats time out. It also falls while the
-/// store cannot keep up with the status reports.
+/// Each permit is returned by a tokio task, which waits in the same run queues as requests do. When
+/// requests slow down, permits thus return later and the message rate falls, long before heartbeats
+/// time out. The rate also falls while the store cannot keep up with the status reports.
 #[derive(Debug, Clone)]
 pub struct Pacer {
     permits: Arc<Semaphore>,
@@ -41,7 +42,7 @@ impl Pacer {
         }
     }
 
-    /// Waits until a message may be sent. Each other stream may send at most one before it.
+    /// Waits until the caller may send a message. No other stream gets two turns in the meantime.
     async fn wait(mut self) {
         let permit = self.permits.acquire_owned().await;
         tokio::spawn(async move {
@@ -53,11 +54,12 @@ impl Pacer {
     }
 }
 
-/// The number of relevant events since the last message, and the wait before the next one.
+/// A timer that decides when a stream sends the events that it has accumulated, its *batch*.
 pub struct BatchTimer {
     events_max: usize,
     events: usize,
-    /// Stored, so that cancelling [`BatchTimer::due`] keeps the place in the pacer's queue.
+    /// The wait for the pacer, or `None` if the batch is empty. It is stored, so that cancelling
+    /// [`BatchTimer::wait_until_due`] does not lose the stream's place in the pacer's queue.
     wait: Option<BoxFuture<'static, ()>>,
 }
 
@@ -80,8 +82,8 @@ impl BatchTimer {
         self.events >= self.events_max
     }
 
-    /// Waits until the batch is due, and starts a new one. Never completes while it is empty.
-    pub async fn due(&mut self) {
+    /// Waits until the batch is due, and starts a new one. An empty batch is never due.
+    pub async fn wait_until_due(&mut self) {
         match &mut self.wait {
             Some(wait) => wait.await,
             None => std::future::pending().await,
@@ -112,9 +114,9 @@ mod tests {
     async fn due_times(pacer: &Pacer, stall: Duration) -> Vec<Duration> {
         let start = Instant::now();
         let streams = (0..1000).map(|_| async {
-            let mut batching = BatchTimer::new(100);
-            batching.record_event(pacer);
-            batching.due().await;
+            let mut timer = BatchTimer::new(100);
+            timer.record_event(pacer);
+            timer.wait_until_due().await;
             start.elapsed()
         });
         let stall = sleep(2 * MIN_DELAY).then(|()| advance(stall));
@@ -126,16 +128,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn later_events_do_not_delay_batch() {
         let pacer = pacer_without_backlog();
-        let mut batching = BatchTimer::new(100);
+        let mut timer = BatchTimer::new(100);
         for _ in 0..3 {
             let start = Instant::now();
-            assert!(!batching.record_event(&pacer));
+            assert!(!timer.record_event(&pacer));
             sleep(MIN_DELAY / 2).await;
-            assert!(!batching.record_event(&pacer));
-            batching.due().await;
+            assert!(!timer.record_event(&pacer));
+            timer.wait_until_due().await;
             assert_eq!(start.elapsed(), MIN_DELAY);
         }
-        let waited = timeout(Duration::from_secs(3600), batching.due()).await;
+        let waited = timeout(Duration::from_secs(3600), timer.wait_until_due()).await;
         assert!(waited.is_err());
     }
 
@@ -172,13 +174,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_batch_is_due_immediately() {
         let pacer = pacer_without_backlog();
-        let mut batching = BatchTimer::new(3);
-        let mut record_event = || batching.record_event(&pacer);
+        let mut timer = BatchTimer::new(3);
+        let mut record_event = || timer.record_event(&pacer);
         assert_eq!(
             [record_event(), record_event(), record_event()],
             [false, false, true]
         );
-        batching.reset();
-        assert!(!batching.record_event(&pacer));
+        timer.reset();
+        assert!(!timer.record_event(&pacer));
     }
 }

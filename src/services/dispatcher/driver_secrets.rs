@@ -1,8 +1,9 @@
 //! Resolution of driver secrets, whose values come from a plugin, in outgoing assignment messages.
 //!
-//! A reusable value is fetched once per stream and sent under the secret's ID. A task-specific one
-//! is fetched per task, sent as `SECRET.TASK`, and removed once the task no longer uses it. If a
-//! fetch fails, the task is sent without the secret and fails on the node.
+//! The plugin decides whether a value is shared by all tasks. A shared value is fetched once per
+//! stream and sent under the secret's ID. A task-specific one is fetched per task, sent under the
+//! ID `<secret ID>.<task ID>`, and removed once the task no longer uses it. If a fetch fails, the
+//! task is sent without the secret and fails on the node.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -19,19 +20,18 @@ pub struct DriverSecrets(BTreeMap<String, DriverSecret>);
 #[derive(Default)]
 struct DriverSecret {
     spec: SecretSpec,
-    /// Whether a reusable value has been sent.
     shared_value_sent: bool,
     /// Tasks that were sent a value of their own.
     tasks_with_own_value: BTreeSet<String>,
 }
 
 impl DriverSecrets {
-    /// Replaces the valueless driver secrets among `changes` with fetched values. `users` returns
-    /// the IDs of the tasks that use a secret.
+    /// Replaces the driver secrets among `changes`, which are stored without a value, with fetched
+    /// values. `users_of` returns the IDs of the tasks that use a secret.
     pub async fn resolve<'a>(
         &mut self,
         changes: &mut Vec<AssignmentChange>,
-        users: impl Fn(&str) -> Option<&'a HashSet<Arc<str>>>,
+        users_of: impl Fn(&str) -> Option<&'a HashSet<Arc<str>>>,
         drivers: &SecretDrivers,
     ) {
         changes.retain(|change| match item_of(change) {
@@ -47,11 +47,11 @@ impl DriverSecrets {
         });
         let mut resolved = Vec::new();
         for (id, secret) in &mut self.0 {
-            let users = users(id);
-            let uses = |task_id: &str| users.is_some_and(|users| users.contains(task_id));
+            let users = users_of(id);
+            let is_used_by = |task_id: &str| users.is_some_and(|users| users.contains(task_id));
             for task_id in secret
                 .tasks_with_own_value
-                .extract_if(.., |task_id| !uses(task_id))
+                .extract_if(.., |task_id| !is_used_by(task_id))
             {
                 let id = format!("{id}.{task_id}");
                 let removed = Secret {
@@ -66,7 +66,7 @@ impl DriverSecrets {
                 };
                 if secret.shared_value_sent
                     || secret.tasks_with_own_value.contains(&task.id)
-                    || !uses(&task.id)
+                    || !is_used_by(&task.id)
                 {
                     continue;
                 }
@@ -82,7 +82,7 @@ impl DriverSecrets {
                 }
             }
         }
-        self.0.retain(|id, _| users(id).is_some());
+        self.0.retain(|id, _| users_of(id).is_some());
         changes.splice(..0, resolved);
     }
 }

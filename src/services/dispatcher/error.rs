@@ -49,6 +49,7 @@ pub enum DispatcherError {
         bytes: usize,
         bytes_max: usize,
     },
+    /// Holds a description of the write that timed out.
     #[error("timed out writing {0}: the manager is busy; try again")]
     Busy(String),
     #[error("manager addresses are not known yet; try again")]

@@ -4,8 +4,9 @@
 //! the session it receives assignments and reports task statuses. A node that stops sending
 //! heartbeats is marked down, and its tasks are eventually orphaned.
 //!
-//! `rpc` passes calls to the current leadership term (`active`). `registry` tracks sessions and
-//! deadlines, `session` and `assignments` produce the streams, and `writer` batches store writes.
+//! All state belongs to one leadership term ([`Term`], "term" in this directory) and is held by
+//! `active`. `rpc` has the gRPC handlers, `registry` tracks sessions and deadlines, `session` and
+//! `assignments` produce the streams, and `writer` batches store writes.
 //!
 //! Invariants:
 //!
@@ -57,7 +58,8 @@ use error::DispatcherError;
 pub use error::FOREIGN_TASK;
 pub use settings::Settings;
 
-/// The weight of each manager in session messages.
+/// The weight of each manager in session messages. Agents choose a manager at random in proportion
+/// to its weight, so all are equally likely.
 pub const MANAGER_WEIGHT: i64 = 10;
 
 /// The `Dispatcher` gRPC service. Calls fail unless it is running as a [`LeaderService`]. Cheap to
@@ -67,8 +69,9 @@ pub struct Dispatcher {
     settings: Arc<Settings>,
     managers: watch::Receiver<Vec<WeightedPeer>>,
     counters: Arc<Counters>,
+    /// The state of the current term, or `None` while calls are rejected.
     active: Arc<ArcSwapOption<ActiveTerm>>,
-    /// Held for the duration of a leadership term.
+    /// Held for the duration of a term, so that two cannot overlap.
     running: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -114,20 +117,21 @@ impl Dispatcher {
         Some(active.registry.lock().registered_count())
     }
 
-    /// Lets nodes that lose their session reconnect at any time in the next `grace`, without being
-    /// marked down. Applies only to the current leadership term.
+    /// Keeps nodes from being marked down for the next `grace`, so that they have time to reconnect
+    /// to another manager. Applies only to the current term.
     pub(crate) fn expect_reconnects(&self, grace: Duration) {
         if let Ok(active) = self.active() {
             *active.grace_until.lock() = Instant::now() + grace;
         }
     }
 
-    /// Ends a node's session if one of `managers` forwards it, and gives the agent `grace` to
-    /// choose a manager again. Returns true once the node has an open session that avoids them all.
+    /// Ends a node's session if one of `manager_ids` forwards it to this leader, and gives the
+    /// agent `grace` to choose a manager again. Returns true if the node is already connected
+    /// through none of those managers. Callers repeat the call until it does.
     pub(crate) fn move_session_off(
         &self,
         node_id: &str,
-        managers: &[String],
+        manager_ids: &[String],
         grace: Duration,
     ) -> bool {
         let Ok(active) = self.active() else {
@@ -139,7 +143,7 @@ impl Dispatcher {
         }
         let must_move = registry
             .forwarding_manager(node_id)
-            .is_some_and(|id| managers.contains(id));
+            .is_some_and(|id| manager_ids.contains(id));
         if must_move {
             registry.disconnect(node_id, Instant::now() + grace);
         }
@@ -181,6 +185,7 @@ impl Dispatcher {
 
 /// A guard that rejects new calls, cancels pending ones and ends all sessions when dropped.
 struct ServingGuard<'a> {
+    /// The dispatcher's pointer to `active`, through which calls reach it.
     serving: &'a ArcSwapOption<ActiveTerm>,
     active: &'a ActiveTerm,
 }

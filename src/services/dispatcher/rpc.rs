@@ -150,14 +150,15 @@ impl DispatcherApi for Dispatcher {
         let request = request.into_inner();
         let session = active.session(&caller, &request.session_id)?;
         let reports = active.validate_reports(&session.node_id, request.updates)?;
-        let count = reports.len();
+        let report_count = reports.len();
+        // Makes the end of the term wait for this call.
         let _tracked = active.tracker.token();
         tokio::select! {
             biased;
             reason = session.ended() => return Err(reason.error().into()),
             queued = active.writer.report_tasks(reports) => queued?,
         }
-        active.counters.task_reports.add(count);
+        active.counters.task_reports.add(report_count);
         Ok(Response::new(UpdateTaskStatusResponse {}))
     }
 

@@ -1,10 +1,11 @@
 //! Node registration and the `Session` stream.
 //!
-//! A session is returned only after the node is committed as ready. A registration completes even
-//! if the caller disconnects, because every ready node needs a heartbeat deadline.
+//! A session is returned only after the node is committed as ready. A registration runs to
+//! completion even if the caller disconnects. Otherwise the node could be stored as ready without a
+//! heartbeat deadline, and would never be marked down.
 //!
-//! Each message carries the node, the managers, the network keys and the root CA in full. The
-//! manager list is never empty and has only usable addresses, because agents replace their list
+//! Each session message carries the node, the managers, the network keys and the root CA in full.
+//! The manager list is never empty and has only usable addresses, because agents replace their list
 //! with it.
 
 use std::convert::Infallible;
@@ -62,6 +63,8 @@ pub async fn start(
     Ok(feed)
 }
 
+/// Sends session messages until the session ends. When the leadership term ends, the agent first
+/// receives the latest manager list.
 async fn run(
     session: OpenStream,
     mut stream: SessionStream,
@@ -153,7 +156,7 @@ impl SessionStream {
         true
     }
 
-    /// Returns the node as of `batch`. The registry ends the session of a removed node.
+    /// Returns the node as of `batch`. Ignores a removal, upon which the registry ends the session.
     fn latest_node(
         &mut self,
         batch: Result<EventBatch, RecvError>,
@@ -202,9 +205,9 @@ pub struct Registration {
     description: Option<NodeDescription>,
     /// The caller's host, if known.
     host: Option<String>,
-    /// The caller's full address, for the session history.
+    /// The caller's address with its port, or else `host`. Recorded to detect duplicate nodes.
     peer: Option<String>,
-    /// The follower that forwarded the request.
+    /// The node ID of the follower that forwarded the request, if any.
     forwarder: Option<String>,
 }
 
@@ -257,7 +260,7 @@ impl ActiveTerm {
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = registration.node_id.clone();
         let registered = async {
-            let permit = Arc::clone(&self.registrations).acquire_owned().await;
+            let permit = Arc::clone(&self.registration_permits).acquire_owned().await;
             let permit = permit.map_err(|_| DispatcherError::Stopped)?;
             let work = self
                 .tracker
@@ -283,8 +286,9 @@ impl ActiveTerm {
         if self.store.view(|tx| tx.get::<Node>(node_id))?.is_none() {
             return Err(DispatcherError::NodeNotFound);
         }
-        let (request_number, resumes) = self.admit(&registration)?;
-        let update = match self.duplicate_host(&registration).filter(|_| !resumes) {
+        let (request_number, is_resuming) = self.admit(&registration)?;
+        // If two processes share the node's identity, the stored address and description are kept.
+        let update = match self.duplicate_host(&registration).filter(|_| !is_resuming) {
             None => NodeUpdate {
                 addr: registration.host.clone(),
                 description: registration.description.clone(),
@@ -306,7 +310,7 @@ impl ActiveTerm {
             self.registry.lock().remove(node_id);
         }
         written?;
-        let session = self.establish_session(&registration, request_number, resumes)?;
+        let session = self.establish_session(&registration, request_number, is_resuming)?;
         self.counters.registrations.add(1);
         Ok(session)
     }
@@ -317,23 +321,24 @@ impl ActiveTerm {
         self.with_registry(|registry| registry.duplicate_host(&registration.node_id, host))
     }
 
-    /// Admits a request and extends the node's deadline. Returns its sequence number and whether it
-    /// resumes the current session, which is exempt from the rate limit.
+    /// Applies the rate limit to a request and extends the node's deadline. Returns the request's
+    /// sequence number and whether it resumes the current session. A request that does is exempt
+    /// from the rate limit.
     fn admit(&self, registration: &Registration) -> Result<(u64, bool), DispatcherError> {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let period = self.settings.rate_limit_period;
         let node_id = registration.node_id.as_str();
         self.with_registry(|registry| {
             let request_number = registry.next_request_number();
-            let resumes = registry
+            let is_resuming = registry
                 .heartbeat(node_id, &registration.session_id, deadline)
                 .is_ok();
-            if !resumes {
+            if !is_resuming {
                 registry
                     .admit(node_id, Instant::now(), period, deadline)
                     .inspect_err(|_| self.counters.registrations_refused.add(1))?;
             }
-            Ok((request_number, resumes))
+            Ok((request_number, is_resuming))
         })
     }
 
@@ -342,19 +347,21 @@ impl ActiveTerm {
         &self,
         registration: &Registration,
         request_number: u64,
-        resumes: bool,
+        is_resuming: bool,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let node_id = registration.node_id.as_str();
         self.with_registry(|registry| {
-            // Ending the leadership term cleared the registry, so a new session would never end.
+            // The end of the term ends only the sessions that are registered at that moment. A
+            // session created afterwards would never end.
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }
             registry.set_forwarder(node_id, registration.forwarder.clone());
-            if resumes {
+            if is_resuming {
                 match registry.session(node_id, &registration.session_id) {
                     Ok(session) => return Ok(session),
+                    // The session expired during the write, so create a new one.
                     Err(DispatcherError::NotRegistered) => {}
                     Err(error) => return Err(error),
                 }

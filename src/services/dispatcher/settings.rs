@@ -45,19 +45,20 @@ pub const DESCRIPTION_BYTES_MAX: usize = 1024 * 1024;
 
 /// Number of heartbeat periods without a heartbeat after which a node is marked down.
 pub const GRACE_PERIODS: u32 = 3;
-/// The same for a node that has not registered since leadership changed.
+/// Replaces [`GRACE_PERIODS`] for a node that has not registered since leadership changed.
 pub const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
 
 /// Registrations allowed per node within [`Settings::rate_limit_period`].
 pub const RATE_LIMIT_COUNT: u32 = 3;
 
-/// Number of relevant events that triggers an immediate assignment message.
+/// Number of unsent task changes at which a stream sends its next message without further delay.
 pub const ASSIGNMENT_EVENTS_MAX: usize = 100;
 
 /// Dispatcher settings. Defaults follow SwarmKit where it has an equivalent.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Time without a registration after which a node's count resets. Zero disables the limit.
+    /// A node's count towards [`RATE_LIMIT_COUNT`] resets after this long without a registration.
+    /// Zero disables the limit.
     pub rate_limit_period: Duration,
     /// Time after which a down node's tasks are orphaned.
     pub orphan_tasks_after: Duration,
@@ -89,7 +90,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
 }
 
 /// Returns the duration in the node's [`HEARTBEAT_GRACE_LABEL`], or zero.
-pub fn extra_grace(node: &Node) -> Duration {
+pub fn grace_from_label(node: &Node) -> Duration {
     let annotations = node.spec().annotations.as_ref();
     time::duration_label(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }

@@ -30,7 +30,7 @@ pub fn start(
     };
     // Subscribing before reading ensures that no change is missed.
     let events = stream.watch();
-    let first = stream.read()?;
+    let first = stream.next_message()?;
     let (feed_sender, feed) = feed();
     active.tracker.spawn(async move {
         let error = tokio::select! {
@@ -57,8 +57,8 @@ impl TaskStream {
         self.active.store.watch(&[interest])
     }
 
-    /// Reads the node's assigned tasks and records them as sent.
-    fn read(&mut self) -> Result<TasksMessage, DispatcherError> {
+    /// Builds a message with the node's assigned tasks, and records them as sent.
+    fn next_message(&mut self) -> Result<TasksMessage, DispatcherError> {
         let by_node = By::NodeId(self.node_id.to_string());
         let mut tasks = self.active.store.view(|tx| tx.find::<Task>(by_node))?;
         tasks.retain(|task| task.status().state >= TaskState::Assigned as i32);
@@ -77,16 +77,16 @@ impl TaskStream {
         mut events: Subscription,
         feed_sender: &FeedSender<TasksMessage>,
     ) -> Result<Infallible, DispatcherError> {
-        let mut batching = BatchTimer::new(ASSIGNMENT_EVENTS_MAX);
-        // `start` handles a closed receiver.
+        let mut batch_timer = BatchTimer::new(ASSIGNMENT_EVENTS_MAX);
+        // A dropped receiver is not an error here: `start` detects it and ends the stream.
         feed_sender.send(first).await;
         loop {
-            let due = tokio::select! {
+            let should_send = tokio::select! {
                 biased;
-                () = batching.due() => true,
+                () = batch_timer.wait_until_due() => true,
                 batch = events.recv() => match batch {
                     Ok(batch) => batch.changes.iter().any(|change| {
-                        self.is_relevant(change) && batching.record_event(&self.active.pacer)
+                        self.is_relevant(change) && batch_timer.record_event(&self.active.pacer)
                     }),
                     Err(RecvError::Lagged(_)) => {
                         events = self.watch();
@@ -95,9 +95,9 @@ impl TaskStream {
                     Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
                 },
             };
-            if due {
-                batching.reset();
-                feed_sender.send(self.read()?).await;
+            if should_send {
+                batch_timer.reset();
+                feed_sender.send(self.next_message()?).await;
             }
         }
     }
@@ -112,7 +112,8 @@ impl TaskStream {
         if !is_on_node || state < TaskState::Assigned as i32 {
             return sent.is_some();
         }
-        // Fingerprints omit the status, as the agent reports it. `ASSIGNED` is set by the manager.
+        // Fingerprints omit the status, because agents do not need the changes that they reported
+        // themselves. `ASSIGNED` is the exception: the scheduler sets it.
         sent != Some(&fingerprint(&task.encode_to_vec())) || state == TaskState::Assigned as i32
     }
 }

@@ -27,13 +27,15 @@ use crate::api::types::{Task, TaskState};
 use crate::services::leader::Term;
 use crate::storage::{By, ProposeError, Store, StoreError};
 
+/// Maximum time between the end of one flush and the start of the next, if writes are queued.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Number of queued task or node writes that triggers an immediate flush.
 const BATCH_WRITES_MAX: usize = 10_000;
 /// Size of the queued status reports above which callers wait.
 const QUEUED_BYTES_MAX: usize = 64 * 1024 * 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Maximum number of task reports that a node update waits for: four log entries.
+/// Task reports are written in chunks of this many (four raft entries). Node updates are written
+/// between the chunks, so that registrations do not wait for a large flush.
 const REPORTS_PER_CHUNK: usize = 800;
 
 #[derive(Default)]
@@ -64,7 +66,8 @@ impl WriteQueue {
         self.tasks.insert(report.task_id.clone(), report);
     }
 
-    /// Requeues a failed write. Anything queued since wins, unless it has an earlier task state.
+    /// Requeues a failed write. A write to the same object that was queued in the meantime takes
+    /// precedence, unless it would move a task to an earlier state.
     fn requeue(&mut self, write: Write) {
         match write {
             Write::Node(node_id, older) => {
@@ -96,6 +99,7 @@ pub struct Writer {
     registry: Arc<Mutex<Registry>>,
     queued: Mutex<WriteQueue>,
     flush_needed: Notify,
+    /// Notified when a flush has emptied the queue.
     drained: Notify,
     /// True while a full batch is waiting to be written.
     backlogged: watch::Sender<bool>,
@@ -171,8 +175,8 @@ impl Writer {
         }
     }
 
-    /// Lets `change` modify the queue, and wakes the flush loop if the queue became non-empty or now
-    /// holds a full batch.
+    /// Lets `change` modify the queue, and wakes the flush loop if the queue became non-empty or
+    /// now holds a full batch.
     fn with_queue<R>(&self, change: impl FnOnce(&mut WriteQueue) -> R) -> R {
         let mut queued = self.queued.lock();
         let (was_empty, was_full) = (queued.is_empty(), queued.has_full_batch());
@@ -214,19 +218,19 @@ impl Writer {
         }
     }
 
-    /// Waits until the queue holds a full batch, or is non-empty and `due` has passed.
-    async fn wait_for_batch(&self, due: Instant) {
+    /// Waits until the queue holds a full batch, or is non-empty and `next_flush` has passed.
+    async fn wait_for_batch(&self, next_flush: Instant) {
         loop {
             let (empty, full) = {
                 let queued = self.queued.lock();
                 (queued.is_empty(), queued.has_full_batch())
             };
-            if full || (!empty && Instant::now() >= due) {
+            if full || (!empty && Instant::now() >= next_flush) {
                 return;
             }
             tokio::select! {
                 () = self.flush_needed.notified() => {}
-                () = tokio::time::sleep_until(due), if !empty => {}
+                () = tokio::time::sleep_until(next_flush), if !empty => {}
             }
         }
     }

@@ -42,7 +42,7 @@ pub struct NodeUpdate {
     pub addr: Option<String>,
     /// `None` keeps the stored description.
     pub description: Option<NodeDescription>,
-    /// Notified after the write. At most one per pending registration.
+    /// Callers to notify after the commit. Each pending registration adds one, which bounds them.
     pub waiters: Vec<oneshot::Sender<Result<(), DispatcherError>>>,
 }
 
@@ -60,7 +60,7 @@ impl NodeUpdate {
         NodeUpdate::new(NodeState::Ready, "")
     }
 
-    /// Merges two updates. Fields set in `newer` win; waiters of both are kept unless closed.
+    /// Merges two updates. Fields set in `newer` win. Keeps the waiters of both that still listen.
     pub fn merge(older: NodeUpdate, mut newer: NodeUpdate) -> NodeUpdate {
         newer.addr = newer.addr.or(older.addr);
         newer.description = newer.description.or(older.description);
@@ -186,7 +186,8 @@ pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>
     Some(task)
 }
 
-/// Returns the task in state `ORPHANED`, or `None` if it is not active on the node.
+/// Returns the task in state `ORPHANED`, or `None` unless it is on the node and between `ASSIGNED`
+/// and `RUNNING`.
 pub fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
     let active =
         (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&task.status().state);

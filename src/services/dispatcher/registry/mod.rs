@@ -3,6 +3,11 @@
 //! The registry does no I/O: callers pass in the deadlines and perform the writes that it returns.
 //! Each node has at most one deadline, and one timer serves them all. Replacing a session replaces
 //! its deadline, so an old deadline cannot expire a new session.
+//!
+//! A node registers in two steps: [`Registry::admit`] before it is stored as ready, and
+//! [`Registry::register`] afterwards. A node that misses a heartbeat is *late*, which is stored as
+//! `DISCONNECTED`. At its deadline it may be granted one *extra grace period*. Then it is *down*,
+//! and its next deadline is the time at which its tasks are orphaned.
 
 pub mod duplicate_node;
 pub mod session;
@@ -44,18 +49,19 @@ enum Presence {
     Orphaned,
 }
 
+/// The state of one node.
 #[derive(Default)]
 struct Entry {
     node_id: Arc<str>,
     presence: Presence,
     deadline: Option<Instant>,
-    /// Whether a missed heartbeat has been reported.
-    late: bool,
+    /// Whether the node has been marked late since its last heartbeat.
+    is_late: bool,
     /// Whether the extra grace period has been granted since the last heartbeat.
     grace_granted: bool,
     /// Sequence number of this node's latest `Session` call that was granted a session.
     latest_request: u64,
-    /// The follower through which the node last registered.
+    /// The node ID of the follower through which the node last registered, if any.
     forwarder: Option<String>,
     /// Registrations that count towards the rate limit.
     recent_registrations: u32,
@@ -82,7 +88,7 @@ impl Entry {
 
     fn set_presence(&mut self, presence: Presence) {
         self.presence = presence;
-        (self.late, self.grace_granted) = (false, false);
+        (self.is_late, self.grace_granted) = (false, false);
     }
 
     fn end_session(&mut self, reason: EndReason) {
@@ -107,7 +113,7 @@ fn ensure_entry<'a>(entries: &'a mut HashMap<Arc<str>, Entry>, node_id: &str) ->
 #[derive(Default)]
 struct Deadlines {
     queue: BTreeSet<(Instant, Arc<str>)>,
-    /// Whether the timer must be reset.
+    /// Whether the first deadline has moved earlier, so that the caller's timer must be reset.
     moved_earlier: bool,
 }
 
@@ -131,9 +137,9 @@ impl Deadlines {
     }
 
     /// Returns the nodes whose deadline is `limit` or earlier.
-    fn due(&self, limit: Instant) -> Vec<Arc<str>> {
-        let due = self.queue.iter().take_while(|(at, _)| *at <= limit);
-        due.map(|(_, node_id)| Arc::clone(node_id)).collect()
+    fn nodes_due_by(&self, limit: Instant) -> Vec<Arc<str>> {
+        let entries = self.queue.iter().take_while(|(at, _)| *at <= limit);
+        entries.map(|(_, node_id)| Arc::clone(node_id)).collect()
     }
 }
 
@@ -182,23 +188,25 @@ impl Registry {
         duplicate_node::duplicate_host(&entry.history, host, crate::api::time::system_now())
     }
 
+    /// Assigns a sequence number to a `Session` call, for [`Registry::record_request_if_latest`].
     pub fn next_request_number(&mut self) -> u64 {
         self.last_request_number += 1;
         self.last_request_number
     }
 
-    /// Fails if a later request of the node already received a session. The node has abandoned this
-    /// request, and completing it would end the session in use.
+    /// Records that the `Session` call numbered `request` is about to receive a session. Fails if a
+    /// later call of the node already has one: the node has then abandoned this call, and
+    /// completing it would end the session in use.
     pub fn record_request_if_latest(
         &mut self,
         node_id: &str,
         request: u64,
     ) -> Result<(), DispatcherError> {
         let entry = ensure_entry(&mut self.entries, node_id);
-        if entry.latest_request > request {
+        if entry.is_latest_request > request {
             return Err(DispatcherError::SessionInvalid);
         }
-        entry.latest_request = request;
+        entry.is_latest_request = request;
         Ok(())
     }
 
@@ -224,7 +232,7 @@ impl Registry {
             entry.last_admitted_at = Some(now);
         }
         // The registration will mark the node ready.
-        entry.late = false;
+        entry.is_late = false;
         if entry.is_down() {
             entry.set_presence(Presence::Registering);
             self.deadlines.set(entry, None);
@@ -265,20 +273,20 @@ impl Registry {
         let entry = entry.ok_or(DispatcherError::NotRegistered)?;
         self.deadlines.set(entry, Some(deadline));
         entry.grace_granted = false;
-        Ok(std::mem::take(&mut entry.late).then(|| Arc::clone(&entry.node_id)))
+        Ok(std::mem::take(&mut entry.is_late).then(|| Arc::clone(&entry.node_id)))
     }
 
     /// Marks registered nodes that expire by `deadline` as late. Returns the newly marked ones.
     pub fn mark_late(&mut self, deadline: Instant) -> Vec<Arc<str>> {
-        let mut late = Vec::new();
-        for node_id in self.deadlines.due(deadline) {
+        let mut newly_late = Vec::new();
+        for node_id in self.deadlines.nodes_due_by(deadline) {
             let entry = ensure_entry(&mut self.entries, &node_id);
-            if entry.session().is_some() && !entry.late {
-                entry.late = true;
-                late.push(node_id);
+            if entry.session().is_some() && !entry.is_late {
+                entry.is_late = true;
+                newly_late.push(node_id);
             }
         }
-        late
+        newly_late
     }
 
     /// Replaces the node's session. Also returns whether the node became late or down after it was
@@ -291,7 +299,7 @@ impl Registry {
     ) -> (Arc<LiveSession>, bool) {
         let entry = ensure_entry(&mut self.entries, node_id);
         let session = Arc::new(LiveSession::new(Arc::clone(&entry.node_id)));
-        let was_late_or_down = entry.late || entry.is_down();
+        let was_late_or_down = entry.is_late || entry.is_down();
         entry.end_session(EndReason::Replaced);
         entry.set_presence(Presence::Registered(Arc::clone(&session)));
         self.deadlines.set(entry, Some(deadline));
@@ -323,19 +331,19 @@ impl Registry {
             let reconnected = forwarder
                 .last_admitted_at
                 .is_some_and(|at| now < at + window);
-            forwarder.late || !forwarder.is_connected() || reconnected
+            forwarder.is_late || !forwarder.is_connected() || reconnected
         })
     }
 
-    /// Grants expiring nodes their extra grace period, once per outage. Marks the nodes with a
-    /// non-zero grace period as late and returns them.
+    /// Postpones each deadline that has passed by the node's `extra_grace`, at most once between
+    /// two heartbeats. Marks the nodes whose deadline was postponed as late and returns them.
     pub fn grant_extra_grace(
         &mut self,
         now: Instant,
         extra_grace: impl Fn(&Registry, &str) -> Duration,
     ) -> Vec<Arc<str>> {
-        let mut grace_granted = Vec::new();
-        for node_id in self.deadlines.due(now) {
+        let mut postponed_nodes = Vec::new();
+        for node_id in self.deadlines.nodes_due_by(now) {
             let entry = ensure_entry(&mut self.entries, &node_id);
             let awaits_heartbeat =
                 matches!(entry.presence, Presence::Registered(_) | Presence::Unknown);
@@ -346,19 +354,19 @@ impl Registry {
             if !grace.is_zero()
                 && let Some(entry) = self.entries.get_mut(&node_id)
             {
-                (entry.grace_granted, entry.late) = (true, true);
+                (entry.grace_granted, entry.is_late) = (true, true);
                 self.deadlines.set(entry, Some(now + grace));
-                grace_granted.push(node_id);
+                postponed_nodes.push(node_id);
             }
         }
-        grace_granted
+        postponed_nodes
     }
 
     /// Processes all deadlines up to `now`. The tasks of an expired node are due for orphaning
-    /// `down_period` later.
-    pub fn expire(&mut self, now: Instant, down_period: Duration) -> Vec<Expiry> {
+    /// `orphan_after` later.
+    pub fn expire(&mut self, now: Instant, orphan_after: Duration) -> Vec<Expiry> {
         let mut expiries = Vec::new();
-        for node_id in self.deadlines.due(now) {
+        for node_id in self.deadlines.nodes_due_by(now) {
             let entry = ensure_entry(&mut self.entries, &node_id);
             self.deadlines.set(entry, None);
             let message = match entry.presence {
@@ -374,7 +382,7 @@ impl Registry {
             entry.set_presence(Presence::Down);
             // Going down resets the rate limit.
             entry.last_admitted_at = None;
-            self.deadlines.set(entry, Some(now + down_period));
+            self.deadlines.set(entry, Some(now + orphan_after));
             expiries.push(Expiry::HeartbeatTimeout { node_id, message });
         }
         expiries
@@ -482,8 +490,10 @@ pub(super) mod tests {
         }
     }
 
+    /// Rate limit periods.
     const LIMIT: Duration = Duration::from_secs(8);
     const NO_LIMIT: Duration = Duration::ZERO;
+    /// Time from a heartbeat to the node's deadline.
     const GRACE: Duration = Duration::from_secs(15);
     const DAY: Duration = Duration::from_secs(86_400);
 
@@ -684,16 +694,16 @@ pub(super) mod tests {
     async fn removal_ends_session_and_deadline() {
         let mut registry = Registry::default();
         let now = Instant::now();
-        let kept = register(&mut registry, "n1", now, LIMIT).unwrap();
-        let gone = register(&mut registry, "n2", now, LIMIT).unwrap();
-        let also_gone = register(&mut registry, "n3", now, LIMIT).unwrap();
+        let retained = register(&mut registry, "n1", now, LIMIT).unwrap();
+        let removed = register(&mut registry, "n2", now, LIMIT).unwrap();
+        let not_retained = register(&mut registry, "n3", now, LIMIT).unwrap();
         registry.remove("n2");
         registry.retain(|node_id| node_id == "n1");
-        assert_eq!(gone.ended().await, EndReason::Removed);
-        assert_eq!(also_gone.ended().await, EndReason::Removed);
-        assert!(registry.session("n1", &kept.id).is_ok());
+        assert_eq!(removed.ended().await, EndReason::Removed);
+        assert_eq!(not_retained.ended().await, EndReason::Removed);
+        assert!(registry.session("n1", &retained.id).is_ok());
         assert_eq!(
-            error_text(registry.session("n2", &gone.id)),
+            error_text(registry.session("n2", &removed.id)),
             "node not registered"
         );
         assert_eq!(registry.deadlines.queue.len(), 1);

@@ -42,7 +42,7 @@ pub struct LiveSession {
     /// 25 random characters, kept only in memory.
     pub id: String,
     ended: SetOnce<EndReason>,
-    streams: AtomicUsize,
+    open_streams: AtomicUsize,
 }
 
 impl LiveSession {
@@ -51,7 +51,7 @@ impl LiveSession {
             node_id,
             id: ids::new_id(),
             ended: SetOnce::new(),
-            streams: AtomicUsize::new(0),
+            open_streams: AtomicUsize::new(0),
         }
     }
 
@@ -65,12 +65,12 @@ impl LiveSession {
     }
 
     pub fn has_streams(&self) -> bool {
-        self.streams.load(Ordering::Relaxed) > 0
+        self.open_streams.load(Ordering::Relaxed) > 0
     }
 
     /// Reserves a stream. Fails if [`STREAMS_MAX`] are already open.
     pub fn open_stream(self: &Arc<LiveSession>) -> Result<OpenStream, DispatcherError> {
-        let open = self.streams.fetch_add(1, Ordering::Relaxed);
+        let open = self.open_streams.fetch_add(1, Ordering::Relaxed);
         // On failure, dropping this undoes the increment.
         let stream = OpenStream(Arc::clone(self));
         if open >= STREAMS_MAX {
@@ -96,7 +96,7 @@ impl std::ops::Deref for OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.0.streams.fetch_sub(1, Ordering::Relaxed);
+        self.0.open_streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -105,6 +105,6 @@ impl Drop for OpenStream {
 pub struct SessionRecord {
     /// The node's remote address, if known.
     pub peer: Option<String>,
-    /// When and why the session ended.
+    /// When and why the session ended, or `None` if it is the current one.
     pub ended: Option<(SystemTime, EndReason)>,
 }

@@ -145,6 +145,7 @@ async fn large_set_reaches_an_old_engine_in_small_messages() {
             description.engine.get_or_insert_default().engine_version = "18.06.1-ce".into();
         })
         .await;
+    // Twelve configs of 900 kB, far more than fits in one message.
     let mut container = ContainerSpec::default();
     let mut expected = Vec::new();
     for config_id in (0..12).map(|number| format!("c{number:02}")) {

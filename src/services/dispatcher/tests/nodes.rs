@@ -11,6 +11,7 @@ const UNKNOWN_MESSAGE: &str =
     r#"Node moved to "unknown" state due to leadership change in cluster"#;
 const UNKNOWN_TIMEOUT_MESSAGE: &str = r#"heartbeat failure for node in "unknown" state"#;
 
+/// Returns a config with a heartbeat period of 100 ms.
 fn short_period() -> Option<DispatcherConfig> {
     Some(DispatcherConfig {
         heartbeat_period: Some(prost_types::Duration {
@@ -126,6 +127,7 @@ async fn grace_label_delays_down_state_on_every_outage() {
             labels.insert(HEARTBEAT_GRACE_LABEL.to_owned(), "2m".to_owned());
         })
         .await;
+    // 90 s of silence exceeds the normal timeout, but not the label's two extra minutes.
     for _ in 0..2 {
         let (_, _with_grace) = harness.register("with-grace").await;
         let (_, _plain) = harness.register("plain").await;
@@ -337,7 +339,7 @@ async fn returning_node_keeps_tasks() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_change_does_not_restart_the_orphaning_delay() {
-    // Without a proposer, the store preserves timestamps.
+    // A store without a proposer keeps the `updated_at` set below instead of overwriting it.
     let mut harness =
         Harness::with_store(TestStore::without_proposer(), Settings::default(), &[]).await;
     let mut down = node("n1", NodeState::Down);

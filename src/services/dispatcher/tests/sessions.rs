@@ -206,6 +206,7 @@ async fn first_message_is_complete() {
         message.network_bootstrap_keys,
         cluster.network_bootstrap_keys
     );
+    // Three keys each for gossip and IPsec.
     assert_eq!(message.network_bootstrap_keys.len(), 6);
 }
 

@@ -7,7 +7,7 @@ use crate::storage::ProposeError;
 
 const NODES: &[(&str, NodeState)] = &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)];
 
-/// Sleeps for longer than the write interval.
+/// Sleeps for longer than the writer's maximum batching delay of 100 ms.
 async fn wait_for_flush() {
     tokio::time::sleep(millis(250)).await;
 }
@@ -248,7 +248,7 @@ async fn oversized_task_does_not_block_others() {
         harness.create(task(id, "n1", TaskState::Assigned)).await;
     }
     let (session_id, _feed) = harness.register("n1").await;
-    // The status is valid on its own, but makes the task too large for a log entry.
+    // The status is valid on its own, but takes the task beyond the 1.5 MiB of a log entry.
     let mut oversized = update("large", TaskState::Running);
     oversized.status.as_mut().unwrap().err = "x".repeat(200_000);
     let updates = vec![
