@@ -24,6 +24,7 @@ const HANDSHAKES_MAX: usize = 1024;
 const AUTHENTICATED_MAX: usize = 65_536;
 /// Maximum open connections without a certificate. A joining node needs one briefly.
 const ANONYMOUS_MAX: usize = 4096;
+/// Maximum connections that have completed their handshake and wait to be served.
 const ESTABLISHED_QUEUE_CAPACITY: usize = 64;
 /// Delay after a failed accept, for example when out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -44,8 +45,10 @@ struct Acceptor {
     security: Arc<SecurityConfig>,
     /// Closes every connection when cancelled.
     close_all: CancellationToken,
-    /// Limits one IP address to a share of the handshakes. Its further connections are closed.
+    /// Limits one IP address to a share of the concurrent handshakes. Further connections from that
+    /// address are closed.
     handshakes_by_address: Arc<Quota>,
+    /// Limits on open connections, by whether the client is authenticated.
     authenticated: Arc<Quota>,
     anonymous: Arc<Quota>,
     established: mpsc::Sender<Accepted>,
@@ -85,11 +88,11 @@ async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
                 // A dual-stack listener reports IPv4 clients as `::ffff:a.b.c.d`.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 let handshake = acceptor.clone().handshake_remote(stream, address);
-                acceptor.spawn(handshake, permit, address.to_string());
+                acceptor.spawn_handshake(handshake, permit, address.to_string());
             }),
             Listener::Control(socket) => socket.accept().await.map(|stream| {
                 let handshake = acceptor.clone().handshake_control(stream);
-                acceptor.spawn(handshake, permit, "the control socket".to_owned());
+                acceptor.spawn_handshake(handshake, permit, "the control socket".to_owned());
             }),
         };
         if let Err(error) = accepted {
@@ -101,7 +104,7 @@ async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
 
 impl Acceptor {
     /// Runs a handshake with a timeout, and queues the connection if it succeeds.
-    fn spawn(
+    fn spawn_handshake(
         &self,
         handshake: impl Future<Output = io::Result<Accepted>> + Send + 'static,
         permit: OwnedSemaphorePermit,
@@ -128,7 +131,7 @@ impl Acceptor {
         address: SocketAddr,
     ) -> io::Result<Accepted> {
         let holder = Holder::Address(address.ip());
-        let _handshake = acquire(&self.handshakes_by_address, Some(holder))?;
+        let _handshake_permit = acquire(&self.handshakes_by_address, Some(holder))?;
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         let tls = TlsAcceptor::from(self.security.server_config());

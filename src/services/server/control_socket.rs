@@ -74,13 +74,13 @@ impl ControlSocket {
         let staging = staging_dir.path().join("s");
         check_length(path, &staging)?;
         let listener = UnixListener::bind(&staging).map_err(io_error("bind"))?;
-        let prepared = restrict_access(&staging, group)
+        let file_id = restrict_access(&staging, group)
             .and_then(|()| std::fs::symlink_metadata(&staging))
             .and_then(|metadata| {
                 std::fs::rename(&staging, path).map(|()| (metadata.dev(), metadata.ino()))
             });
         Ok(ControlSocket {
-            file_id: prepared.map_err(io_error("rename"))?,
+            file_id: file_id.map_err(io_error("rename"))?,
             listener,
             path: path.to_owned(),
         })
@@ -98,9 +98,9 @@ impl ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        let ours = std::fs::symlink_metadata(&self.path)
+        let is_our_file = std::fs::symlink_metadata(&self.path)
             .is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.file_id);
-        if ours {
+        if is_our_file {
             // Best effort: the next start detects a stale socket.
             let _ = std::fs::remove_file(&self.path);
         }

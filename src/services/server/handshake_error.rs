@@ -1,8 +1,8 @@
 //! Reporting of TLS handshakes that fail certificate verification.
 //!
 //! A node with a wrong clock or from another cluster logs the error itself. The manager reports it
-//! too, so that it is visible from the cluster. Any client can trigger such failures, so all are
-//! counted but logging is rate-limited.
+//! too, so that operators can see it without access to that node. Any client can trigger such
+//! failures, so all are counted but logging is rate-limited.
 
 use std::io;
 use std::sync::LazyLock;

@@ -5,9 +5,10 @@
 //! for it, so a check must never block.
 //!
 //! A component can hang while raft heartbeats continue, so no election would replace the leader.
-//! The raft thread watches the applier and [`Liveness`] watches the store's writer lock; both
-//! transfer leadership on a stall. After a leader service fails, the manager is unhealthy until the
-//! next leadership term may start.
+//! Two are watched: the raft thread watches the apply thread, and [`Liveness`] watches the lock
+//! that serializes store transactions (the *writer lock*). Both transfer leadership on a stall. A
+//! manager is also unhealthy from the failure of one of the leader's services until it may start
+//! them again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -117,6 +118,7 @@ impl Liveness {
         liveness
     }
 
+    /// Returns the components that are currently unhealthy.
     pub fn unhealthy(&self) -> Vec<Unhealthy> {
         let apply = self.raft.status().wedged.then(|| Unhealthy {
             component: "apply",

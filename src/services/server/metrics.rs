@@ -88,6 +88,7 @@ struct Call {
 }
 
 impl Call {
+    /// Records the gRPC status code, if `headers` has one.
     fn read_status(&mut self, headers: &HeaderMap) {
         if let Some(code) = headers.get("grpc-status") {
             self.code = Code::from_bytes(code.as_bytes());
@@ -131,7 +132,9 @@ impl Drop for Call {
 struct MessageCounter {
     /// Bytes read so far of the current five-byte prefix.
     prefix_bytes: u8,
+    /// The last four prefix bytes read: the message length, once the prefix is complete.
     length: u32,
+    /// Bytes of the current message that have not arrived yet.
     payload_left: usize,
 }
 
@@ -146,7 +149,6 @@ impl MessageCounter {
                 return messages;
             };
             data = rest;
-            // `length` keeps the last four bytes, so the leading flag byte drops out.
             self.length = (self.length << 8) | u32::from(*byte);
             self.prefix_bytes = (self.prefix_bytes + 1) % 5;
             if self.prefix_bytes == 0 {

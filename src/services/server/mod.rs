@@ -125,7 +125,8 @@ impl Listener {
         }
     }
 
-    /// Duplicates a remote listener. Each connection is accepted by one of the two.
+    /// Returns a second handle to a remote listener's socket. Each connection is accepted by only
+    /// one of the two handles.
     pub(crate) fn duplicate(&self) -> Result<Listener, ServeError> {
         let Listener::Remote(listener) = self else {
             return Err(io::Error::from(io::ErrorKind::Unsupported).into());
@@ -145,7 +146,7 @@ impl Listener {
     }
 }
 
-/// Stops a server, aborting it after `timeout`.
+/// Stops the task that runs [`serve`], aborting it after `timeout`.
 pub async fn shutdown(serving: JoinHandle<()>, stop: &CancellationToken, timeout: Duration) {
     stop.cancel();
     let abort = serving.abort_handle();

@@ -1,9 +1,11 @@
 //! Shared resource limits with a per-caller cap.
 //!
 //! No caller may hold more than a quarter of a quota, so a faulty or compromised node cannot lock
-//! out the others. Managers are capped too, because a removed manager still has its certificate. A
-//! follower that forwards for many nodes stays below its cap, because it sends only fully received
-//! requests, which hold a permit briefly. The control socket has no per-caller cap.
+//! out the others. Managers are capped too, because a removed manager still has its certificate.
+//!
+//! A follower that forwards for many nodes counts as one caller on the leader. It stays below its
+//! cap, because it forwards a request only after receiving all of it, so the leader holds the
+//! permit only briefly. The control socket has no per-caller cap.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -69,7 +71,8 @@ impl Quota {
         })
     }
 
-    /// Acquires `amount` for `holder`, or returns `None` if that would exceed a limit.
+    /// Acquires `amount` for `holder`, or returns `None` if that would exceed a limit. Without a
+    /// holder, only the total is limited.
     pub fn try_acquire(self: &Arc<Quota>, holder: Option<Holder>, amount: usize) -> Option<Permit> {
         let mut permit = Permit {
             quota: self.clone(),

@@ -2,8 +2,9 @@
 //!
 //! tonic keeps one buffer per stream, of at least 8 KiB and as large as the largest message sent.
 //! Every node has three streams open for days, and one assignment set can be megabytes, so those
-//! streams bypass the generated server and free each message once it is written. Paged lists also
-//! bypass it: they send several messages, but their methods are declared as unary.
+//! streams bypass tonic's generated server and free each message once it is written. Paged `List*`
+//! responses bypass it for another reason: they consist of several messages, but their methods are
+//! declared as unary.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -69,7 +70,8 @@ fn respond<T: Message + 'static>(
     response: Response<impl Stream<Item = Result<T, Status>> + Send + 'static>,
 ) -> http::Response<Body> {
     let (metadata, messages, _) = response.into_parts();
-    // The first `Err` becomes the trailers and ends the body, so success is sent as an `Err` too.
+    // The first `Err(status)` becomes the trailers, which end the body. A stream that ends without
+    // an error also needs trailers, so an `Err` with status `OK` is appended.
     let frames = messages
         .map(|message| encode(&message?))
         .chain(stream::once(ready(Err(Status::ok("")))))

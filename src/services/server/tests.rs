@@ -99,8 +99,8 @@ fn serve_on(listener: Listener, address: String) -> TestServer {
     let routes =
         Routes::new(HealthServer::new(recorder.clone())).add_service(CaServer::new(recorder));
     let stop = CancellationToken::new();
-    let removed = |node_id: &str| Ok(node_id == "removed");
-    let authorizer = Arc::new(Authorizer::new(manager.security.clone(), removed));
+    let is_removed = |node_id: &str| Ok(node_id == "removed");
+    let authorizer = Arc::new(Authorizer::new(manager.security.clone(), is_removed));
     let security = manager.security.clone();
     let serving = tokio::spawn(serve(
         listener,
@@ -394,8 +394,8 @@ async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_clients_do_not_delay_others() {
-    // The paused clock does not advance by itself while a blocking task runs, so the machine's
-    // speed is irrelevant. The time limit only ends a failing test.
+    // tokio does not auto-advance the paused clock while a blocking task runs. Keeping one running
+    // stops real I/O from triggering timeouts. Its 120 s limit only ends a failing test.
     let (clock_guard, released) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(120)));
     let server = server().await;

@@ -59,7 +59,8 @@ fn head_bytes(parts: &Parts) -> usize {
     uri.map_or(0, |uri| uri.as_str().len()) + headers.sum::<usize>()
 }
 
-/// Checks the bytes received and the length in the gRPC prefix, which reveals an excess early.
+/// Fails if the message is too large. Also checks the length declared in the gRPC prefix, so that
+/// an oversized message is rejected before it is buffered.
 fn check_size(buffered: &[u8]) -> Result<(), Status> {
     let declared = buffered
         .get(1..PREFIX_BYTES)
@@ -72,6 +73,7 @@ fn check_size(buffered: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
+/// Builds a request from a buffered message.
 pub fn request(head: Parts, message: Bytes) -> http::Request<Body> {
     http::Request::from_parts(head, Body::new(Full::new(message)))
 }
@@ -79,6 +81,7 @@ pub fn request(head: Parts, message: Bytes) -> http::Request<Body> {
 /// A response relayed from the leader. It ends with `UNAVAILABLE` if the connection breaks, the
 /// leader changes or this manager stops.
 pub struct RelayedBody {
+    /// `None` once the response has been ended early.
     inner: Option<Body>,
     leader_changed: Pin<Box<WaitForCancellationFutureOwned>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,

@@ -65,7 +65,8 @@ impl LeaderLink {
 
     /// Sends one request to `peer`, the presumed leader.
     pub async fn send(&self, peer: &Peer, mut request: Request<Body>) -> SendOutcome {
-        // The leader may have been restarted in a new epoch at the same address.
+        // After `--force-new-cluster`, the manager at this address may belong to another recovery
+        // epoch. Sending ours lets it reject the call.
         if let Some(epoch) = self.security.epoch() {
             let headers = request.headers_mut();
             headers.entry(METADATA_EPOCH).or_insert(epoch.into());
@@ -100,7 +101,7 @@ impl LeaderLink {
         }
     }
 
-    /// Returns the connection to `peer`. Concurrent callers share one dial.
+    /// Returns the connection to `peer`, dialing if needed. Concurrent callers share one dial.
     async fn connection(&self, peer: &Peer) -> Result<LeaderConnection, String> {
         let mut slot = self.connection.lock().await;
         if let Some(connection) = &*slot
@@ -178,7 +179,8 @@ async fn watch_leader(
 /// Returns whether the leader may have received a failed request. It has not if the dial failed,
 /// the connection closed before the write, or a graceful GOAWAY excluded the stream.
 fn maybe_delivered(error: &(dyn Error + 'static)) -> bool {
-    // Only streams above the GOAWAY's last stream ID fail this way.
+    // h2 reports this error only for streams above the GOAWAY's last stream ID, which the server
+    // has not processed.
     let is_excluded = |error: &h2::Error| {
         error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
     };

@@ -16,7 +16,8 @@ use crate::services::members::Member;
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The quorum counts as lost once there has been no leader for the longer of these two periods.
+/// The quorum counts as lost once there has been no leader for this long, and for at least
+/// [`LOST_QUORUM_TICKS`] raft ticks.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
 const LOST_QUORUM_TICKS: u32 = 10;
 
@@ -150,8 +151,8 @@ impl LeaderLookup {
         }
     }
 
-    /// Waits for a leader and returns the route to it. Fails immediately if the quorum is lost or
-    /// this node is not a member.
+    /// Waits for a leader and returns the route for a call to the gRPC method at `path`. Fails
+    /// immediately if the quorum is lost or this node is not a member.
     pub async fn route(&self, path: &str, deadline: Instant) -> Result<Route, Status> {
         let mut changes = self.shared.leadership.clone();
         loop {
@@ -170,6 +171,7 @@ impl LeaderLookup {
 }
 
 impl Shared {
+    /// Returns the route, or `None` if the caller should keep waiting.
     fn try_route(&self, state: Leadership, path: &str) -> Result<Option<Route>, Status> {
         let leader = match state {
             Leadership::Leader { .. } => return Ok(Some(Route::Local)),
@@ -184,15 +186,15 @@ impl Shared {
             });
         };
         match leader {
-            // Elected, but not ready yet.
+            // This manager has been elected, but is not ready to serve yet.
             Some(id) if id == self.group.raft_id() => Ok(None),
             // If the leader's address is unknown, wait for it to arrive through the raft log.
             Some(raft_id) => {
                 let leader = members.into_iter().find(|member| member.raft_id == raft_id);
                 Ok(leader.map(|Member { addr, .. }| Route::Leader(Peer { raft_id, addr })))
             }
-            // Serve the join here: the caller may be the other member, an Engine that cannot vote
-            // until it is told its raft ID.
+            // Serve the join without a leader. The caller may be the only other member: a Docker
+            // Engine that cannot vote until the response tells it its raft ID.
             None if self.is_quorum_lost() && members.len() == 2 && path.ends_with("/Join") => {
                 Ok(Some(Route::Local))
             }

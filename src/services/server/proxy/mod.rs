@@ -10,7 +10,8 @@
 //!   that the outcome is unknown.
 //! - A forwarded stream fails as soon as another leader is known.
 //! - Waiting for a leader is bounded, and ends early if the quorum is lost.
-//! - In-flight calls and buffered bytes are bounded, including incomplete requests on the leader.
+//! - In-flight calls and buffered request bytes are bounded. The leader buffers requests too, so
+//!   that callers cannot exhaust its memory with requests that they never finish.
 
 mod body;
 mod link;
@@ -64,6 +65,7 @@ pub const READ_LOCAL: &str = ReadFrom::Local.as_str();
 /// The forwarding state shared by a manager's listeners.
 pub struct Proxy {
     leader: LeaderLookup,
+    /// The connection to the leader for most calls, including heartbeats.
     link: LeaderLink,
     /// A separate connection for task log streams, which stall when their client does. On `link`
     /// they would exhaust the HTTP/2 window and block heartbeats.
@@ -72,7 +74,8 @@ pub struct Proxy {
     list_link: LeaderLink,
     /// KiB of buffered requests from authenticated callers.
     buffered: Arc<Quota>,
-    /// KiB of buffered requests from anonymous callers, which may never complete them.
+    /// KiB of buffered requests from anonymous callers. Separate, because any client could fill it
+    /// with requests that it never finishes.
     anonymous_buffered: Arc<Quota>,
     /// Calls being forwarded, in total and for anonymous callers.
     forwards: Arc<Quota>,
@@ -209,7 +212,8 @@ fn is_idempotent(path: &str) -> bool {
         "ExplainTask",
         "ExplainService",
         "SimulateService",
-        // Task moves that the first call started count towards the second call's parallelism limit.
+        // A second call counts the task moves of the first towards its parallelism limit, so it
+        // starts no extra moves.
         "Rebalance",
     ];
     is_read(path) || IDEMPOTENT.contains(&rpc_name(path))
@@ -238,13 +242,15 @@ impl Proxy {
     /// Receives the entire request under the caller's quota.
     async fn buffer(&self, request: Request<Body>) -> Result<Request<Body>, Status> {
         let (parts, incoming) = request.into_parts();
-        // The permit is released here: the service bounds its own memory.
+        // The quota covers only the upload. The service that handles the request has its own
+        // limits.
         let (message, _permit) = body::buffer(&parts, incoming, self.buffer_quota(&parts)).await?;
         Ok(body::request(parts, message))
     }
 
-    /// Serves a read on the leader. If leadership is lost meanwhile, retries on the next leader, so
-    /// that only clients that opt in see stale data.
+    /// Serves a read that arrived while this manager was the leader. If it loses leadership
+    /// meanwhile, `inner` answers from possibly stale local data. That answer is discarded and the
+    /// read is retried on the next leader, since the client did not ask for a local read.
     async fn read_on_leader(
         &self,
         method: &'static MethodAuth,
@@ -332,8 +338,8 @@ impl Proxy {
     }
 }
 
-/// Returns whether the target was not the leader and did nothing: it would have had to forward
-/// again, could not propose the write, or served a local read.
+/// Returns whether a response shows that its sender was not the leader and changed nothing: the
+/// sender could not propose the write, served a local read, or refused to forward the call again.
 fn is_from_non_leader(response: &Response<Body>) -> bool {
     if response.headers().contains_key(METADATA_RETRY_SAFE) || is_local_read_response(response) {
         return true;
@@ -346,7 +352,8 @@ fn is_from_non_leader(response: &Response<Body>) -> bool {
     })
 }
 
-/// Fails if the leader is a Docker Engine that lacks one of our own services.
+/// Fails with a clearer error if a call to a `swarmmanager.*` service, which SwarmKit does not
+/// have, reached a leader that is a Docker Engine.
 fn check_engine_support(path: &str, peer: &Peer, response: &Response<Body>) -> Result<(), Status> {
     if path.starts_with("/swarmmanager.")
         && let Some(status) = Status::from_header_map(response.headers())
@@ -428,9 +435,11 @@ where
 }
 
 /// Returns whether a request served by this manager must be buffered under a quota, so that many
-/// incomplete requests cannot exhaust memory. Managers are trusted, except on methods that need no
-/// certificate, which a removed manager can still call. Unauthorized callers are rejected before
-/// their body is read.
+/// incomplete requests cannot exhaust memory.
+///
+/// Requests from managers are exempt, except on methods that need no certificate: a removed manager
+/// can still call those. Requests from unauthorized callers need no buffering either, because they
+/// are rejected before their body is read.
 fn needs_buffering(method: &MethodAuth, caller: Option<&Connection>) -> bool {
     let Some(caller) = caller.filter(|caller| !caller.local) else {
         return false;

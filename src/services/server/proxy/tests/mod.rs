@@ -310,7 +310,7 @@ async fn forwarded_calls_keep_caller_identity() {
         received.caller.remote_addr.unwrap().ip().to_string(),
         "127.0.0.1"
     );
-    assert_eq!(received.bytes, 5 + 3, "the gRPC prefix and one message");
+    assert_eq!(received.bytes, 5 + 3, "the prefix and a 3-byte message");
 
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
     let mut messages = session.into_inner();
@@ -505,9 +505,8 @@ async fn worker_cannot_escalate_through_follower() {
     assert_eq!(leader.next_request().await.caller.node_id, "worker");
 }
 
-// Both on the leader and through a follower.
 #[tokio::test]
-async fn removed_node_is_denied() {
+async fn removed_node_is_denied_directly_and_through_follower() {
     let (cluster, leader, follower) = leader_and_follower().await;
     let removed = cluster.node("removed", Role::Worker);
     for manager in [&leader, &follower] {
@@ -751,7 +750,8 @@ async fn stream_ends_on_leader_change() {
     leader.stop.cancel();
 }
 
-// Sessions and heartbeats share one connection to the leader.
+// Sessions and heartbeats share one connection to the leader, so unread session messages must not
+// use up its flow control window.
 #[tokio::test]
 async fn stalled_readers_do_not_block_other_calls() {
     let (cluster, leader, follower) = leader_and_follower().await;

@@ -34,8 +34,7 @@ fn access_of(path: &str) -> Access {
 #[derive(Clone, Copy)]
 enum PeerCert {
     NoCert,
-    /// A certificate with an incomplete subject.
-    Nameless,
+    IncompleteSubject,
     /// Node ID, organizational unit, organization.
     Named(&'static str, &'static str, &'static str),
 }
@@ -118,7 +117,7 @@ impl RequestFactory {
     }
 }
 
-/// Builds the layers around a service that accepts every request.
+/// Builds the proxy and authorization layers around a service that accepts every request.
 fn layered_service(
     group: Arc<FakeGroup>,
     security: Arc<SecurityConfig>,
@@ -149,7 +148,7 @@ async fn status_code(
 #[tokio::test]
 async fn every_method_admits_only_its_allowed_callers() {
     use Code::{Ok, PermissionDenied as Denied};
-    use PeerCert::{Named, Nameless, NoCert};
+    use PeerCert::{IncompleteSubject, Named, NoCert};
     let worker = Named("worker", WORKER, CLUSTER_ID);
     let manager = Named("manager", MANAGER, CLUSTER_ID);
     let removed = [WORKER, MANAGER].map(|unit| Named("removed", unit, CLUSTER_ID));
@@ -160,7 +159,7 @@ async fn every_method_admits_only_its_allowed_callers() {
     // codes for `Anyone`, `Nodes` and `Managers` methods. "Foreign" means from another cluster.
     let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
         ("anonymous", NoCert, None, open_only),
-        ("incomplete subject", Nameless, None, open_only),
+        ("incomplete subject", IncompleteSubject, None, open_only),
         ("worker", worker, None, [Ok, Ok, Denied]),
         ("manager", manager, None, [Ok, Ok, Ok]),
         (
@@ -230,7 +229,7 @@ async fn every_method_admits_only_its_allowed_callers() {
         ),
         (
             "incomplete subject forwarding for a manager",
-            Nameless,
+            IncompleteSubject,
             Some(manager),
             open_only,
         ),
