@@ -1,4 +1,4 @@
-//! Deferred deletion of services and networks that have `pending_delete` set.
+//! Deferred deletion of *marked* services and networks: those that have `pending_delete` set.
 //!
 //! No RPC sets this flag. It occurs only in state that another implementation wrote.
 
@@ -79,7 +79,7 @@ impl Deallocator {
     }
 
     pub fn observe(&mut self, change: &Change) {
-        let removed = change.action == Action::Remove;
+        let is_removal = change.action == Action::Remove;
         let (object, pending_delete) = match &change.object {
             AnyObject::Service(service) => (
                 PendingDelete::Service(service.id.clone()),
@@ -90,12 +90,12 @@ impl Deallocator {
                 network.pending_delete,
             ),
             _ => {
-                self.dirty |= removed;
+                self.dirty |= is_removal;
                 return;
             }
         };
         self.dirty = true;
-        if pending_delete && !removed {
+        if pending_delete && !is_removal {
             self.marked.insert(object);
         } else {
             self.marked.remove(&object);

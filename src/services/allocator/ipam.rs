@@ -1,4 +1,6 @@
-//! Address management within one network.
+//! IP address management (IPAM) within one network.
+//!
+//! An address is *automatic* if the allocator chooses it, and *requested* if a spec names it.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -38,7 +40,7 @@ pub(super) fn bounds(block: IpNet) -> RangeInclusive<u128> {
 #[derive(Debug, PartialEq)]
 pub(super) struct Subnet {
     cidr: IpNet,
-    /// The part of `cidr` for *automatic* addresses: those that the allocator chooses.
+    /// The part of `cidr` from which automatic addresses are chosen (`--ip-range`).
     range: IpNet,
     pool: Pool,
 }
@@ -123,6 +125,7 @@ impl Subnet {
 pub(super) enum Holder {
     Node,
     Service,
+    /// A task that the scheduler has not assigned to a node yet.
     UnassignedTask,
     AssignedTask,
 }
@@ -137,6 +140,7 @@ pub(super) struct Ipam {
     capacity: u128,
     /// Number of addresses held, indexed by [`Holder`].
     addresses_by_holder: [u128; 4],
+    /// Whether the warning for [`USAGE_WARNING_PERCENT`] has been logged.
     usage_warned: bool,
 }
 
@@ -185,17 +189,18 @@ impl Ipam {
         subnets.map(|subnet| subnet.pool.free()).sum()
     }
 
-    /// Returns the number of addresses that tasks may take in a cluster of `nodes` nodes.
+    /// Returns the number of free addresses that tasks may take in a cluster of `node_count` nodes.
     ///
     /// A task starts only if its node has an address in the network too. If tasks could take every
     /// address, none would start. So one address is held back per unassigned task, up to the number
-    /// of nodes that have none yet.
-    pub fn free_for_tasks(&self, nodes: usize) -> u128 {
-        let unattached =
-            (nodes as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
+    /// of nodes that have no address in the network yet.
+    pub fn free_for_tasks(&self, node_count: usize) -> u128 {
+        let unattached_nodes =
+            (node_count as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
         // The task that is being allocated counts too.
-        let unassigned = self.addresses_by_holder[Holder::UnassignedTask as usize] + 1;
-        self.free().saturating_sub(unattached.min(unassigned))
+        let unassigned_tasks = self.addresses_by_holder[Holder::UnassignedTask as usize] + 1;
+        self.free()
+            .saturating_sub(unattached_nodes.min(unassigned_tasks))
     }
 
     pub fn is_in_use(&self, address: IpAddr) -> bool {
@@ -280,7 +285,8 @@ impl Ipam {
         network::name(&self.network).to_owned()
     }
 
-    /// Finds an address's subnet, first by `range`, since several entries may share one `cidr`.
+    /// Finds an address's subnet. Prefers a match on `range`, since several subnets may have the
+    /// same `cidr` with disjoint ranges.
     fn subnet_index(&self, address: IpAddr) -> Option<usize> {
         let subnets = || self.subnets.iter();
         subnets()

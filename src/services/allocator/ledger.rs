@@ -1,7 +1,11 @@
-//! Reference counts of the addresses, ports and node attachments that stored objects hold.
+//! The ledger: reference counts of the addresses, ports and node attachments that stored objects
+//! hold. Each such reference is a [`Claim`].
 //!
 //! [`claims`] is the only definition of what an object holds. Restoring, allocating and freeing all
 //! go through it: a change adds the claims of the new version and removes those of the old one.
+//!
+//! A removed network is *retired*: it is remembered for as long as nodes may still have it, so that
+//! new networks avoid its subnets and VXLAN IDs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -30,7 +34,8 @@ pub(super) enum Claim {
         address: IpAddr,
         holder: Holder,
     },
-    /// A port allocated to the service named `owner`, or requested in a spec if `owner` is `None`.
+    /// An ingress port allocated to the service named `owner`. Without an owner, the port merely
+    /// appears in a service's spec, which keeps it from being chosen as a dynamic port.
     Port { port: Port, owner: Option<String> },
     /// A task's need for its node to be attached to a network.
     NodeAttachment { node_id: String, network_id: String },
@@ -81,12 +86,12 @@ fn service_claims(service: &Service) -> Vec<Claim> {
 }
 
 fn task_claims(task: &Task) -> Vec<Claim> {
-    let assigned = task::observed_state(task) >= ASSIGNED;
+    let is_assigned = task::observed_state(task) >= ASSIGNED;
     // A task stopped before its assignment may never become terminal, so free its claims now.
-    if task::is_terminal(task) || (!assigned && task.desired_state > COMPLETE) {
+    if task::is_terminal(task) || (!is_assigned && task.desired_state > COMPLETE) {
         return Vec::new();
     }
-    let holder = if assigned {
+    let holder = if is_assigned {
         Holder::AssignedTask
     } else {
         Holder::UnassignedTask
@@ -110,8 +115,9 @@ fn task_claims(task: &Task) -> Vec<Claim> {
 /// The allocated networks and the sum of all claims.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
+    /// Allocated networks by ID.
     networks: BTreeMap<String, Ipam>,
-    /// Removed networks that nodes may still have, with the time of removal.
+    /// Retired networks by ID, with the time of removal.
     retired: HashMap<String, (Ipam, Instant)>,
     ingress_id: Option<String>,
     pub ports: Ports,
@@ -145,8 +151,9 @@ impl Ledger {
         self.networks.values().map(Ipam::network)
     }
 
-    /// Returns the removed networks that are still in use or recent, and forgets the others.
-    pub fn retired_networks(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
+    /// Forgets the retired networks that are unused and older than [`REUSE_DELAY`], and returns the
+    /// remaining ones.
+    pub fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
         self.retired
             .retain(|_, (ipam, since)| !ipam.is_unused() || now < *since + REUSE_DELAY);
         self.retired.values().map(|(ipam, _)| ipam.network())

@@ -1,17 +1,17 @@
 //! The allocator: subnets, addresses and ports for networks, services, tasks and nodes.
 //!
-//! | Object  | Fields written                                       |
-//! |---------|------------------------------------------------------|
+//! | Object  | Fields written                                         |
+//! |---------|--------------------------------------------------------|
 //! | Network | `ipam` (subnets, gateways), `driver_state` (VXLAN IDs) |
-//! | Service | `endpoint` (virtual IPs, published ports)            |
-//! | Task    | `networks`, `endpoint`, `status` (NEW to PENDING)    |
-//! | Node    | `attachments` (one load balancer address per network) |
+//! | Service | `endpoint` (virtual IPs, published ports)              |
+//! | Task    | `networks`, `endpoint`, `status` (NEW to PENDING)      |
+//! | Node    | `attachments` (one load balancer address per network)  |
 //!
-//! The store is the only record of what is allocated. The in-memory `ledger` is derived from
-//! committed objects and changes only when a commit is observed, so a failed write needs no
-//! rollback and an address is reused only after its release is durable. `state` is the pure state
-//! machine around the ledger; this module connects it to the store. See
-//! `docs/design/networking.md`.
+//! The store is the only record of what is allocated. The *ledger* is an in-memory index of the
+//! addresses and ports in use. It is derived from committed objects and changes only when a commit
+//! is observed, so a failed write needs no rollback and an address is reused only after its release
+//! is durable. `state` is the pure state machine around the ledger; this module connects it to the
+//! store as a [`Reconciler`]. See `docs/design/networking.md`.
 
 mod deallocator;
 mod error;
@@ -83,20 +83,24 @@ impl Allocator {
 pub struct AllocatorLoop {
     state: Arc<Mutex<State>>,
     deallocator: Deallocator,
-    due: Option<Instant>,
+    /// The time of the next pass that writes, or `None` if there is nothing to allocate or delete.
+    work_due: Option<Instant>,
     /// Set from `plan` until `settle`. It stays set if the pass fails.
     has_unsettled_pass: bool,
+    /// The time of the next audit, or `None` if the ledger has not changed since the last one.
     audit_due: Option<Instant>,
     /// The state's revision at the start of the last audit.
     audited_revision: u64,
-    /// Changes observed during the running audit, with their log indexes.
+    /// Changes observed during the running audit, with their log indexes. `None` if no audit is
+    /// running, or it was abandoned.
     audit_backlog: Option<Vec<(u64, Arc<Change>)>>,
 }
 
-/// One unit of the allocator's work.
+/// One unit of the allocator's work, and the time at which it was planned.
 pub struct Pass(Work, Now);
 
 enum Work {
+    /// Stores allocations, and deletes the marked objects that are unused.
     Write(Vec<Update>, Vec<PendingDelete>),
     /// Waits until every write proposed so far is applied.
     Barrier,
@@ -106,6 +110,7 @@ enum Work {
 
 #[derive(Default)]
 pub struct PassResult {
+    /// Whether a planned update was not stored, which leaves its addresses and ports free.
     has_stale_updates: bool,
     /// The state that an audit rebuilt, and the log index that it reflects.
     rebuilt: Option<(State, u64)>,
@@ -146,7 +151,7 @@ impl Reconciler for AllocatorLoop {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        self.due.or(self.audit_due)
+        self.work_due.or(self.audit_due)
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
@@ -212,7 +217,7 @@ impl Reconciler for AllocatorLoop {
 impl AllocatorLoop {
     fn update_due_times(&mut self, now: Now) {
         let state = self.state.lock();
-        self.due = (state.has_work() || self.deallocator.has_work()).then_some(now.instant);
+        self.work_due = (state.has_work() || self.deallocator.has_work()).then_some(now.instant);
         if state.revision() != self.audited_revision {
             self.audit_due.get_or_insert(now.instant + AUDIT_DELAY);
         }
@@ -233,7 +238,8 @@ impl AllocatorLoop {
         (!updates.is_empty() || !deletions.is_empty()).then_some(Work::Write(updates, deletions))
     }
 
-    /// Brings a state that was rebuilt at `index` up to date, and adopts it if the ledgers differ.
+    /// Applies the changes after log index `index` to the state that an audit rebuilt at that
+    /// index. The result replaces the current state if their ledgers differ.
     fn finish_audit(&mut self, mut rebuilt: State, index: u64, now: Now) {
         let Some(backlog) = self.audit_backlog.take() else {
             return;

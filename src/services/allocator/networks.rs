@@ -36,7 +36,8 @@ struct Block {
     subnet: IpNet,
     /// The part of the subnet from which addresses are assigned (`--ip-range`).
     range: IpNet,
-    owner: String, // The network's name.
+    /// The network's name.
+    owner: String,
 }
 
 /// The subnets and VXLAN IDs of a set of networks.
@@ -195,6 +196,8 @@ impl AddressSpace {
             .then(|| subnet.prefix_len().into())
     }
 
+    /// Picks a free subnet from the cluster's pools. `own_blocks` are the other subnets of the
+    /// network being allocated.
     fn choose_subnet(&self, prefix_len: u32, own_blocks: &[Block]) -> Result<Ipv4Net, AllocError> {
         let pools = self.config.pools();
         let choose = |avoided: &[Block]| {
@@ -214,6 +217,7 @@ impl AddressSpace {
             })
     }
 
+    /// Returns the comma-separated VXLAN IDs for `configs`: the requested ones, then free ones.
     fn allocate_vxlan_ids(
         &self,
         network: &Network,
@@ -227,11 +231,11 @@ impl AddressSpace {
         let mut requested = vxlan_ids(network)?;
         requested.truncate(count);
         for (index, &id) in requested.iter().enumerate() {
-            let repeated = requested[..index]
+            let repeated_by = requested[..index]
                 .contains(&id)
                 .then(|| network::name(network));
             let taken_by = self.taken.vxlan_ids.get(&id).map(String::as_str);
-            if let Some(owner) = taken_by.or(repeated) {
+            if let Some(owner) = taken_by.or(repeated_by) {
                 return Err(AllocError::VxlanIdInUse {
                     id,
                     owner: owner.to_owned(),
@@ -256,8 +260,8 @@ fn check_overlap<'a>(
 ) -> Result<(), AllocError> {
     let overlap = |a: IpNet, b: IpNet| a.contains(&b) || b.contains(&a);
     for other in others {
-        let divided = block.subnet == other.subnet && !overlap(block.range, other.range);
-        if overlap(block.subnet, other.subnet) && !divided {
+        let is_split_by_range = block.subnet == other.subnet && !overlap(block.range, other.range);
+        if overlap(block.subnet, other.subnet) && !is_split_by_range {
             return Err(AllocError::SubnetOverlap {
                 subnet: block.subnet,
                 other: other.subnet,
@@ -268,7 +272,8 @@ fn check_overlap<'a>(
     Ok(())
 }
 
-/// Returns the lowest aligned subnet in `pool` that overlaps none of the sorted `used` subnets.
+/// Returns the lowest subnet of `pool` with the given prefix length that overlaps none of `used`,
+/// which must be sorted.
 fn lowest_free(pool: Ipv4Net, prefix_len: u32, used: &[IpNet]) -> Option<Ipv4Net> {
     let size = 1_u128 << 32_u32.checked_sub(prefix_len)?;
     let mut start = u128::from(pool.network().to_bits());

@@ -19,8 +19,10 @@ use crate::api::types::{Endpoint, Network, NetworkAttachmentConfig, PortConfig};
 /// An allocation that cannot be made yet.
 #[derive(Debug)]
 pub(super) struct Blocked {
+    /// The condition on which to try again.
     pub wait: Wait,
-    /// `None` if a dependency is about to be allocated, which is not worth reporting.
+    /// The error to show to users. `None` if the object only waits for a network or service that
+    /// is about to be allocated.
     pub error: Option<Box<AllocError>>,
 }
 
@@ -46,7 +48,7 @@ pub(super) struct Planner<'a> {
     pub ledger: &'a mut Ledger,
     pub unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
     pub node_count: usize,
-    pub tentative: &'a mut Vec<Claim>,
+    pub tentative_claims: &'a mut Vec<Claim>,
 }
 
 impl Planner<'_> {
@@ -77,12 +79,12 @@ impl Planner<'_> {
             Some(service) if task.networks.is_empty() => &service.legacy_networks,
             _ => &task.networks,
         };
-        let mut seen = HashSet::new();
+        let mut attached_ids = HashSet::new();
         let mut attachments = Vec::new();
         for config in ingress
             .iter()
             .chain(configs)
-            .filter(|config| seen.insert(&config.target))
+            .filter(|config| attached_ids.insert(&config.target))
         {
             attachments.push(Attachment {
                 addresses: self.task_addresses(task, config)?,
@@ -108,15 +110,15 @@ impl Planner<'_> {
             .endpoint
             .as_ref()
             .map_or(&[][..], |endpoint| &endpoint.ports);
-        let owned = current.iter().filter(|port| is_ingress_port(port));
-        let mut owned: HashSet<_> = owned.map(published_port).collect();
+        let owned_ports = current.iter().filter(|port| is_ingress_port(port));
+        let mut owned_ports: HashSet<_> = owned_ports.map(published_port).collect();
         let mut ports = ports::reuse_dynamic_ports(spec, current);
         for config in ports.iter_mut().filter(|port| is_ingress_port(port)) {
             if config.published_port == 0 {
                 config.published_port = self.ledger.ports.next_free(config.protocol())?;
             }
             let port = published_port(config);
-            if !owned.remove(&port) {
+            if !owned_ports.remove(&port) {
                 self.ledger.ports.check_free(port)?;
                 self.claim(Claim::Port {
                     port,
@@ -249,7 +251,7 @@ impl Planner<'_> {
 
     fn claim(&mut self, claim: Claim) {
         self.ledger.insert(&claim);
-        self.tentative.push(claim);
+        self.tentative_claims.push(claim);
     }
 }
 

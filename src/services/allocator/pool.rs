@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 
 /// A multiset of used values that finds the next free one in O(log n).
 ///
-/// Values are stored as runs, so memory depends on fragmentation and not on the size of the range.
-/// A value that was inserted twice stays in use until it is removed twice.
+/// Consecutive used values are stored as one *run*, so memory depends on fragmentation and not on
+/// the size of the range. A value that was inserted twice stays in use until it is removed twice.
 #[derive(Debug)]
 pub(super) struct Pool {
     /// The values that `next_free` may return. Others can still be inserted.
@@ -15,6 +15,7 @@ pub(super) struct Pool {
     runs: BTreeMap<u128, u128>,
     /// The number of extra references to each value that was inserted more than once.
     duplicates: BTreeMap<u128, usize>,
+    /// The number of distinct used values, in total and within `range`.
     used: u128,
     used_in_range: u128,
     /// The value at which `next_free` resumes its search.
@@ -111,6 +112,7 @@ impl Pool {
         Some(value)
     }
 
+    /// Returns the first and last value of the run that contains `value`.
     fn run_of(&self, value: u128) -> Option<(u128, u128)> {
         let (&first, &last) = self.runs.range(..=value).next_back()?;
         (value <= last).then_some((first, last))

@@ -22,7 +22,8 @@ pub(super) fn published_port(config: &PortConfig) -> Port {
 /// The published ports of all services.
 #[derive(Debug, PartialEq)]
 pub(super) struct Ports {
-    /// One pool per protocol. A port is used if it is allocated or in a spec, even in host mode.
+    /// The dynamic ports of TCP, UDP and SCTP. A port counts as used if it is allocated, or appears
+    /// in any service's spec, even in host mode.
     pools: [Pool; 3],
     /// Sorted names of the services that own each ingress port; normally exactly one.
     owners: BTreeMap<Port, Vec<String>>,
@@ -38,7 +39,8 @@ impl Default for Ports {
 }
 
 impl Ports {
-    /// Excludes a port from dynamic allocation. With an `owner`, `check_free` rejects it too.
+    /// Excludes a port from dynamic allocation. If the service named `owner` holds it as an ingress
+    /// port, [`Ports::check_free`] also rejects explicit requests for it.
     pub fn insert(&mut self, port: Port, owner: Option<&str>) {
         self.pools[port.0 as usize].insert(port.1.into());
         if let Some(owner) = owner {

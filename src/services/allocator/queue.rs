@@ -9,7 +9,8 @@ pub(super) enum Key {
     Network(String),
     Node(String),
     Service(String),
-    /// A standalone container's task that is ready to be started.
+    /// The task that attaches a standalone container (one outside any service) to a network. It is
+    /// started once its node has an address in that network.
     StandaloneStart(String),
     Task(String),
 }
@@ -19,7 +20,8 @@ pub(super) enum Key {
 pub(super) enum Wait {
     /// Any free address in the network with this ID.
     Capacity(String),
-    /// Like `Capacity`, but excluding the addresses that are held back for nodes.
+    /// Like `Capacity`, but excluding the addresses that are held back for nodes; see
+    /// `Ipam::free_for_tasks`.
     TaskCapacity(String),
     /// The release of a specific address.
     Address(IpAddr),
@@ -38,7 +40,7 @@ pub(super) enum Wait {
 pub(super) struct Queue {
     ready: BTreeSet<Key>,
     waiters: BTreeMap<Wait, BTreeSet<Key>>,
-    /// The inverse of `waiters`.
+    /// The conditions of each waiting key: the inverse of `waiters`.
     waits: HashMap<Key, Vec<Wait>>,
 }
 

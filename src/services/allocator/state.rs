@@ -34,16 +34,19 @@ enum ServiceStatus {
 #[derive(Debug, Default)]
 pub(super) struct State {
     ledger: Ledger,
-    /// Incremented whenever the claims of an object change.
+    /// Incremented whenever the addresses, ports or attachments that an object holds change.
     revision: u64,
-    /// Claims of the plan being computed; empty outside [`State::plan`].
+    /// The addresses and ports chosen so far by the running call of [`State::plan`]. They are in
+    /// the ledger, so that none is chosen twice, and are removed from it before the call returns.
     tentative_claims: Vec<Claim>,
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
     cluster: Option<Arc<Cluster>>,
     unallocated: BTreeMap<String, UnallocatedNetwork>,
+    /// The stored attachments of each node.
     nodes: HashMap<String, Vec<AttachmentKey>>,
     services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
+    /// The tasks that await allocation.
     new_tasks: BTreeMap<String, TaskInput>,
     /// The claims of each task that [`awaits_start`].
     awaiting_start: HashMap<String, Vec<Claim>>,
@@ -104,8 +107,8 @@ impl State {
 
     /// Allocates queued objects and returns the resulting writes.
     ///
-    /// The plan's claims reach the ledger only when its writes are observed, so the caller must
-    /// observe every successful write before it plans again.
+    /// The chosen addresses and ports count as used only once the writes are observed, so the
+    /// caller must observe every successful write before it plans again.
     pub fn plan(&mut self, now: Instant) -> Vec<Update> {
         let available = self
             .available_capacity()
@@ -134,8 +137,9 @@ impl State {
         updates
     }
 
-    /// Requeues the objects that wait for a specific address or a port. They may have conflicted
-    /// only with a planned update that was later discarded as stale.
+    /// Requeues the objects that wait for a specific address or a port. An earlier object in the
+    /// same plan may have taken it. If that object's update was discarded as stale, the address or
+    /// port is free, but no store change will wake the waiters.
     pub(crate) fn retry_conflicts(&mut self) {
         let waits = self.queue.conditions();
         let waits = waits.filter(|wait| matches!(wait, Wait::Address(_) | Wait::Ports));
@@ -144,6 +148,7 @@ impl State {
         }
     }
 
+    /// Records an object that was loaded from the store.
     fn restore<T: StoreObject>(&mut self, object: &Arc<T>, now: Instant) {
         let object = T::into_any(object.clone());
         let claims = claims(&object);
@@ -153,7 +158,8 @@ impl State {
             self.ledger.restore_retired(&task.networks, now);
         }
         for claim in &claims {
-            // Both holders of a duplicate keep it: taking it away could break a working service.
+            // If two objects hold the same address or port, both keep it: taking it away could
+            // break a working service.
             if !matches!(claim, Claim::NodeAttachment { .. }) && self.ledger.is_held(claim) {
                 warn!(
                     kind = T::TABLE.name(),
@@ -167,6 +173,7 @@ impl State {
         self.track(&object);
     }
 
+    /// Replaces an object's claims in the ledger, and queues the objects that this affects.
     fn replace_claims(&mut self, old: &[Claim], new: &[Claim]) {
         if old == new {
             return;
@@ -284,8 +291,9 @@ impl State {
         }
     }
 
-    /// Returns each capacity condition whose network now has free addresses, and their number.
-    /// Waking only that many objects keeps freeing an address cheap, even if many tasks wait.
+    /// Returns each [`Wait::Capacity`] and [`Wait::TaskCapacity`] whose network now has free
+    /// addresses, with the number of those. Waking only that many objects keeps freeing an address
+    /// cheap, even if many tasks wait.
     fn available_capacity(&self) -> impl Iterator<Item = (&Wait, usize)> {
         // `Capacity` and `TaskCapacity` sort first, so stop at the first other condition.
         let counts = self.queue.conditions().map_while(|wait| {
@@ -304,13 +312,14 @@ impl State {
         counts.filter(|(_, count)| *count > 0)
     }
 
+    /// Returns the subnets and VXLAN IDs that are taken or should be avoided.
     fn address_space(&mut self, now: Instant) -> AddressSpace {
         let mut space = AddressSpace::new(self.cluster.as_deref());
         self.ledger
             .networks()
             .for_each(|network| space.insert(network));
         self.ledger
-            .retired_networks(now)
+            .prune_retired(now)
             .for_each(|network| space.exclude_from_allocation(network));
         self.unallocated
             .values()
@@ -327,6 +336,8 @@ impl State {
                 Some(Update::Network(Box::new(network)))
             }
             Err(error) => {
+                // Objects that wait for this network quote its error, so they must report the new
+                // one.
                 if entry.error.replace(error.clone()).as_ref() != Some(&error) {
                     self.queue.wake(&Wait::Networks);
                 }
@@ -344,7 +355,7 @@ impl State {
         keep.retain(|(id, address)| {
             missing.contains(id) && can_keep_address(&self.ledger, id, address)
         });
-        missing.retain(|id| keep.iter().all(|(kept, _)| kept != id));
+        missing.retain(|id| keep.iter().all(|(kept_id, _)| kept_id != id));
         let mut add = Vec::new();
         for network_id in missing {
             match self.try_allocate(|planner| planner.node_attachment(&network_id)) {
@@ -444,21 +455,22 @@ impl State {
         &mut self,
         allocate: impl FnOnce(&mut Planner<'_>) -> Result<T, Blocked>,
     ) -> Result<T, Blocked> {
-        let earlier_claims = self.tentative_claims.len();
+        let earlier_claim_count = self.tentative_claims.len();
         let result = allocate(&mut Planner {
             ledger: &mut self.ledger,
             unallocated: &self.unallocated,
             node_count: self.nodes.len(),
-            tentative: &mut self.tentative_claims,
+            tentative_claims: &mut self.tentative_claims,
         });
         if result.is_err() {
-            for claim in self.tentative_claims.drain(earlier_claims..) {
+            for claim in self.tentative_claims.drain(earlier_claim_count..) {
                 self.ledger.remove(&claim);
             }
         }
         result
     }
 
+    /// Makes an object wait, and reports the error that blocks it.
     fn park(&mut self, key: Key, Blocked { wait, error }: Blocked) {
         if let Some(error) = error {
             if let Some(failures) = &*metrics::FAILURES {

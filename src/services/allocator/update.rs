@@ -20,7 +20,9 @@ pub(super) struct ServiceInput {
     pub network_ids: Vec<String>,
     /// The deprecated `ServiceSpec.networks`.
     pub legacy_networks: Vec<NetworkAttachmentConfig>,
+    /// The requested ports and resolution mode.
     pub spec: Option<EndpointSpec>,
+    /// The current allocation.
     pub endpoint: Option<Endpoint>,
 }
 
@@ -68,7 +70,8 @@ fn needs_allocation(task: &Task) -> bool {
     task::observed_state(task) == NEW && task.desired_state <= COMPLETE
 }
 
-/// Returns whether a standalone container's task has been accepted by its node but not started.
+/// Returns whether the task of a standalone container (one outside any service) has been accepted
+/// by its node and waits for the allocator to set its desired state to `RUNNING`.
 pub(super) fn awaits_start(task: &Task) -> bool {
     let accepted = TaskState::Accepted as i32;
     task.service_id.is_empty()
@@ -107,21 +110,25 @@ impl Attachment {
 #[derive(Debug)]
 pub(super) enum Update {
     Network(Box<Network>),
+    /// Drops the node's attachments other than `keep`, and adds `add`.
     Node {
         id: String,
         keep: Vec<AttachmentKey>,
         add: Vec<Attachment>,
     },
+    /// Sets the service's endpoint, if the service still matches `input`.
     Service {
         id: String,
         input: Arc<ServiceInput>,
         endpoint: Endpoint,
     },
+    /// Sets the task's attachments, copies its service's endpoint and moves it to `PENDING`.
     Task {
         id: String,
         networks: Vec<Attachment>,
         service: Option<Arc<ServiceInput>>,
     },
+    /// Records in the task's status why it cannot be allocated.
     TaskError {
         id: String,
         error: String,

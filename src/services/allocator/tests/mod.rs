@@ -1,4 +1,4 @@
-//! Allocator tests over a real store, in virtual time. Their `restart` command is a leader change.
+//! Allocator tests over a real store, in virtual time. [`testutil`] describes their commands.
 
 mod testutil;
 
@@ -64,7 +64,8 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
 }
 
 /// Races object changes and leader changes against planned writes. The harness checks for leaks
-/// and duplicates. A lost wakeup shows up as an allocation that only a new leader makes.
+/// and duplicates. If the allocator failed to wake a waiting object, a new leader would allocate
+/// that object, so a `restart` of an idle allocator must allocate nothing.
 #[test]
 fn random_interleavings_preserve_invariants() {
     let mut rng = StdRng::seed_from_u64(1);
@@ -160,7 +161,7 @@ fn audit_repairs_a_leak() {
         index: 0,
         changes: vec![Arc::new(change)],
     };
-    harness.allocation.observe(&batch, harness.now);
+    harness.allocator.observe(&batch, harness.now);
     // The leak lasts until the audit, which compares the allocator's state with the store.
     assert!(harness.execute("usage a").contains("available=0"));
 

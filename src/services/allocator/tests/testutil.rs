@@ -30,11 +30,12 @@ use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::storage::testutil::TestStore;
 use crate::storage::{AnyObject, By, StoreObject, Subscription};
 
+/// A command's arguments as keys and values. A bare word is a key with an empty value.
 type Args<'a> = [(&'a str, &'a str)];
 
 pub struct Harness {
     pub store: TestStore,
-    pub allocation: AllocatorLoop,
+    pub allocator: AllocatorLoop,
     pub now: Now,
     events: Subscription,
     runtime: Runtime,
@@ -58,11 +59,11 @@ impl goldenscript::Runner for Harness {
 
 impl Harness {
     pub fn new() -> Harness {
-        let (store, allocation) = (TestStore::new(), AllocatorLoop::default());
+        let (store, allocator) = (TestStore::new(), AllocatorLoop::default());
         Harness {
-            events: store.watch(&allocation.interests()),
+            events: store.watch(&allocator.interests()),
             store,
-            allocation,
+            allocator,
             now: Now::system(),
             runtime: tokio::runtime::Builder::new_current_thread()
                 .build()
@@ -91,18 +92,18 @@ impl Harness {
 
     /// Reloads the same allocator from the store and discards the pending events.
     pub fn reload(&mut self) {
-        self.events = self.store.watch(&self.allocation.interests());
+        self.events = self.store.watch(&self.allocator.interests());
         self.store
-            .view(|view| self.allocation.load(view, self.now))
+            .view(|view| self.allocator.load(view, self.now))
             .unwrap();
     }
 
     pub fn plan(&mut self) -> Option<Pass> {
         self.observe();
-        self.allocation
+        self.allocator
             .next_due()
             .filter(|due| *due <= self.now.instant)?;
-        self.allocation.plan(self.now)
+        self.allocator.plan(self.now)
     }
 
     pub fn perform(&mut self, pass: Pass) {
@@ -110,7 +111,7 @@ impl Harness {
             .runtime
             .block_on(AllocatorLoop::perform(self.store.store(), pass));
         self.observe();
-        self.allocation.settle(result.unwrap(), self.now);
+        self.allocator.settle(result.unwrap(), self.now);
     }
 
     /// Runs the allocator until it is idle, checks its invariants and returns what changed.
@@ -119,14 +120,14 @@ impl Harness {
             if let Some(pass) = self.plan() {
                 self.perform(pass);
             }
-            self.allocation.due.is_none()
+            self.allocator.work_due.is_none()
         });
         assert!(is_idle, "the allocator does not converge");
         let rebuilt = self
             .store
             .view(|view| State::load(view, self.now.instant))
             .unwrap();
-        assert_eq!(self.allocation.state.lock().ledger(), rebuilt.ledger());
+        assert_eq!(self.allocator.state.lock().ledger(), rebuilt.ledger());
 
         let tables = [
             self.all::<Network>(),
@@ -192,7 +193,7 @@ impl Harness {
 
     fn observe(&mut self) {
         while let Some(batch) = self.events.try_recv().unwrap() {
-            self.allocation.observe(&batch, self.now);
+            self.allocator.observe(&batch, self.now);
         }
     }
 
@@ -256,12 +257,12 @@ impl Harness {
             ("rm", ["node", id]) => self.delete::<Node>(id),
             ("advance", [secs]) => self.now.instant += Duration::from_secs(secs.parse().unwrap()),
             ("restart", []) => {
-                self.allocation = AllocatorLoop::default();
+                self.allocator = AllocatorLoop::default();
                 self.reload();
             }
             ("usage", [id]) => {
                 let subnets = self
-                    .allocation
+                    .allocator
                     .state
                     .lock()
                     .network_status(id)
@@ -281,7 +282,7 @@ impl Harness {
         match object {
             AnyObject::Network(network) => {
                 words.push(
-                    self.allocation
+                    self.allocator
                         .state
                         .lock()
                         .network_status(&network.id)
