@@ -1,7 +1,8 @@
 //! The gossip rendezvous, through which Docker Engines find each other.
 //!
 //! Engines exchange overlay endpoints by gossip, and enter the gossip cluster only through port
-//! 7946 of the managers. Every manager therefore runs a minimal gossip member, on no overlay.
+//! 7946 of the managers. Every manager therefore runs a minimal gossip member, the *rendezvous*,
+//! which introduces Engines to each other but joins no overlay network.
 //!
 //! An Engine that finds the port taken runs without gossip. The rendezvous therefore holds the port
 //! only while the cluster has Engines and none of them is on this host; a local Engine serves as
@@ -36,7 +37,9 @@ pub struct Rendezvous {
     pub store: Store,
     pub cluster_id: String,
     pub managers: watch::Receiver<Vec<WeightedPeer>>,
+    /// The address to bind.
     pub listen: IpAddr,
+    /// The address that is announced to other members.
     pub advertise: IpAddr,
 }
 
@@ -44,16 +47,16 @@ pub struct Rendezvous {
 #[derive(Clone, Copy, PartialEq)]
 struct Engine {
     ip: IpAddr,
-    down: bool,
+    is_down: bool,
 }
 
 impl Engine {
     fn of(node: &Node) -> Option<Engine> {
         let status = node.status.as_ref()?;
-        let down = status.state() == node_status::State::Down;
-        let joining = node.description.is_none() && !down;
+        let is_down = status.state() == node_status::State::Down;
+        let is_joining = node.description.is_none() && !is_down;
         let ip = status.addr.parse::<IpAddr>().ok()?.to_canonical();
-        (joining || is_docker_engine(node)).then_some(Engine { ip, down })
+        (is_joining || is_docker_engine(node)).then_some(Engine { ip, is_down })
     }
 }
 
@@ -74,14 +77,16 @@ impl Rendezvous {
         }
     }
 
+    /// Keeps `engines` up to date with the store's nodes until the store closes.
     async fn track_engines(&self, engines: watch::Sender<Engines>) {
         loop {
-            let mut found = Engines::new();
+            let mut initial_engines = Engines::new();
             let (loaded, mut events) =
                 self.store
                     .view_and_watch(&[Interest::Table(Table::Node)], |view| {
                         view.each::<Node>(By::All, |node| {
-                            found.extend(Engine::of(node).map(|engine| (node.id.clone(), engine)));
+                            initial_engines
+                                .extend(Engine::of(node).map(|engine| (node.id.clone(), engine)));
                         })
                     });
             if let Err(error) = loaded {
@@ -89,7 +94,7 @@ impl Rendezvous {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            engines.send_replace(found);
+            engines.send_replace(initial_engines);
             loop {
                 let batch = match events.recv().await {
                     Ok(batch) => batch,
@@ -112,7 +117,7 @@ impl Rendezvous {
         }
     }
 
-    /// Reports whether to hold the port. It is left free even for a local Engine that is down, so
+    /// Returns whether to hold the port. It is left free even for a local Engine that is down, so
     /// that the Engine can bind it after a restart.
     fn is_needed(&self, engines: &Engines) -> bool {
         let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
@@ -160,6 +165,7 @@ impl Rendezvous {
     }
 }
 
+/// The gossip keys and the expected members, taken from the store and the manager list.
 struct StoreDirectory<'a> {
     rendezvous: &'a Rendezvous,
     engines: watch::Receiver<Engines>,
@@ -189,7 +195,7 @@ impl Directory for StoreDirectory<'_> {
             .chain(
                 engines
                     .values()
-                    .filter(|engine| !engine.down)
+                    .filter(|engine| !engine.is_down)
                     .map(|engine| engine.ip),
             )
             .filter(|ip| *ip != self.rendezvous.advertise)

@@ -3,6 +3,9 @@
 //! The caller feeds [`Swim`] with messages and ticks and sends the packets that it queues. Besides
 //! the members, it tracks and relays the overlay networks that each has joined: Engines exchange
 //! endpoints directly with the other members of a network.
+//!
+//! The terms are those of HashiCorp's memberlist. A member raises its *incarnation* number to
+//! refute reports that it has failed, and a *push/pull* is an exchange of the full state over TCP.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -35,7 +38,7 @@ const RETRANSMITS: u32 = 4;
 const PACKET_BYTES_MAX: usize = 1350;
 /// Overhead of each message in a compound packet.
 const LENGTH_PREFIX_BYTES: usize = 2;
-/// The minimum, maximum and current version of memberlist's protocol, then of its delegate's.
+/// The minimum, maximum and current version of memberlist's protocol, then of the application's.
 /// The values match the Engine's.
 const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
 
@@ -45,17 +48,20 @@ const RELAYS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 128;
 
 struct Member {
+    /// The member's latest announcement.
     alive: Alive,
     addr: SocketAddr,
     health: Health,
+    /// The time at which `health` was last set.
     changed_at: Instant,
-    /// Lamport time of the member's latest event about itself rather than about a network.
+    /// Lamport time of the member's latest event about joining or leaving the cluster.
     event_time: u64,
 }
 
 /// A member's presence in one overlay network.
 struct Participation {
     lamport_time: u64,
+    /// When the member's departure became known, or `None` while it is in the network.
     left_at: Option<Instant>,
 }
 
@@ -66,13 +72,17 @@ enum Topic {
     Event { node: String, network_id: String },
 }
 
+/// An encoded message that is being spread by gossip.
 struct Broadcast {
     message: Vec<u8>,
+    /// The number of times that it has been sent.
     transmits: u32,
 }
 
+/// A ping that awaits its ack. If none arrives by the next probe, the target becomes suspect.
 struct Probe {
     ping: Ping,
+    /// The target's incarnation when the ping was sent.
     incarnation: u32,
     /// The time to retry through other members; `None` once that is done.
     indirect_at: Option<Instant>,
@@ -81,6 +91,7 @@ struct Probe {
 /// A probe sent on behalf of another member.
 struct Relay {
     requester: SocketAddr,
+    /// The sequence number of the requester's ping.
     seq_no: u32,
     wants_nack: bool,
     deadline: Instant,
@@ -88,17 +99,22 @@ struct Relay {
 
 /// One member's view of the gossip cluster.
 pub struct Swim {
+    /// This member's own announcement.
     local: Alive,
+    /// The other members, by name.
     members: BTreeMap<String, Member>,
     /// Keyed by member name and network ID.
     networks: BTreeMap<(String, String), Participation>,
     lamport_time: u64,
     broadcasts: HashMap<Topic, Broadcast>,
+    /// The sequence number of the last ping sent.
     seq_no: u32,
     probe: Option<Probe>,
+    /// Keyed by the sequence number of the ping that this member sent.
     relays: HashMap<u32, Relay>,
     next_probe: Instant,
     next_reap: Instant,
+    /// Unencrypted packets to send, with their destinations.
     packets: Vec<(SocketAddr, Vec<u8>)>,
 }
 
@@ -274,6 +290,8 @@ impl Swim {
         self.peers().choose_multiple(&mut rand::rng(), FANOUT)
     }
 
+    /// Returns the number of decimal digits in the cluster size. Timeouts and retransmissions scale
+    /// with it, because gossip needs a logarithmic number of rounds to reach all members.
     fn member_count_digits(&self) -> u32 {
         (self.members.len() + 1).ilog10() + 1
     }
@@ -319,8 +337,13 @@ impl Swim {
     }
 
     fn start_probe(&mut self, now: Instant) {
-        if let Some(lost) = self.probe.take() {
-            self.report_failure(lost.ping.node, lost.incarnation, Health::Suspect, now);
+        if let Some(unanswered) = self.probe.take() {
+            self.report_failure(
+                unanswered.ping.node,
+                unanswered.incarnation,
+                Health::Suspect,
+                now,
+            );
         }
         let Some(member) = self.live_members().choose(&mut rand::rng()) else {
             return;
@@ -344,6 +367,7 @@ impl Swim {
         }
     }
 
+    /// Forgets dead members and departures from networks once their retention time has passed.
     fn reap(&mut self, now: Instant) {
         self.members.retain(|_, member| {
             member.health != Health::Dead || now < member.changed_at + DEAD_RETENTION
@@ -441,7 +465,8 @@ impl Swim {
         );
     }
 
-    /// Records that a member joined or left the cluster or an overlay network. Relays it if new.
+    /// Records that a member joined or left the cluster or an overlay network, and broadcasts the
+    /// event if it is new.
     fn on_event(&mut self, event: Event, now: Instant) {
         let Some(member) = self.members.get_mut(&event.node_name) else {
             return;
@@ -458,8 +483,9 @@ impl Swim {
             let left_at = (event.kind == wire::EVENT_LEAVE).then_some(now);
             let is_new = match self.networks.get(&key) {
                 Some(existing) => existing.lamport_time < lamport_time,
-                // A departure without an entry is ignored. Members would otherwise pass an already
-                // reaped departure back and forth indefinitely.
+                // A departure from a network that the member is not known to be in is ignored.
+                // Otherwise members would keep sending each other departures that they had already
+                // forgotten.
                 None => left_at.is_none() && self.networks.len() < NETWORK_ENTRIES_MAX,
             };
             if !is_new || event.network_id.len() > NAME_BYTES_MAX {

@@ -75,7 +75,8 @@ impl Sim {
         }
     }
 
-    /// Runs for some seconds, dropping packets on the links for which `is_cut` holds either way.
+    /// Runs for `seconds`. Drops the packets between two hosts if `is_cut` is true for either
+    /// direction.
     fn run(&mut self, seconds: u64, is_cut: impl Fn(SocketAddr, SocketAddr) -> bool) {
         let end = self.now + Duration::from_secs(seconds);
         while self.now < end {
@@ -288,7 +289,7 @@ fn mutated_packets_never_panic() {
         }
         member.take_packets();
     }
-    // Whatever it has received, its packets must fit memberlist's 1400-byte UDP limit.
+    // Whatever the member has received, its packets must fit memberlist's 1400-byte UDP limit.
     member.tick(now + Duration::from_secs(60));
     assert!(
         member

@@ -47,7 +47,7 @@ static PEERS: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
     ))
 });
 
-/// The cluster state that a member depends on. It may change between calls.
+/// A source of the cluster state that a member depends on. Results may change between calls.
 pub trait Directory: Sync {
     /// Returns the current gossip keys.
     fn keys(&self) -> Keyring;
@@ -112,9 +112,10 @@ impl<'a> Transport<'a> {
         }
     }
 
+    /// Serves inbound exchanges with [`CONNECTIONS_MAX`] concurrent accept loops.
     async fn serve_tcp(&self) {
         let clients = Mutex::new(HashSet::<SocketAddr>::new());
-        let admit = |from: SocketAddr| {
+        let try_admit = |from: SocketAddr| {
             let mut clients = clients.lock();
             let open = clients.iter().filter(|client| client.ip() == from.ip());
             open.count() < CONNECTIONS_PER_IP_MAX && clients.insert(from)
@@ -122,7 +123,7 @@ impl<'a> Transport<'a> {
         let worker = |_| async {
             loop {
                 match self.tcp.accept().await {
-                    Ok((stream, from)) if admit(from) => {
+                    Ok((stream, from)) if try_admit(from) => {
                         run_exchange(from, self.respond(stream)).await;
                         clients.lock().remove(&from);
                     }

@@ -1,10 +1,13 @@
-//! The wire format of HashiCorp's memberlist and of the Engine's network database.
+//! The wire format of HashiCorp's memberlist and of NetworkDB, which Engines run on top of it.
 //!
 //! ```text
 //! UDP packet   version | nonce (12) | AES-128-GCM(message) | tag (16)
 //! TCP frame    0x0a | length (u32, big endian) | packet, with the first 5 bytes as associated data
 //! message      type (1) | MessagePack map, or a wrapper around further messages
 //! ```
+//!
+//! Sizes are in bytes. A wrapper bundles, compresses or checksums its content. NetworkDB's messages
+//! are protobuf, and travel as memberlist's `USER` messages or as the user state of a push/pull.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -34,7 +37,7 @@ const NACK: u8 = 11;
 pub const CHECKSUMMED: u8 = 12;
 const ERROR: u8 = 13;
 
-// Types of the network database's envelope.
+// Message types of NetworkDB, as in `Envelope::kind`.
 const NETWORK_EVENT: i32 = 1;
 const NETWORK_STATE: i32 = 3;
 const NODE_EVENT: i32 = 6;
@@ -74,7 +77,8 @@ pub enum WireError {
 
 type Result<T> = std::result::Result<T, WireError>;
 
-/// The cluster's gossip keys. As in the Engine, the second oldest encrypts and any may decrypt.
+/// The cluster's gossip keys, oldest first. As in the Engine, the second one encrypts and any may
+/// decrypt.
 pub struct Keyring(Vec<LessSafeKey>);
 
 impl Keyring {
@@ -92,6 +96,7 @@ impl Keyring {
 
     /// Encrypts a message and prefixes it with `header`, which is empty for UDP.
     pub fn seal(&self, header: &[u8], mut message: Vec<u8>) -> Result<Vec<u8>> {
+        const ENCRYPTION_VERSION: u8 = 1;
         let key = self.0.get(1).ok_or(WireError::Unauthenticated)?;
         let nonce: [u8; NONCE_LEN] = rand::random();
         key.seal_in_place_append_tag(
@@ -100,7 +105,7 @@ impl Keyring {
             &mut message,
         )
         .map_err(|_| WireError::Oversized)?;
-        Ok([header, &[1], &nonce, &message].concat())
+        Ok([header, &[ENCRYPTION_VERSION], &nonce, &message].concat())
     }
 
     /// Compresses and encrypts a message into a TCP frame.
@@ -200,7 +205,7 @@ pub struct Failure {
     pub from: String,
 }
 
-/// A member's announcement of itself.
+/// A member's announcement of itself. `node` is its name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Alive {
@@ -272,6 +277,7 @@ struct EntryCount {
     entries: Vec<()>,
 }
 
+/// A NetworkDB message with its type.
 #[derive(prost::Message)]
 struct Envelope {
     #[prost(int32, tag = "1")]
@@ -436,9 +442,12 @@ pub fn decode_frame(plain: &[u8]) -> Result<Option<Message>> {
     Ok(Decoder::run(plain, FRAME_INFLATED_BYTES_MAX, 2)?.pop())
 }
 
+/// A decoder of nested messages that limits the memory which one packet or frame can take.
 struct Decoder {
     messages: Vec<Message>,
+    /// The number of bytes that decompression may still produce.
     bytes_left: usize,
+    /// The number of messages, including wrappers, that may still be decoded.
     messages_left: usize,
 }
 
@@ -520,11 +529,13 @@ impl Decoder {
     }
 }
 
+/// Appends `value` to `out` as a MessagePack map.
 fn pack(mut out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     rmp_serde::encode::write_named(&mut out, value).expect("plain structs encode into a vector");
     out
 }
 
+/// Reads one MessagePack value from the front of `input`.
 fn unpack<T: DeserializeOwned>(input: &mut &[u8]) -> Result<T> {
     let mut deserializer = rmp_serde::Deserializer::new(input);
     deserializer.set_max_depth(DEPTH_MAX);

@@ -1,4 +1,7 @@
 //! Clients' subscriptions to task logs, and the agents that serve them, for one leadership term.
+//!
+//! Each agent keeps a *listener* open: a `ListenSubscriptions` stream that tells it which
+//! subscriptions to serve. For each of those it opens a *publisher*: a `PublishLogs` stream.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -29,7 +32,8 @@ const LISTENERS_MAX: usize = 8;
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 /// Interval between checks for nodes that will not deliver their logs.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Silence after which a subscription without `follow` stops waiting for nodes.
+/// A subscription without `follow` stops waiting for nodes if no batch reaches its client for this
+/// long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum reasons listed in the final status, which has to fit into an HTTP/2 trailer.
 const REASONS_MAX: usize = 20;
@@ -49,7 +53,7 @@ pub struct Broker {
     cancel: CancellationToken,
     started_at: Instant,
     subscriptions: Mutex<HashMap<String, Arc<Subscription>>>,
-    /// By node ID. Locked before `subscriptions`.
+    /// Keyed by node ID. To hold both locks, take this one before `subscriptions`.
     listeners: Mutex<HashMap<String, Listeners>>,
 }
 
@@ -57,6 +61,7 @@ pub struct Broker {
 #[derive(Default)]
 struct Listeners {
     count: usize,
+    /// Signalled when a subscription is opened or closed for the node.
     wake: watch::Sender<()>,
 }
 
@@ -117,7 +122,7 @@ impl Broker {
         subscription.end(result);
         self.subscriptions.lock().remove(&subscription.message.id);
         for node_id in subscription.nodes() {
-            self.wake(&node_id);
+            self.wake_listeners(&node_id);
         }
     }
 
@@ -195,6 +200,7 @@ impl Broker {
         )))
     }
 
+    /// Stops waiting for the nodes that have no listener, and for all nodes after [`IDLE_TIMEOUT`].
     fn fail_silent_nodes(&self, subscription: &Subscription) {
         for node_id in subscription.nodes() {
             if !self.listeners.lock().contains_key(&node_id) {
@@ -205,7 +211,8 @@ impl Broker {
         }
     }
 
-    /// Adds the nodes that match now. Returns the IDs of selected tasks that have no node yet.
+    /// Adds the nodes that `selector` currently matches to the subscription. Returns the IDs of
+    /// the explicitly selected tasks that have no node yet.
     async fn add_matching_nodes(
         &self,
         subscription: &Subscription,
@@ -225,11 +232,11 @@ impl Broker {
 
     fn add_node(&self, subscription: &Subscription, node_id: &str) {
         if !node_id.is_empty() && subscription.add_node(node_id) {
-            self.wake(node_id);
+            self.wake_listeners(node_id);
         }
     }
 
-    fn wake(&self, node_id: &str) {
+    fn wake_listeners(&self, node_id: &str) {
         if let Some(listeners) = self.listeners.lock().get(node_id) {
             listeners.wake.send_replace(());
         }
@@ -254,7 +261,7 @@ impl Broker {
             broker: self,
             node_id,
             wake,
-            sent: BTreeSet::new(),
+            open_ids: BTreeSet::new(),
         };
         let messages = stream::try_unfold(listener, |mut listener| async move {
             Ok(Some((listener.next().await?, listener)))
@@ -296,13 +303,15 @@ impl Broker {
     }
 }
 
-/// The nodes and unscheduled tasks that a selector matches.
+/// The IDs of the nodes and of the unscheduled tasks that a selector matches.
 struct Selection {
     nodes: BTreeSet<String>,
     unscheduled: BTreeSet<String>,
 }
 
 impl Selection {
+    /// Evaluates `selector`. A service's tasks that have not started have no logs, so they count
+    /// only with `follow`.
     fn read(view: &ReadTx, selector: LogSelector, follow: bool) -> Result<Selection, StoreError> {
         let mut nodes = BTreeSet::from_iter(selector.node_ids);
         let mut unscheduled = BTreeSet::new();
@@ -333,7 +342,8 @@ struct Listener {
     broker: Arc<Broker>,
     node_id: String,
     wake: watch::Receiver<()>,
-    sent: BTreeSet<String>,
+    /// The IDs of the subscriptions that the node has been told to open, and not yet to close.
+    open_ids: BTreeSet<String>,
 }
 
 impl Listener {
@@ -354,12 +364,12 @@ impl Listener {
     fn next_change(&mut self) -> Option<SubscriptionMessage> {
         let subscriptions = self.broker.subscriptions.lock();
         if let Some(id) = self
-            .sent
+            .open_ids
             .iter()
             .find(|id| !subscriptions.contains_key(*id))
             .cloned()
         {
-            self.sent.remove(&id);
+            self.open_ids.remove(&id);
             return Some(SubscriptionMessage {
                 id,
                 close: true,
@@ -367,9 +377,9 @@ impl Listener {
             });
         }
         let (id, subscription) = subscriptions.iter().find(|(id, subscription)| {
-            !self.sent.contains(*id) && subscription.expects_logs_from(&self.node_id)
+            !self.open_ids.contains(*id) && subscription.expects_logs_from(&self.node_id)
         })?;
-        self.sent.insert(id.clone());
+        self.open_ids.insert(id.clone());
         Some(subscription.message.clone())
     }
 }
@@ -390,7 +400,8 @@ impl Drop for Listener {
     }
 }
 
-/// A node's publishing stream. Dropping it before `close` reports the node's logs as incomplete.
+/// A node's publishing stream. If it is dropped before a batch with `close` set has arrived, the
+/// node's logs are reported as incomplete.
 struct Publisher<'a> {
     subscription: &'a Subscription,
     node_id: &'a str,

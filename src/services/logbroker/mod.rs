@@ -5,11 +5,11 @@
 //!        ◀── 1 MiB buffer ───        ◀────── PublishLogs ──────
 //! ```
 //!
-//! Nothing is stored. A full buffer slows the publishers through HTTP/2 flow control, and a client
-//! that stops reading is disconnected with `RESOURCE_EXHAUSTED`. Without `follow`, a stream always
-//! ends after the available logs. If some are missing, its status is `UNKNOWN` and lists the
-//! reasons. All streams end with `UNAVAILABLE` when leadership changes; [`LogReader`] then
-//! subscribes again.
+//! Nothing is stored. A full buffer slows the publishing nodes through HTTP/2 flow control, and a
+//! client that stops reading is disconnected with `RESOURCE_EXHAUSTED`. Without `follow`, the
+//! client's stream ends after the available logs. If some logs could not be retrieved, it ends with
+//! `UNKNOWN` and a list of the reasons. All streams end with `UNAVAILABLE` when leadership changes;
+//! [`LogReader`] then subscribes again.
 
 mod broker;
 mod positions;

@@ -23,7 +23,8 @@ struct Position {
     stream_id: u64,
     /// The timestamp of the latest line, in nanoseconds.
     latest: i128,
-    /// The value of `latest` when that stream began. Lines up to this time are duplicates.
+    /// The value of `latest` when the stream `stream_id` took over. Lines up to this time are
+    /// duplicates.
     resumed_at: i128,
 }
 
@@ -43,14 +44,14 @@ impl Positions {
             self.outputs
                 .hasher()
                 .hash_one((&context.node_id, &context.task_id, message.stream));
-        let latest = time::timestamp_nanos(timestamp);
+        let line_time = time::timestamp_nanos(timestamp);
         let Some(position) = self.outputs.get_mut(&key) else {
             if self.outputs.len() < POSITIONS_MAX {
                 self.outputs.insert(
                     key,
                     Position {
                         stream_id,
-                        latest,
+                        latest: line_time,
                         resumed_at: i128::MIN,
                     },
                 );
@@ -60,9 +61,9 @@ impl Positions {
         if position.stream_id != stream_id {
             (position.stream_id, position.resumed_at) = (stream_id, position.latest);
         }
-        let is_new = latest > position.resumed_at;
+        let is_new = line_time > position.resumed_at;
         if is_new {
-            position.latest = latest;
+            position.latest = line_time;
         }
         is_new
     }

@@ -24,10 +24,13 @@ pub struct LogReader {
     selector: LogSelector,
     options: LogSubscriptionOptions,
     stream: Option<Streaming<SubscribeLogsMessage>>,
+    /// The time at which the reader was created, in nanoseconds since 1970.
     started_ns: i128,
     /// Set once a stream has broken. Subscribing then retries any error, to outlast an election.
-    interrupted: bool,
-    delivered: Positions,
+    was_interrupted: bool,
+    /// How far each task's output has been returned to the caller.
+    positions: Positions,
+    /// The ID of `stream` in `positions`.
     stream_id: u64,
 }
 
@@ -43,9 +46,9 @@ impl LogReader {
             selector,
             options,
             stream: None,
-            interrupted: false,
+            was_interrupted: false,
             started_ns: time::timestamp_nanos(&time::now()),
-            delivered: Positions::default(),
+            positions: Positions::default(),
             stream_id: 0,
         }
     }
@@ -60,7 +63,7 @@ impl LogReader {
             match stream.message().await {
                 Ok(Some(SubscribeLogsMessage { mut messages })) => {
                     messages
-                        .retain(|message| self.delivered.record_if_new(self.stream_id, message));
+                        .retain(|message| self.positions.record_if_new(self.stream_id, message));
                     if !messages.is_empty() {
                         return Ok(Some(messages));
                     }
@@ -84,7 +87,7 @@ impl LogReader {
             };
             match self.client.subscribe_logs(request).await {
                 Err(status)
-                    if (self.interrupted || status.code() == Code::Unavailable)
+                    if (self.was_interrupted || status.code() == Code::Unavailable)
                         && Instant::now() < deadline => {}
                 result => return Ok(result?.into_inner()),
             }
@@ -96,10 +99,11 @@ impl LogReader {
     /// during the interruption, so it is replaced by `since` with the reader's start time.
     fn prepare_resubscribe(&mut self) {
         self.stream = None;
-        self.interrupted = true;
-        self.stream_id = self.delivered.open_stream();
-        // A `tail` of `-n - 1` requests the last `n` lines. Request them again if none has arrived.
-        let awaits_tail = self.options.tail < -1 && self.delivered.is_empty();
+        self.was_interrupted = true;
+        self.stream_id = self.positions.open_stream();
+        // SwarmKit encodes "the last n lines" as a `tail` of -n - 1. If such lines were requested
+        // and none has arrived, keep the option, so that they are requested again.
+        let awaits_tail = self.options.tail < -1 && self.positions.is_empty();
         if self.options.follow && self.options.tail < 0 && !awaits_tail {
             let since = self.options.since.as_ref().map_or(0, time::timestamp_nanos);
             self.options.since = Some(time::timestamp_from_nanos(since.max(self.started_ns)));

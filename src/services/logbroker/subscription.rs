@@ -36,7 +36,8 @@ enum Progress {
     Failed(String),
 }
 
-/// The state shared by a subscription's supervisor (`Broker::supervise`) and its publishers.
+/// The state shared by the nodes' `PublishLogs` calls and the task that ends the subscription
+/// (`Broker::supervise`).
 pub struct Subscription {
     /// The request as it is sent to nodes.
     pub message: SubscriptionMessage,
@@ -49,6 +50,7 @@ pub struct Subscription {
     nodes: Mutex<BTreeMap<String, Progress>>,
     /// Unbounded, so that the final status always fits. `buffer` limits the queued batches.
     queue: mpsc::UnboundedSender<Item>,
+    /// One permit per free byte of [`BUFFER_BYTES`].
     buffer: Arc<Semaphore>,
     /// Time at which the client last read a batch.
     read_at: Arc<Mutex<Instant>>,
@@ -84,6 +86,7 @@ impl Subscription {
         (Arc::new(subscription), stream.boxed())
     }
 
+    /// Returns whether the client set `follow`, to keep receiving new lines.
     pub(crate) fn follows(&self) -> bool {
         self.message
             .options
@@ -106,7 +109,8 @@ impl Subscription {
         self.nodes.lock().get(node_id) == Some(&Progress::Open)
     }
 
-    /// Records a node's outcome. Under `follow` the node stays open, because it may reconnect.
+    /// Records that a node has sent all its logs, or the reason why it failed. Only the first call
+    /// per node counts. Does nothing with `follow`, because the node may reconnect and send more.
     pub(crate) fn finish_node(&self, node_id: &str, outcome: Result<(), &str>) {
         if !self.follows()
             && let Some(progress @ Progress::Open) = self.nodes.lock().get_mut(node_id)
@@ -151,7 +155,7 @@ impl Subscription {
         loop {
             match tokio::time::timeout(STALL_TIMEOUT, &mut permit).await {
                 Ok(Ok(permit)) => {
-                    // The supervisor notices if the client has disconnected.
+                    // Fails if the client has disconnected, which `Broker::supervise` handles.
                     let _ = self.queue.send(Item::Batch(batch, permit));
                     return;
                 }

@@ -99,6 +99,7 @@ fn web_selector() -> LogSelector {
     }
 }
 
+/// Returns a batch with one line.
 fn line(subscription_id: &str, node: &str, text: &str) -> PublishLogsMessage {
     let context = Some(LogContext {
         node_id: node.into(),
@@ -174,7 +175,7 @@ async fn incomplete_stream_ends_with_error_listing_all_causes() {
             task_ids: vec!["t".into()],
             ..web_selector()
         },
-        false,
+        /* follow */ false,
     );
     let id = next_request(&mut healthy).await.id;
     fixture
@@ -302,6 +303,7 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
         "n1",
         &"x".repeat(BUFFER_BYTES / 4),
     );
+    // The client reads 20 of the 40 batches, each within the stall timeout, and then stops.
     let reading = async {
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_secs(5)).await;

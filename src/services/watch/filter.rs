@@ -42,12 +42,12 @@ impl Filter {
             .into_iter()
             .filter_map(|filter| filter.by)
             .collect();
-        let mut constrained = HashSet::new();
+        let mut constrained_properties = HashSet::new();
         for condition in &conditions {
             let property = constrained_property(table, condition).ok_or_else(|| {
                 Status::invalid_argument(format!("unsupported filter for kind {}", entry.kind))
             })?;
-            if !constrained.insert(property) {
+            if !constrained_properties.insert(property) {
                 return Err(Status::invalid_argument("conflicting filters specified"));
             }
         }
@@ -105,7 +105,7 @@ fn constrained_property(table: Table, condition: &By) -> Option<&'static str> {
 }
 
 fn is_met(condition: &By, object: &AnyObject) -> bool {
-    let mut indices = object
+    let mut custom_indices = object
         .annotations()
         .into_iter()
         .flat_map(|annotations| &annotations.indices);
@@ -114,9 +114,11 @@ fn is_met(condition: &By, object: &AnyObject) -> bool {
         (By::IdPrefix(prefix), _) => object.id().starts_with(prefix),
         (By::Name(requested), _) => object.name().is_some_and(|name| name == *requested),
         (By::NamePrefix(prefix), _) => object.name().is_some_and(|name| name.starts_with(prefix)),
-        (By::Custom(by), _) => indices.any(|entry| entry.key == by.index && entry.val == by.value),
+        (By::Custom(by), _) => {
+            custom_indices.any(|entry| entry.key == by.index && entry.val == by.value)
+        }
         (By::CustomPrefix(by), _) => {
-            indices.any(|entry| entry.key == by.index && entry.val.starts_with(&by.value))
+            custom_indices.any(|entry| entry.key == by.index && entry.val.starts_with(&by.value))
         }
         (By::Kind(kind), AnyObject::Resource(resource)) => resource.kind == *kind,
         (By::Role(role), AnyObject::Node(node)) => node.role == *role,

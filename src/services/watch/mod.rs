@@ -126,9 +126,11 @@ impl Watch for WatchService {
     }
 }
 
+/// The state of one watch stream.
 struct Watcher {
     changes: ResumedWatch,
     filters: Vec<Filter>,
+    /// Whether update events also carry the previous version of the object.
     include_old: bool,
     /// Index up to which all matching changes have been delivered.
     version: u64,
