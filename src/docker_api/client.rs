@@ -20,6 +20,7 @@ use crate::services::control::{DirectReader, Scan};
 /// A connection to the local manager, which forwards requests to the leader.
 pub struct Client {
     channel: Channel,
+    /// Serves reads without gRPC while the local manager is the leader.
     reader: Weak<DirectReader>,
 }
 
@@ -56,7 +57,8 @@ macro_rules! read {
     };
 }
 
-/// Defines the list method and the lookup method for one kind of object.
+/// Defines the methods `$list` and `$one` for objects of `$type`. `$get` and `$list` are the RPCs,
+/// `$one` and `$many` the fields of their responses, and `$module` holds the list's `Filters` type.
 macro_rules! list_and_lookup {
     ($type:ident, $one:ident, $get:ident($get_request:ident { $id:ident }),
      $many:ident, $list:ident($list_request:ident, $module:ident)) => {
@@ -74,14 +76,14 @@ macro_rules! list_and_lookup {
         /// there is no match and 400 if there are several.
         #[allow(clippy::needless_update)]
         pub async fn $one(&self, reference: &str) -> Result<$type> {
-            let mut found = Vec::new();
+            let mut matches = Vec::new();
             if is_valid_id(reference) {
                 let request = $get_request {
                     $id: reference.into(),
                     ..Default::default()
                 };
                 match read!(self.$get(request)) {
-                    Ok(response) => found.extend(response.$one),
+                    Ok(response) => matches.extend(response.$one),
                     Err(status) if status.code() == Code::NotFound => {}
                     Err(status) => return Err(status.into()),
                 }
@@ -97,11 +99,11 @@ macro_rules! list_and_lookup {
                 },
             ] {
                 // An empty prefix would match every object.
-                if found.is_empty() && !reference.is_empty() {
-                    found = self.$list(filters).await?;
+                if matches.is_empty() && !reference.is_empty() {
+                    matches = self.$list(filters).await?;
                 }
             }
-            single_match(found, stringify!($one), reference)
+            single_match(matches, stringify!($one), reference)
         }
     };
 }
@@ -151,6 +153,7 @@ impl Client {
         Ok(pages.await?.into_inner())
     }
 
+    /// Returns the manager nodes, and the number of all nodes.
     pub async fn managers_and_node_count(&self) -> Result<(Vec<Node>, usize)> {
         let (mut managers, mut node_count) = (Vec::new(), 0);
         let mut pages = self.pages(ListNodesRequest::default()).await?;
@@ -183,14 +186,14 @@ impl Client {
     configs, list_configs(ListConfigsRequest, list_configs_request) }
 }
 
-fn single_match<T>(mut found: Vec<T>, kind: &str, reference: &str) -> Result<T> {
-    let count = found.len();
+fn single_match<T>(mut matches: Vec<T>, kind: &str, reference: &str) -> Result<T> {
+    let count = matches.len();
     if count > 1 {
         return Err(Error::invalid(format!(
             "{kind} {reference} is ambiguous ({count} matches found)"
         )));
     }
-    found
+    matches
         .pop()
         .ok_or_else(|| Error::not_found(format!("{kind} {reference} not found")))
 }

@@ -33,7 +33,9 @@ const CAPACITY: usize = 1024;
 /// The number of raft log entries that are searched for past events.
 const REPLAY_ENTRIES: u64 = 2048;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The event types that a manager emits.
 const SWARM_KINDS: [&str; 5] = ["node", "service", "network", "secret", "config"];
+/// The other event types, which only an Engine emits but clients may use as filter keys.
 const ENGINE_KINDS: [&str; 5] = ["container", "image", "volume", "plugin", "daemon"];
 
 /// An object's values, such as `replicas`, that events report as `KEY.old` and `KEY.new`.
@@ -70,7 +72,8 @@ impl EventLog {
     }
 
     /// Records events whenever the node is a manager. An interrupted watch resumes from the last
-    /// version that it delivered. If that history is gone, subscribers are disconnected.
+    /// version that it delivered. If the raft log no longer reaches back that far, subscribers are
+    /// disconnected, since they would miss events.
     pub async fn record(self: Arc<Self>, mut node: watch::Receiver<LocalNode>) {
         let mut recorder = Recorder::default();
         loop {
@@ -97,7 +100,7 @@ struct Recorder {
     /// The raft index up to which changes have been recorded.
     index: u64,
     /// The time of the latest event.
-    time: Timestamp,
+    latest_time: Timestamp,
     /// The last seen values of each node and service, by ID.
     tracked: HashMap<String, TrackedValues>,
 }
@@ -105,19 +108,20 @@ struct Recorder {
 impl Recorder {
     /// Records events until the watch ends.
     async fn run(&mut self, log: &EventLog, channel: &Channel) -> Result<(), Status> {
-        let (cluster_id, current) = cluster_id_and_applied_index(channel).await?;
+        let (cluster_id, applied_index) = cluster_id_and_applied_index(channel).await?;
         let mut replay_end = 0;
+        // On first contact with a cluster, start with the recent changes in its raft log.
         if cluster_id != self.cluster_id {
-            let index = replay_start(channel, current).await;
+            let index = replay_start(channel, applied_index).await;
             *self = Recorder {
                 cluster_id,
                 index,
                 ..Default::default()
             };
-            replay_end = current;
+            replay_end = applied_index;
         }
         // Recovery from a backup can shorten the raft log.
-        self.index = self.index.min(current);
+        self.index = self.index.min(applied_index);
         let result = self.follow(log, channel, replay_end).await;
         // Skip the past events even if replaying them failed, so that they cannot block new ones.
         self.index = self.index.max(replay_end);
@@ -158,6 +162,7 @@ impl Recorder {
         Ok(())
     }
 
+    /// Converts a change to an event, and remembers the object's values for its next change.
     fn convert(&mut self, change: watch_message::Event, replayed: bool) -> Option<Event> {
         let action = change.action();
         let object = change.object?.object?;
@@ -185,14 +190,16 @@ impl Recorder {
         let (action, time) = match action {
             WatchActionKind::WatchActionCreate => ("create", updated_at),
             WatchActionKind::WatchActionUpdate => ("update", updated_at),
+            // The time of a past removal is unknown. It was no earlier than the object's last
+            // update or the previous event.
             WatchActionKind::WatchActionRemove if replayed => (
                 "remove",
-                std::cmp::max_by_key(updated_at, self.time, time::timestamp_nanos),
+                std::cmp::max_by_key(updated_at, self.latest_time, time::timestamp_nanos),
             ),
             WatchActionKind::WatchActionRemove => ("remove", time::now()),
             WatchActionKind::WatchActionUnknown => return None,
         };
-        self.time = time;
+        self.latest_time = time;
         Some(Event {
             kind,
             action,
@@ -221,9 +228,10 @@ async fn cluster_id_and_applied_index(channel: &Channel) -> Result<(String, u64)
         .ok_or_else(|| Status::unavailable("cluster is not initialized yet"))
 }
 
-/// Finds the oldest index within [`REPLAY_ENTRIES`] of `current` that has not been compacted.
-async fn replay_start(channel: &Channel, current: u64) -> u64 {
-    let (mut low, mut high) = (current.saturating_sub(REPLAY_ENTRIES), current);
+/// Finds the oldest index within [`REPLAY_ENTRIES`] of `applied_index` that has not been compacted,
+/// by binary search.
+async fn replay_start(channel: &Channel, applied_index: u64) -> u64 {
+    let (mut low, mut high) = (applied_index.saturating_sub(REPLAY_ENTRIES), applied_index);
     let mut probe = low;
     while low < high {
         if watch_from(channel, probe).await.is_ok() {

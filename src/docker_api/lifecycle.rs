@@ -10,7 +10,7 @@ use crate::api::types::node_spec::Availability;
 /// Engine (see `api::pair`).
 pub(crate) const PAIRING_FAILED: http::StatusCode = http::StatusCode::BAD_GATEWAY;
 
-/// Receives the outcome of a [`Command`].
+/// The channel on which the daemon sends the outcome of a [`Command`].
 pub type Reply = oneshot::Sender<Result<Outcome>>;
 
 /// The sending side of the daemon's command queue.
@@ -60,8 +60,8 @@ pub enum Command {
     Unlock(String),
 }
 
-/// Node settings of `init` and `join`. Addresses are unvalidated IPs or interface names, and empty
-/// if not given.
+/// Node settings of `init` and `join`. Each address is an IP or an interface name, not yet
+/// validated, or empty if the client gave none.
 pub struct NodeOptions {
     /// Address of the remote API, with an optional port.
     pub listen_addr: String,

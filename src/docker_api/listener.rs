@@ -18,12 +18,13 @@ use tokio::task::JoinSet;
 use super::metrics;
 use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
 
-/// Further clients wait in the listen backlog.
+/// Maximum open connections. Further clients wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 8192;
 /// Bounds the request head, and the buffer of a streamed body.
 const MAX_BUFFER_BYTES: usize = 1 << 20;
-/// Closes a connection that sends no complete request head. It exceeds the clients' own idle
-/// timeouts, so that they close first. Streams and upgraded connections are not affected.
+/// Time after which a connection that has sent no complete request head is closed. It exceeds the
+/// clients' own idle timeouts, so that clients close first. Streamed responses and upgraded
+/// connections are not affected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -32,6 +33,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub struct Listener(Socket);
 
 enum Socket {
+    /// Never dropped, because dropping a `ControlSocket` removes its file.
     Bound(ManuallyDrop<ControlSocket>),
     Inherited(UnixListener),
 }

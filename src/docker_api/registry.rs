@@ -81,9 +81,11 @@ impl Repository {
         if let Some(request) = token_request(&client, &ping.map_err(internal_error)?, name)
             && !matches!(auth, RegistryAuth::Bearer(_))
         {
-            let grant: Value =
+            let token_response: Value =
                 serde_json::from_slice(&send(request, &auth).await?).map_err(internal_error)?;
-            let token = grant["token"].as_str().or(grant["access_token"].as_str());
+            let token = token_response["token"]
+                .as_str()
+                .or(token_response["access_token"].as_str());
             let token = token.ok_or_else(|| Error::internal("registry granted no token"))?;
             auth = RegistryAuth::Bearer(token.into());
         }
@@ -94,6 +96,7 @@ impl Repository {
         })
     }
 
+    /// Fetches a manifest or blob. `kind` is `manifests` or `blobs`, and `id` a tag or digest.
     async fn get(&self, kind: &str, id: &str) -> Result<Bytes> {
         let request = self.client.get(format!("{}/{kind}/{id}", self.url));
         send(request.header(ACCEPT, MEDIA_TYPES.join(", ")), &self.auth).await
@@ -150,6 +153,7 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
     }
 }
 
+/// Fetches an image's manifest and builds the result of [`inspect`].
 async fn describe(repository: &Repository, reference: &Reference) -> Result<Value> {
     let id = reference.digest().or(reference.tag()).unwrap_or("latest");
     let bytes = repository.get("manifests", id).await?;
@@ -195,12 +199,14 @@ async fn config_platform(repository: &Repository, config: &Value) -> Option<Valu
     platform(&serde_json::from_slice(&blob).ok()?)
 }
 
+/// Extracts the platform fields from a JSON object, if it has any.
 fn platform(source: &Value) -> Option<Value> {
     let mut members = source.as_object()?.clone();
     members.retain(|key, _| PLATFORM_KEYS.contains(&key.as_str()));
     (!members.is_empty()).then_some(Value::Object(members))
 }
 
+/// Decodes an `X-Registry-Auth` header, which is JSON in URL-safe base64.
 fn decode_credentials(header: &str) -> Option<RegistryAuth> {
     let bytes = BASE64URL_NOPAD
         .decode(header.trim_end_matches('=').as_bytes())

@@ -102,8 +102,8 @@ impl Call {
 
     /// Returns a query parameter, or an empty string if it is absent.
     pub(crate) fn param(&self, name: &str) -> &str {
-        let found = self.query.iter().find(|(key, _)| key == name);
-        found.map_or("", |(_, value)| value)
+        let pair = self.query.iter().find(|(key, _)| key == name);
+        pair.map_or("", |(_, value)| value)
     }
 
     /// Parses a boolean parameter in Docker's lenient way: an unrecognized value is true.

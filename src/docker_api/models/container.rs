@@ -156,7 +156,8 @@ model!(mount::VolumeOptions {
     "DriverConfig" => driver_config,
 });
 
-// Engines expect the protobuf field `options` to hold the JSON text of the list.
+// In JSON, `Options` is a list of lists of strings. The protobuf field is a single string, in which
+// Engines expect that list as JSON text.
 model!(mount::TmpfsOptions { "SizeBytes" => size_bytes, "Mode" => mode } write |this, w| {
     let options: Vec<Vec<String>> = serde_json::from_str(&this.options).unwrap_or_default();
     w.optional("Options", &options);

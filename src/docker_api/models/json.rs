@@ -3,8 +3,13 @@
 //! On input, keys match case-insensitively, unknown keys are ignored and `null` means absent. On
 //! output, empty values are omitted. Durations are nanoseconds, times RFC 3339, bytes base64.
 //!
-//! A row of a `model!` or `output!` table has the form `"Key" => field: CODEC [since N]`. The codec
-//! defaults to [`OmitEmpty`]. With `[since N]`, requests older than API 1.N cannot set the field.
+//! `output!(Type { rows })` defines how a type is written in responses, and `model!` also how it is
+//! read from requests. A row has the form `"Key" => field: CODEC [since N]`. The [`Codec`] defaults
+//! to [`OmitEmpty`]. With `[since N]`, requests older than API 1.N cannot set the field.
+//!
+//! Members that do not fit a row are handled by optional closures, which run after the rows:
+//! `write |this, w| { .. }` gets the value and a [`Writer`], and `read |this, input| { .. }` gets
+//! the value decoded so far and its [`Input`].
 
 use std::collections::BTreeMap;
 
@@ -165,7 +170,7 @@ macro_rules! output {
     };
 }
 
-/// Implements [`Fields`] and [`FromJson`] from a table. The closures run after the table's rows.
+/// Implements [`Fields`] and [`FromJson`] from a table.
 macro_rules! model {
     ($type:ty {
         $($key:literal => $field:ident $(: $codec:ident)? $([since $minor:literal])?),* $(,)?
@@ -189,6 +194,7 @@ macro_rules! model {
     };
 }
 
+/// Expands to a row's codec, or to the default one.
 macro_rules! codec {
     () => {
         OmitEmpty
@@ -306,7 +312,8 @@ impl Codec<Vec<u8>> for Pem {
 pub struct Enum {
     /// Indexed by enum number. A value with an empty name is omitted from responses.
     names: &'static [&'static str],
-    /// The value of an empty name; with `None`, it is treated as unknown.
+    /// The value that an empty name in a request stands for. With `None`, an empty name is treated
+    /// like an unknown one.
     default: Option<i32>,
     /// The error for an unknown name, with `{}` standing for the name. With `None`, unknown names
     /// are read as value 0, as in Docker.

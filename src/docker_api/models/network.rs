@@ -1,4 +1,5 @@
-//! Networks. Docker has two representations: one inside tasks and one for `/networks`.
+//! The JSON forms of networks. Docker has two: the `output!` tables give the one that is embedded
+//! in tasks, and [`NetworkResource`] the one of `/networks`. See [`super::json`] for the syntax.
 
 use ipnet::IpNet;
 

@@ -119,6 +119,7 @@ model!(ServiceSpec {
 });
 
 fn read_mode(input: Input) -> Result<Mode> {
+    // Jobs were added in API 1.41.
     let jobs = input.since(41);
     let modes = [
         input

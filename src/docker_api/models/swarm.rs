@@ -1,4 +1,5 @@
-//! The cluster object, which Docker calls the swarm.
+//! The JSON form of the cluster object, which Docker calls the swarm. See [`super::json`] for the
+//! syntax of `model!` and `output!`.
 
 use super::json::*;
 use crate::api::types::*;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::engine::{self, Engine};
 use crate::docker_api::{Api, Result};
 
-/// The swarm API of this process and the host's Docker Engine.
+/// This process's implementation of the swarm routes (the *swarm API*), and the host's Engine.
 pub struct Backends {
     pub api: Api,
     pub engine: Engine,

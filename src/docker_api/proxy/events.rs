@@ -21,14 +21,16 @@ use crate::docker_api::Result;
 use crate::docker_api::filters::Filters;
 use crate::docker_api::request::Call;
 
-/// Event types that only a manager emits. The paired Engine is a worker, so it has none.
+/// Event types that only a manager emits. The host's Engine is always a worker.
 const SWARM_TYPES: [&str; 4] = ["service", "node", "secret", "config"];
 const MAX_EVENT_BYTES: usize = 1 << 20;
 /// The swarm API and the Engine both send their past events first, but neither marks where those
 /// end. Events that arrive within this window are therefore sorted by time.
 const REPLAY_WINDOW: Duration = Duration::from_millis(250);
+/// Maximum number of events that are held back for sorting.
 const MAX_REPLAY_EVENTS: usize = 4096;
 
+/// A stream of events, each a line of JSON.
 type Events = BoxStream<'static, String>;
 
 pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
@@ -44,6 +46,8 @@ pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     }
     let (head, cluster) = cluster.into_parts();
     let (cluster, engine) = (lines(cluster), lines(engine.into_body()));
+    // Past events are sent only with `since` or `until`. With `until`, both streams end normally,
+    // and each must be read to its end.
     let events = match (call.param("since"), call.param("until")) {
         ("", "") => until_either_ends(cluster, engine),
         (_, "") => sort_replay(until_either_ends(cluster, engine)),

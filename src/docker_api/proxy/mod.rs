@@ -2,7 +2,7 @@
 //! routes are served by [`Api`] and the rest is forwarded to the Engine.
 //!
 //! Routing is per request, because clients reuse connections. Forwarding depends on neither quorum
-//! nor the node's state. System, network and event routes combine both backends.
+//! nor the node's state. System, network and event routes combine the responses of both.
 
 mod backends;
 mod engine;
@@ -49,7 +49,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
         ("GET", "version", "") => system::version(backends, &uri.to_string()).await,
         ("GET", "info", "") => system::info(backends, &uri.to_string()).await,
         ("GET", "events", "") => events::stream(backends, request).await,
-        // Only a manager has a Control API channel. Elsewhere the Engine alone serves networks.
+        // `channel` succeeds only on a manager. On other nodes, the Engine alone serves networks.
         (_, "networks", _) if backends.api.state().channel().is_ok() => {
             networks::route(backends, rest, request).await
         }

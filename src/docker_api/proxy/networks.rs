@@ -85,10 +85,12 @@ async fn list(backends: &Backends, uri: &str) -> Result<Value> {
 }
 
 /// Returns the local network with exactly this name or ID, or else the cluster's network. If the
-/// Engine also knows the latter, returns the Engine's copy, which lists containers and peers.
+/// Engine also knows the cluster's network, returns the Engine's copy, which lists containers and
+/// peers.
 async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -> Result<Value> {
     let engine = backends.engine.get(uri).await;
-    // With `scope=swarm` the client wants an ID for a service spec, even for `host` and `bridge`.
+    // With `scope=swarm`, the client wants an ID to put in a service spec. That must be the
+    // cluster's ID, even for `host` and `bridge`, which also exist locally.
     if let Ok(network) = &engine
         && is_local(network)
         && scope != "swarm"
@@ -103,7 +105,8 @@ async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -
             Ok(engine)
         }
         (Err(error), Err(engine)) if error.status == StatusCode::NOT_FOUND => Err(engine),
-        // Without a quorum, Compose still needs status 404 before it creates a local network.
+        // The cluster cannot answer, as without a quorum. Return the Engine's error, because
+        // Compose creates a local network only after status 404.
         (Err(error), Err(engine)) if error.status.is_server_error() && scope != "swarm" => {
             Err(engine)
         }

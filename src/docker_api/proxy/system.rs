@@ -1,5 +1,5 @@
-//! `/_ping`, `/version` and `/info`: the Engine's response with our swarm state, or our own
-//! response while the Engine is down.
+//! `/_ping`, `/version` and `/info`: the Engine's response with this node's swarm state added, or
+//! the response of `swarmd` alone while the Engine is down.
 //!
 //! A client uses one API version for all routes, so the responses announce only the versions that
 //! both `swarmd` and the Engine support.
@@ -49,13 +49,14 @@ pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
 }
 
 pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
-    let (ours, engine_info) = tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
-    let ours = ours?;
-    let swarm = ours["Swarm"].clone();
+    let (swarmd_info, engine_info) =
+        tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
+    let swarmd_info = swarmd_info?;
+    let swarm = swarmd_info["Swarm"].clone();
     let (mut info, extra_warnings) = match engine_info {
         Ok(info) => (info, array_elements(&swarm["Warnings"]).collect()),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
-            (ours, vec![Value::from(format!("WARNING: {error}"))])
+            (swarmd_info, vec![Value::from(format!("WARNING: {error}"))])
         }
         Err(error) => return Err(error),
     };

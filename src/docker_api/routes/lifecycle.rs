@@ -19,13 +19,14 @@ use crate::docker_api::state::NodeState;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of the other commands, which may stop the node's tasks or replay its raft log.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
-/// A new leader also writes to the cluster object, which may cause version conflicts.
+/// Attempts to store the spec after `init`. The new leader also writes to the cluster object, which
+/// may cause version conflicts.
 const SPEC_UPDATE_ATTEMPTS: u32 = 5;
 const SPEC_UPDATE_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Serves `POST /swarm/{verb}`.
 pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
-    // Completes "Timeout was reached before ... will continue in the background".
+    // Docker's timeout message, at the end of this function, differs for `join`.
     let (timeout, timeout_message_middle) = match verb {
         "join" => (JOIN_TIMEOUT, "node joined. The attempt to join the swarm"),
         _ => (COMMAND_TIMEOUT, "the operation completed. It"),

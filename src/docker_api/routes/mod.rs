@@ -64,15 +64,15 @@ pub async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
         return Ok((StatusCode::BAD_REQUEST, message).into_response());
     }
     let segments: Vec<&str> = call.path.split('/').skip(1).collect();
-    let introduced = match segments[..] {
+    let route_min = match segments[..] {
         ["secrets", ..] | ["networks", "prune"] => ApiVersion(1, 25),
         ["configs" | "distribution", ..] => ApiVersion(1, 30),
         _ => min,
     };
-    if version < introduced {
+    if version < route_min {
         let Call { method, path, .. } = call;
         return Err(Error::invalid(format!(
-            "{method} {path} requires minimum API version {introduced}"
+            "{method} {path} requires minimum API version {route_min}"
         )));
     }
     if let ("POST", ["swarm", verb @ ("init" | "join" | "leave" | "unlock")]) =

@@ -22,6 +22,7 @@ use crate::docker_api::models::{Input, NetworkResource, network_driver};
 use crate::docker_api::request::Call;
 use crate::docker_api::request::parse_unix_time;
 
+/// Docker's built-in drivers whose networks do not span nodes.
 const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"];
 
 pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
@@ -36,6 +37,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     {
         return Err(Error::invalid(format!("invalid filter: 'type'='{other}'")));
     }
+    // A network is dangling if no service uses it and it is not the ingress network.
     let wants_dangling = match filters.get("dangling").join(",").as_str() {
         "" => None,
         "true" | "1" => Some(true),
@@ -50,13 +52,13 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
         return Ok(json(&json!([])));
     };
     let (id_matches, name_matches) = (matcher(filters.get("id")), matcher(filters.get("name")));
-    let mut used = HashSet::new();
+    let mut used_network_ids = HashSet::new();
     if wants_dangling.is_some() {
         let mut pages = client.pages(ListServicesRequest::default()).await?;
         while let Some(services) = pages.try_next().await? {
             for spec in services.iter().map(Service::spec) {
                 let attachments = spec.task().networks.iter().chain(&spec.networks);
-                used.extend(attachments.map(|attachment| attachment.target.clone()));
+                used_network_ids.extend(attachments.map(|attachment| attachment.target.clone()));
             }
         }
     }
@@ -70,7 +72,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
             && filters.allows("driver", &network_driver(network).name)
             && filters.allows("scope", "swarm")
             && filters.allows("type", "custom")
-            && wants_dangling != Some(is_ingress(network) || used.contains(&network.id))
+            && wants_dangling != Some(is_ingress(network) || used_network_ids.contains(&network.id))
     });
     let version = call.version;
     let to_model = move |network| NetworkResource(network, version);

@@ -95,8 +95,9 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let current = service.spec.unwrap_or_default();
     keep_grpc_only_fields(&mut spec, &current);
     set_name_if_empty(&mut spec, current.annotations.unwrap_or_default().name);
-    // Task templates that differ in protobuf can have the same JSON, for example when swarmctl or
-    // an Engine created the service. Keep the stored template, or scaling would restart every task.
+    // The JSON form loses some protobuf details, such as whether an empty message is present. If
+    // the client sent the task template back unchanged, keep the stored one. Otherwise merely
+    // scaling a service that swarmctl or an Engine created would restart every task.
     if spec.task.to_json() == current.task.to_json() {
         spec.task = current.task;
     }

@@ -22,8 +22,8 @@ use crate::docker_api::state::{LocalNode, NodeState};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Bounds the cluster reads of `/info`, which must also respond without a quorum.
 const INFO_DEADLINE: Duration = Duration::from_secs(5);
-const TWO_MANAGERS_WARNING: &str = "WARNING: a swarm with two managers loses its quorum when either fails; \
-    add a third manager";
+const TWO_MANAGERS_WARNING: &str =
+    "WARNING: a swarm with two managers loses its quorum when either fails; add a third manager";
 
 pub fn ping(cx: &Context, call: &Call) -> Response {
     let headers = [
@@ -114,6 +114,7 @@ fn host_info() -> Result<Value> {
     }))
 }
 
+/// The response of `/info`.
 struct Info {
     host: Value,
     local: LocalNode,
@@ -218,7 +219,8 @@ pub fn events(cx: &Context, call: &Call) -> Result<Response> {
     let live = stream::unfold(receiver, |mut receiver| async {
         Some((receiver.recv().await.ok()?, receiver))
     });
-    // Old changes also arrive on the live stream while the store's history is being replayed.
+    // Shortly after startup, the event log is refilled with past events from the raft log. Those
+    // arrive on the live stream too, and are sent only if they fall within the requested times.
     let live = live.filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
     let lines = stream::iter(past)
         .chain(live.take_until(tokio::time::sleep(remaining)))
