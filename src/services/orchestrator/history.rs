@@ -47,9 +47,8 @@ impl RestartRecord {
         if task.spec().restart().max_attempts == 0 {
             return None;
         }
-        let created = task.meta().created_at;
         Some(RestartRecord {
-            created: created.unwrap_or_default(),
+            created: task.meta().created_at.unwrap_or_default(),
             spec_version: task.spec_version?,
             windowed: window_ns(task).is_some(),
             stopped_by_manager: !has_exited(task),
@@ -60,11 +59,7 @@ impl RestartRecord {
 /// Returns true if the task exited or failed, as opposed to being stopped, evicted or orphaned.
 /// Only such tasks consume a restart attempt.
 pub fn has_exited(task: &Task) -> bool {
-    let ended = matches!(
-        task::observed_state(task),
-        task::COMPLETE | task::FAILED | task::REJECTED
-    );
-    ended && !was_evicted(task)
+    (task::observed_state(task) == task::COMPLETE || task::has_failed(task)) && !was_evicted(task)
 }
 
 impl RestartHistory {
@@ -111,11 +106,10 @@ impl RestartHistory {
 
     /// Records a restart, unless the policy allows unlimited ones.
     pub fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
-        if replacement.spec().restart().max_attempts == 0 {
-            return;
+        if replacement.spec().restart().max_attempts > 0 {
+            let time = window_ns(replacement).map(|_| now);
+            self.add_restart(key, replacement.spec_version, time);
         }
-        let windowed = window_ns(replacement).is_some();
-        self.add_restart(key, replacement.spec_version, now, windowed);
     }
 
     /// Rebuilds a slot's history from its tasks of the newest spec version.
@@ -127,8 +121,8 @@ impl RestartHistory {
         tasks.sort_by_key(|record| timestamp_nanos(&record.created));
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
             if !previous.stopped_by_manager {
-                let version = Some(record.spec_version);
-                self.add_restart(key.clone(), version, record.created, record.windowed);
+                let time = record.windowed.then_some(record.created);
+                self.add_restart(key.clone(), Some(record.spec_version), time);
             }
         }
     }
@@ -137,13 +131,8 @@ impl RestartHistory {
         self.services.remove(service_id);
     }
 
-    fn add_restart(
-        &mut self,
-        key: SlotKey,
-        version: Option<Version>,
-        created: Timestamp,
-        windowed: bool,
-    ) {
+    /// Counts a restart. `time` is given only if the policy has a window.
+    fn add_restart(&mut self, key: SlotKey, version: Option<Version>, time: Option<Timestamp>) {
         let slots = self.services.entry(key.service_id.clone()).or_default();
         let entry = slots.entry(key).or_default();
         if version.is_some() && version != entry.spec_version {
@@ -153,17 +142,16 @@ impl RestartHistory {
             };
         }
         entry.total += 1;
-        if windowed {
-            entry.restart_times_ns.push_back(timestamp_nanos(&created));
-            if entry.restart_times_ns.len() > RESTART_TIMES_MAX {
-                entry.restart_times_ns.pop_front();
-            }
+        let times = &mut entry.restart_times_ns;
+        times.extend(time.as_ref().map(timestamp_nanos));
+        if times.len() > RESTART_TIMES_MAX {
+            times.pop_front();
         }
     }
 }
 
 /// Returns the restart policy's window in nanoseconds, or `None` if it is unbounded.
-pub fn window_ns(task: &Task) -> Option<i128> {
+fn window_ns(task: &Task) -> Option<i128> {
     let window = duration_nanos(task.spec().restart().window.as_ref()?);
     (window > 0).then_some(window)
 }

@@ -22,7 +22,7 @@ pub(crate) mod enforcer;
 pub(crate) mod global;
 pub(crate) mod history;
 pub(crate) mod jobs;
-pub(crate) mod mode;
+mod mode;
 mod pass;
 pub mod reaper;
 pub(crate) mod rebalance;

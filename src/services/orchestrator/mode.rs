@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::sync::Arc;
 
 use super::history::RestartHistory;
 use super::restart::{RestartContext, restart};
@@ -49,7 +50,17 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
         pass: &mut Pass<Self>,
         nodes: BTreeSet<String>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send {
-        queue_tasks_on(store, pass, nodes)
+        async move {
+            for node_id in nodes {
+                let (node, tasks) = read_node_and_tasks(store, node_id).await?;
+                for task in tasks {
+                    if task::needs_repair(&task, task::must_leave(&task, node.as_deref())) {
+                        pass.pending.tasks.insert(task.id.clone());
+                    }
+                }
+            }
+            Ok(())
+        }
     }
 
     /// Reconciles one service. Queues it in `pass.pending` again if work remains.
@@ -64,7 +75,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
 }
 
 /// Queued work, bounded by the number of stored objects.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub struct Pending {
     pub services: BTreeSet<String>,
     pub removed_services: BTreeSet<String>,
@@ -80,12 +91,7 @@ pub struct Pending {
 
 impl Pending {
     pub(super) fn is_empty(&self) -> bool {
-        self.services.is_empty()
-            && self.removed_services.is_empty()
-            && self.ownerless.is_empty()
-            && self.tasks.is_empty()
-            && self.nodes.is_empty()
-            && self.slots.is_empty()
+        *self == Pending::default()
     }
 }
 
@@ -109,25 +115,13 @@ pub struct Pass<M> {
     pub factory: TaskFactory,
 }
 
-/// Queues the tasks on `nodes` that need repair.
-async fn queue_tasks_on<M: ServiceMode>(
+/// Reads a node (`None` if it was removed) and all tasks on it.
+pub async fn read_node_and_tasks(
     store: &Store,
-    pass: &mut Pass<M>,
-    nodes: BTreeSet<String>,
-) -> Result<(), StoreError> {
-    for node_id in nodes {
-        let found = read(store, move |view| {
-            let node = view.get::<Node>(&node_id)?;
-            Ok((node, view.find::<Task>(By::NodeId(node_id))?))
-        });
-        let (node, tasks) = found.await?;
-        let to_repair = tasks.iter().filter(|task| {
-            let misplaced = task::must_leave(task, node.as_deref());
-            task::needs_repair(task, misplaced)
-        });
-        pass.pending
-            .tasks
-            .extend(to_repair.map(|task| task.id.clone()));
-    }
-    Ok(())
+    id: String,
+) -> Result<(Option<Arc<Node>>, Vec<Arc<Task>>), StoreError> {
+    read(store, move |view| {
+        Ok((view.get(&id)?, view.find(By::NodeId(id))?))
+    })
+    .await
 }

@@ -72,22 +72,20 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     for service_id in &pass.pending.removed_services {
         let by = By::ServiceId(service_id.clone());
         let ids = read(store, move |view| task_ids(view, by)).await?;
-        update_items(
-            &mut batch,
-            "remove a task of a removed service",
-            &ids,
-            |tx, id| match tx.get::<Task>(id)? {
+        let action = "remove a task of a removed service";
+        update_items(&mut batch, action, &ids, |tx, id| {
+            match tx.get::<Task>(id)? {
                 Some(task) if task::is_inactive(&task) => tx.delete::<Task>(id),
                 _ => task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(drop),
-            },
-        )
+            }
+        })
         .await?;
         pass.history.forget(service_id);
         pass.mode.forget(service_id);
     }
     let ownerless: Vec<&String> = pass.pending.ownerless.iter().collect();
-    let what = "clear a task without a service";
-    update_items(&mut batch, what, &ownerless, |tx, id| {
+    let action = "clear a task without a service";
+    update_items(&mut batch, action, &ownerless, |tx, id| {
         remove_if_ownerless(tx, id)
     })
     .await?;
@@ -132,11 +130,8 @@ fn remove_if_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
         return Ok(());
     }
     if task::is_runnable(&task) || task::is_inactive(&task) {
-        info!(
-            task = id,
-            service = task.service_id,
-            "deleting a task whose service is gone"
-        );
+        let service = &task.service_id;
+        info!(task = id, service, "deleting a task whose service is gone");
         tx.delete::<Task>(id)
     } else {
         task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(|_| ())
@@ -188,12 +183,8 @@ fn repair_if_needed<M: ServiceMode>(
     let Some(service) = service.filter(|service| M::owns(service)) else {
         return Ok(None);
     };
-    debug!(
-        task = id,
-        service = service.id,
-        slot = task.slot,
-        "replacing task"
-    );
+    let slot = task.slot;
+    debug!(task = id, service = service.id, slot, "replacing task");
     if task::is_stale_iteration(&task, &service) {
         return task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
     }
@@ -231,10 +222,8 @@ fn create_in_slot(
     let Some(service) = service.filter(|service| same_iteration(service)) else {
         return Ok(());
     };
-    let in_slot = tx.find::<Task>(By::Slot {
-        service_id: service.id.clone(),
-        slot,
-    })?;
+    let service_id = service.id.clone();
+    let in_slot = tx.find::<Task>(By::Slot { service_id, slot })?;
     let task = factory.new_task(&service, slot, "");
     start::create(tx, &service, task, &in_slot, factory.now)
 }

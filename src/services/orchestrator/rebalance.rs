@@ -43,13 +43,9 @@ pub fn begin(
         }
     }
     let mut new = factory.new_task(&service, old.slot, "");
-    let labels = [
-        (MOVED_TASK_LABEL, &old.id),
-        (MOVED_NODE_LABEL, &old.node_id),
-    ];
-    let labels = labels.map(|(key, value)| (key.to_owned(), value.clone()));
-    let annotations = new.annotations.get_or_insert_default();
-    annotations.labels.extend(labels);
+    let labels = &mut new.annotations.get_or_insert_default().labels;
+    labels.insert(MOVED_TASK_LABEL.to_owned(), old.id.clone());
+    labels.insert(MOVED_NODE_LABEL.to_owned(), old.node_id.clone());
     if stop_first {
         new.desired_state = READY;
     }

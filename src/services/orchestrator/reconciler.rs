@@ -148,10 +148,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         for service_id in &pending.removed_services {
             self.updates.cancel(service_id);
         }
-        let updates_due = self
-            .updates
-            .next_due()
-            .is_some_and(|due| due <= now.instant);
+        let next_update = self.updates.next_due();
+        let updates_due = next_update.is_some_and(|due| due <= now.instant);
         if starts.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }

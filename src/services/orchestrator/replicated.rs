@@ -13,10 +13,11 @@ use super::census::SlotCensus;
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, create_in_slots};
 use super::reconciler::Orchestrator;
+use super::restart::keeps_slot;
 use super::slots::{self, Slots};
 use super::stop::StopReason;
-use super::task::{self, REMOVE, SlotKey};
-use super::updater::{is_in_progress, is_rolling_back};
+use super::task::{self, REMOVE};
+use super::updater::is_in_progress;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
@@ -83,11 +84,9 @@ impl ServiceMode for ReplicatedMode {
                 occupied: slots.into_iter().map(|slot| (slot, Vec::new())).collect(),
                 ..Slots::default()
             },
-            // A rollback also refills slots whose restart policy is exhausted.
-            Tasks::All(tasks) => slots::group(tasks, is_rolling_back(&service), |task| {
-                let key = SlotKey::of(task, &service);
-                pass.history.should_restart(task, &key)
-            }),
+            Tasks::All(tasks) => {
+                slots::group(tasks, |last| keeps_slot(last, &service, &mut pass.history))
+            }
         };
 
         let desired = task::replicas(&service);
@@ -121,10 +120,8 @@ enum Tasks {
 
 /// Reads a service and its tasks. Returns `None` if it was removed or has another mode.
 fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreError> {
-    let Some(service) = view
-        .get::<Service>(id)?
-        .filter(|service| task::is_replicated(service))
-    else {
+    let service = view.get::<Service>(id)?;
+    let Some(service) = service.filter(|service| task::is_replicated(service)) else {
         return Ok(None);
     };
     let by_service = By::ServiceId(id.to_owned());
@@ -197,19 +194,12 @@ async fn continue_scale_up(
 async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
     let tasks = slots.unused.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();
-    update_items(
-        batch,
-        "delete a task of an unused slot",
-        &ids,
-        |tx, id| match tx.get::<Task>(id)? {
-            Some(task) if task::is_runnable(&task) => Ok(()),
-            Some(task) if task::is_inactive(&task) && !task::has_failed(&task) => {
-                tx.delete::<Task>(id)
-            }
-            Some(_) => task::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(|_| ()),
-            None => Ok(()),
-        },
-    )
+    let action = "delete a task of an unused slot";
+    update_items(batch, action, &ids, |tx, id| match tx.get::<Task>(id)? {
+        Some(task) if task::is_runnable(&task) => Ok(()),
+        Some(task) if task::is_inactive(&task) && !task::has_failed(&task) => tx.delete::<Task>(id),
+        _ => task::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(drop),
+    })
     .await?;
     Ok(())
 }
@@ -221,11 +211,8 @@ async fn scale_down(
     slots: &Slots,
     surplus: &[u64],
 ) -> Result<(), StoreError> {
-    info!(
-        service = service.id,
-        count = surplus.len(),
-        "removing tasks"
-    );
+    let count = surplus.len();
+    info!(service = service.id, count, "removing tasks");
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
     update_items(batch, "remove a task", &ids, |tx, id| {

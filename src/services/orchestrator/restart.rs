@@ -35,7 +35,7 @@ pub fn restart(
     service: &Service,
     context: &mut RestartContext<'_>,
 ) -> Result<Option<DelayedStart>, StoreError> {
-    if task.desired_state > COMPLETE {
+    if !task::is_runnable(task) {
         return Ok(None);
     }
     let reason = task::stop_reason(tx, task)?;
@@ -67,7 +67,7 @@ pub fn restart(
         }
         failures.record(&mut replacement);
     }
-    updater::begin_on_restart(tx, service, task, context.factory)?;
+    updater::begin_on_restart(tx, service, task, context.factory.now)?;
     let replacement = tx.create(replacement)?;
 
     let delay = if unaccepted || node.as_deref().is_some_and(task::is_drained) {
@@ -81,6 +81,13 @@ pub fn restart(
     Ok(Some(DelayedStart::after(&replacement.id, delay)))
 }
 
+/// Returns true if `last`, the newest task of a slot in which all were told to stop, keeps the slot
+/// from being refilled. It does if the restart policy forbids replacing it, except during a
+/// rollback.
+pub fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
+    !updater::is_rolling_back(service) && !history.should_restart(last, &SlotKey::of(last, service))
+}
+
 /// Returns the backoff after a failure, if the service enables it. The delay doubles, and resets
 /// once a task has run for the maximum delay.
 fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
@@ -90,12 +97,9 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
         return None;
     }
     let policy_delay = task::restart_delay(task);
-    let Some(previous_delay) = task::backoff(task) else {
+    let Some(previous_delay) = task::backoff(task).filter(|_| lifetime(task) < delay_max) else {
         return Some(policy_delay);
     };
-    if lifetime(task) >= delay_max {
-        return Some(policy_delay);
-    }
     let doubled = previous_delay.max(BACKOFF_BASE).saturating_mul(2);
     Some(doubled.min(delay_max).max(policy_delay))
 }

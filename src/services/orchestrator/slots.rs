@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::task::{self, REMOVE, RUNNING};
+use super::task::{self, RUNNING};
 use crate::api::types::Task;
 
 /// The tasks of a service by slot number.
@@ -15,76 +15,55 @@ pub struct Slots {
     pub unused: BTreeMap<u64, Vec<Arc<Task>>>,
 }
 
-/// Groups tasks by slot. A stopped task keeps its slot occupied if `may_restart` returns false for
-/// it. `refill`, which a rollback sets, frees such slots too.
-pub fn group(
-    tasks: Vec<Arc<Task>>,
-    refill: bool,
-    mut may_restart: impl FnMut(&Task) -> bool,
-) -> Slots {
-    let mut by_slot: BTreeMap<u64, Vec<Arc<Task>>> = BTreeMap::new();
-    for task in tasks {
-        by_slot.entry(task.slot).or_default().push(task);
-    }
+/// Groups a service's tasks by slot. `keeps_slot` is passed on to [`occupants`].
+pub fn group(tasks: Vec<Arc<Task>>, mut keeps_slot: impl FnMut(&Task) -> bool) -> Slots {
     let mut slots = Slots::default();
-    for (slot, tasks) in by_slot {
-        match occupants(tasks, |last| !refill && !may_restart(last)) {
-            Ok(tasks) => slots.occupied.insert(slot, tasks),
-            Err(history) => slots.unused.insert(slot, history),
-        };
+    for (slot, tasks) in task::group_by(tasks, |task| task.slot) {
+        let occupants = occupants(&tasks, &mut keeps_slot);
+        if occupants.is_empty() {
+            slots.unused.insert(slot, tasks);
+        } else {
+            slots.occupied.insert(slot, occupants);
+        }
     }
     slots
 }
 
-/// Returns the tasks that occupy a slot: the runnable ones, or else the last one if `keeps_slot`
-/// returns true for it. For a free slot, returns its history as `Err`.
-pub fn occupants(
-    tasks: Vec<Arc<Task>>,
-    keeps_slot: impl FnOnce(&Task) -> bool,
-) -> Result<Vec<Arc<Task>>, Vec<Arc<Task>>> {
-    let (live, history): (Vec<_>, Vec<_>) =
-        tasks.into_iter().partition(|task| task::is_runnable(task));
-    if !live.is_empty() {
-        return Ok(live);
+/// Returns those of a slot's `tasks` that occupy it: the runnable ones or, if there are none, the
+/// newest task if `keeps_slot` returns true for it. The result is empty for a free slot.
+pub fn occupants(tasks: &[Arc<Task>], keeps_slot: impl FnOnce(&Task) -> bool) -> Vec<Arc<Task>> {
+    let mut occupants = tasks.to_vec();
+    occupants.retain(|task| task::is_runnable(task));
+    if occupants.is_empty() {
+        // Tasks marked for removal are ignored: their deletion would leave a replica missing.
+        let last = task::last_in_slot(tasks).filter(|last| keeps_slot(last));
+        occupants.extend(last.cloned());
     }
-    // A task marked for removal does not count: its deletion would leave a replica missing.
-    let last = history
-        .iter()
-        .filter(|task| task.desired_state < REMOVE)
-        .max_by_key(|task| task::slot_order_key(task));
-    match last.cloned() {
-        Some(last) if keeps_slot(&last) => Ok(vec![last]),
-        _ => Err(history),
-    }
+    occupants
 }
 
 /// Sorts slots so that scaling down removes from the end. The order takes a slot from each node in
 /// turn, running slots first, so the fullest nodes lose the most. Slots without a node or with
 /// several tasks come last.
 pub fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
-    let mut order: Vec<(u64, &[Arc<Task>])> = occupied
+    let is_running = |task: &Arc<Task>| task::observed_state(task) == RUNNING;
+    let (running, not_running): (Vec<_>, Vec<_>) = occupied
         .iter()
-        .map(|(slot, tasks)| (*slot, tasks.as_slice()))
-        .collect();
-    // Stable, so ties stay in ascending order of slots; `false` sorts first.
-    order.sort_by_key(|(_, tasks)| {
-        !tasks
-            .iter()
-            .any(|task| task::observed_state(task) == RUNNING)
-    });
+        .partition(|(_, tasks)| tasks.iter().any(is_running));
 
-    let mut seen_on_node: HashMap<&str, u64> = HashMap::new();
-    let mut ranked: Vec<(u64, u64)> = Vec::with_capacity(order.len());
-    for (slot, tasks) in order {
-        let rank = match tasks {
+    // A slot's rank is its position among the slots of its node.
+    let mut slots_per_node: HashMap<&str, u64> = HashMap::new();
+    let mut ranked = Vec::new();
+    for (slot, tasks) in running.into_iter().chain(not_running) {
+        let rank = match tasks.as_slice() {
             [only] if !only.node_id.is_empty() => {
-                let seen = seen_on_node.entry(&only.node_id).or_default();
-                *seen += 1;
-                *seen
+                let count = slots_per_node.entry(&only.node_id).or_default();
+                *count += 1;
+                *count
             }
             _ => u64::MAX,
         };
-        ranked.push((rank, slot));
+        ranked.push((rank, *slot));
     }
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, slot)| slot).collect()
@@ -105,12 +84,8 @@ pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {
 
 /// Drops the new task of an unfinished rebalance move from a slot's tasks.
 pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
-    let is_move_target = |new: &Arc<Task>| {
-        let old = moved_task_id(new);
-        old.is_some_and(|old| tasks.iter().any(|task| task.id == *old))
-    };
-    match tasks.iter().position(is_move_target) {
-        Some(at) if tasks.len() == 2 => vec![Arc::clone(&tasks[1 - at])],
+    match tasks.as_slice() {
+        [new, old] | [old, new] if moved_task_id(new) == Some(&old.id) => vec![Arc::clone(old)],
         _ => tasks,
     }
 }
@@ -118,8 +93,11 @@ pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::TaskStatus;
-    use crate::services::orchestrator::task::{COMPLETE, FAILED, NEW, SHUTDOWN};
+    use crate::api::types::update_status::UpdateState;
+    use crate::api::types::{RestartPolicy, Service, TaskStatus};
+    use crate::services::orchestrator::history::RestartHistory;
+    use crate::services::orchestrator::restart::keeps_slot;
+    use crate::services::orchestrator::task::{COMPLETE, FAILED, NEW, REMOVE, SHUTDOWN};
 
     const STARTING: i32 = crate::api::types::TaskState::Starting as i32;
 
@@ -154,15 +132,24 @@ mod tests {
                 task("c1", 3, "n", RUNNING, REMOVE),
             ]
         };
-        let slots = group(tasks(), false, |_| true);
+        let slots = group(tasks(), |_| false);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
         assert_eq!(ids(&slots.unused), [(2, vec!["b1"]), (3, vec!["c1"])]);
-        // A task that may not restart occupies its slot, unless it is being removed or `refill` is
-        // set.
-        let slots = group(tasks(), false, |_| false);
+        // A stopped task can keep its slot, unless it is being removed.
+        let slots = group(tasks(), |_| true);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"]), (2, vec!["b1"])]);
         assert_eq!(ids(&slots.unused), [(3, vec!["c1"])]);
-        let slots = group(tasks(), true, |_| false);
+        // During a rollback, even a task that must not be restarted frees its slot.
+        let mut service = Service::default();
+        let status = service.update_status.get_or_insert_default();
+        status.set_state(UpdateState::RollbackStarted);
+        let mut history = RestartHistory::default();
+        let slots = group(tasks(), |last| {
+            let mut last = last.clone();
+            last.spec.get_or_insert_default().restart = Some(RestartPolicy::default());
+            assert!(keeps_slot(&last, &Service::default(), &mut history));
+            keeps_slot(&last, &service, &mut history)
+        });
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
     }
 
@@ -178,7 +165,7 @@ mod tests {
             task("task7", 7, "", NEW, RUNNING),
         ];
         let keep = |tasks: &[Arc<Task>], count: usize| -> Vec<u64> {
-            let slots = group(tasks.to_vec(), false, |_| true);
+            let slots = group(tasks.to_vec(), |_| false);
             let mut kept: Vec<u64> = by_keep_priority(&slots.occupied)
                 .into_iter()
                 .take(count)
@@ -200,7 +187,7 @@ mod tests {
             task("d1", 4, "n2", RUNNING, RUNNING),
             task("d2", 4, "n3", RUNNING, RUNNING),
         ];
-        let slots = group(tasks, false, |_| true);
+        let slots = group(tasks, |_| false);
         // The best slot of each node (2, 3), the second of `n1` (1), then the slot with two tasks.
         assert_eq!(by_keep_priority(&slots.occupied), [2, 3, 1, 4]);
     }
@@ -211,7 +198,7 @@ mod tests {
             task("a", 1, "", NEW, RUNNING),
             task("c", 3, "", NEW, RUNNING),
         ];
-        let slots = group(tasks, false, |_| true);
+        let slots = group(tasks, |_| false);
         let free: Vec<u64> = free_slots(&slots.occupied).take(3).collect();
         assert_eq!(free, [2, 4, 5]);
     }

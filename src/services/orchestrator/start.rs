@@ -59,10 +59,8 @@ pub fn try_start(
     id: &str,
     now: Timestamp,
 ) -> Result<Option<DelayedStart>, StoreError> {
-    let Some(task) = tx
-        .get::<Task>(id)?
-        .filter(|task| task.desired_state <= READY)
-    else {
+    let task = tx.get::<Task>(id)?;
+    let Some(task) = task.filter(|task| task.desired_state <= READY) else {
         return Ok(None);
     };
     if let Some(service) = tx.get::<Service>(&task.service_id)? {
@@ -177,12 +175,11 @@ impl DelayedStarts {
                 waiting.due = Some(due);
             }
             StartCondition::Changed(tasks) => {
-                for blocker in tasks
-                    .iter()
-                    .flat_map(|task| [&task.id, &task.node_id, &task.service_id])
-                {
-                    self.by_blocker.insert((blocker.clone(), id.clone()));
-                    waiting.blockers.push(blocker.clone());
+                for task in tasks {
+                    for blocker in [&task.id, &task.node_id, &task.service_id] {
+                        self.by_blocker.insert((blocker.clone(), id.clone()));
+                        waiting.blockers.push(blocker.clone());
+                    }
                 }
             }
         }
@@ -191,18 +188,15 @@ impl DelayedStarts {
 
     /// Returns true if a start attempt is scheduled for a fixed time.
     pub fn has_due_time(&self, task_id: &str) -> bool {
-        self.waiting
-            .get(task_id)
-            .is_some_and(|waiting| waiting.due.is_some())
+        let start = self.waiting.get(task_id);
+        start.is_some_and(|start| start.due.is_some())
     }
 
     /// Marks a task for replacement when its start delay ends. Returns `false` if it has no delay.
     pub fn defer_restart(&mut self, task_id: &str) -> bool {
-        let delayed = self
-            .waiting
-            .get_mut(task_id)
-            .filter(|waiting| waiting.due.is_some());
-        delayed.map(|waiting| waiting.restart = true).is_some()
+        let start = self.waiting.get_mut(task_id);
+        let timed = start.filter(|start| start.due.is_some());
+        timed.map(|start| start.restart = true).is_some()
     }
 
     /// Retries the starts that are blocked on the task, node or service `object_id`.

@@ -11,7 +11,8 @@ pub const REASON_LABEL: &str = "swarmmanager.stop-reason";
 pub const DETAIL_LABEL: &str = "swarmmanager.stop-detail";
 
 /// The reason why the manager stops a task.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum StopReason {
     Update,
     Rollback,
@@ -24,12 +25,14 @@ pub enum StopReason {
     /// The task is moving to another node.
     Rebalance,
     /// The task ended by itself, or could not be run.
+    #[strum(serialize = "ended")]
     Terminated,
     /// Holds a clause such as "NODE is down since TIME". The variants below hold only NODE.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),
     /// The node misses heartbeats and has not accepted the task.
+    #[strum(serialize = "node-silent")]
     NodeDisconnected(String),
     /// The node no longer offers what the task needs.
     Constraint(String),
@@ -38,21 +41,7 @@ pub enum StopReason {
 impl StopReason {
     /// Returns the value of [`REASON_LABEL`].
     pub fn code(&self) -> &'static str {
-        match self {
-            StopReason::Update => "update",
-            StopReason::Rollback => "rollback",
-            StopReason::Scale => "scale",
-            StopReason::ServiceRemoved => "service-removed",
-            StopReason::NextIteration => "next-iteration",
-            StopReason::Surplus => "surplus",
-            StopReason::Rebalance => "rebalance",
-            StopReason::Terminated => "ended",
-            StopReason::NodeDown(_) => "node-down",
-            StopReason::NodeDrained(_) => "node-drained",
-            StopReason::NodeRemoved(_) => "node-removed",
-            StopReason::NodeDisconnected(_) => "node-silent",
-            StopReason::Constraint(_) => "constraint",
-        }
+        self.into()
     }
 
     /// Returns the value of [`DETAIL_LABEL`].
@@ -78,16 +67,11 @@ impl StopReason {
 
     /// Records the reason in the task's labels, unless it already has one.
     pub fn record(&self, task: &mut Task) {
-        let annotations = task.annotations.get_or_insert_default();
-        if annotations.labels.contains_key(REASON_LABEL) {
-            return;
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        if !labels.contains_key(REASON_LABEL) {
+            labels.insert(REASON_LABEL.to_owned(), self.code().to_owned());
+            labels.insert(DETAIL_LABEL.to_owned(), self.detail());
         }
-        let labels = [
-            (REASON_LABEL, self.code().to_owned()),
-            (DETAIL_LABEL, self.detail()),
-        ];
-        let labels = labels.map(|(key, value)| (key.to_owned(), value));
-        annotations.labels.extend(labels);
     }
 }
 

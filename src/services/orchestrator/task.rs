@@ -4,6 +4,7 @@
 //! task's service, slot, spec and iteration never change, its node is set once, and its desired and
 //! observed states only increase.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,8 +50,7 @@ pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
 /// Returns true if the enforcer evicted the task. An eviction does not count as a failure.
 pub fn was_evicted(task: &Task) -> bool {
-    let status = task.status.as_ref();
-    status.is_some_and(|status| status.state == REJECTED && status.message == EVICTED_MESSAGE)
+    observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE
 }
 
 pub fn reservations(task: &Task) -> &Resources {
@@ -126,6 +126,24 @@ pub fn slot_order_key(task: &Task) -> [Option<(i64, i32)>; 2] {
     [creation_key(task), status_time_key(task)]
 }
 
+/// Returns the newest of a slot's tasks that is not marked for removal.
+pub(super) fn last_in_slot(tasks: &[Arc<Task>]) -> Option<&Arc<Task>> {
+    let tasks = tasks.iter().filter(|task| task.desired_state < REMOVE);
+    tasks.max_by_key(|task| slot_order_key(task))
+}
+
+/// Groups tasks by `key`, preserving their order within each group.
+pub(super) fn group_by<K: Ord>(
+    tasks: Vec<Arc<Task>>,
+    key: impl Fn(&Task) -> K,
+) -> BTreeMap<K, Vec<Arc<Task>>> {
+    let mut groups: BTreeMap<K, Vec<Arc<Task>>> = BTreeMap::new();
+    for task in tasks {
+        groups.entry(key(&task)).or_default().push(task);
+    }
+    groups
+}
+
 pub fn mode(service: &Service) -> Option<&Mode> {
     service.spec.as_ref()?.mode.as_ref()
 }
@@ -137,10 +155,8 @@ pub(crate) fn is_replicated(service: &Service) -> bool {
 
 /// Returns true for a replicated or global job.
 pub fn is_job(service: &Service) -> bool {
-    matches!(
-        mode(service),
-        Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_))
-    )
+    let mode = mode(service);
+    matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
 }
 
 /// Returns true for a global service or job.
@@ -402,15 +418,12 @@ pub(crate) fn raise_desired(
 /// Raises a task's desired state from READY to RUNNING, or COMPLETE for a job.
 pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<EditOutcome, StoreError> {
     edit(tx, id, |task| {
-        if task.desired_state >= RUNNING {
-            return false;
+        let is_job = task.job_iteration.is_some();
+        let is_prepared = task.desired_state < RUNNING;
+        if is_prepared {
+            task.desired_state = if is_job { COMPLETE } else { RUNNING };
         }
-        task.desired_state = if task.job_iteration.is_some() {
-            COMPLETE
-        } else {
-            RUNNING
-        };
-        true
+        is_prepared
     })
 }
 
@@ -442,8 +455,7 @@ fn describe_outage(node: &Node) -> String {
     let since = updated_at.map_or(String::new(), |at| {
         format!(" since {}", time::rfc3339_nano(&at))
     });
-    let message = node.status().message.as_str();
-    let message = match message {
+    let message = match node.status().message.as_str() {
         "" => String::new(),
         message => format!(" ({message})"),
     };

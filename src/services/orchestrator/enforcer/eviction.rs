@@ -12,9 +12,14 @@ use crate::storage::{By, ReadTx, StoreError};
 /// A selector of tasks to evict. It caches the parsed constraints of each service.
 #[derive(Debug, Default)]
 pub struct Evictor {
-    /// Constraints by service ID, and whether the service is being updated. `None` if the service
-    /// does not exist.
-    services: HashMap<String, Option<(Vec<Constraint>, bool)>>,
+    /// By service ID. `None` if the service does not exist.
+    services: HashMap<String, Option<ServiceConstraints>>,
+}
+
+#[derive(Debug)]
+struct ServiceConstraints {
+    constraints: Vec<Constraint>,
+    has_unfinished_update: bool,
 }
 
 impl Evictor {
@@ -27,13 +32,10 @@ impl Evictor {
     ) -> Result<Vec<String>, StoreError> {
         let mut tasks = view.find::<Task>(By::NodeId(node.id.clone()))?;
         tasks.retain(|task| task::is_runnable(task) && task::observed_state(task) < COMPLETE);
-        let sort_key = |task: &Task| {
-            (
-                task::observed_state(task) < ASSIGNED,
-                task::creation_key(task),
-            )
-        };
-        tasks.sort_by(|a, b| (sort_key(a), &a.id).cmp(&(sort_key(b), &b.id)));
+        tasks.sort_by_cached_key(|task| {
+            let is_pending = task::observed_state(task) < ASSIGNED;
+            (is_pending, task::creation_key(task), task.id.clone())
+        });
 
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();
@@ -51,20 +53,18 @@ impl Evictor {
     fn allows(&mut self, view: &ReadTx, task: &Task, node: &Node) -> Result<bool, StoreError> {
         if !self.services.contains_key(&task.service_id) {
             let service = view.get::<Service>(&task.service_id)?;
-            let entry = service.map(|service| {
-                (
-                    constraint::from_spec(service.spec().task.as_ref()),
-                    has_unfinished_update(&service),
-                )
+            let entry = service.map(|service| ServiceConstraints {
+                constraints: constraint::from_spec(service.spec().task.as_ref()),
+                has_unfinished_update: has_unfinished_update(&service),
             });
             self.services.insert(task.service_id.clone(), entry);
         }
         let matches_task_spec =
             || constraint::matches_all(&constraint::from_spec(task.spec.as_ref()), node);
         Ok(match self.services.get(&task.service_id) {
-            Some(Some((constraints, has_unfinished_update))) => {
-                constraint::matches_all(constraints, node)
-                    || (*has_unfinished_update && matches_task_spec())
+            Some(Some(service)) => {
+                constraint::matches_all(&service.constraints, node)
+                    || (service.has_unfinished_update && matches_task_spec())
             }
             _ => matches_task_spec(),
         })

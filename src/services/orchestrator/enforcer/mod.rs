@@ -98,10 +98,10 @@ impl Reconciler for Enforcer {
     }
 
     async fn perform(store: Store, pass: Pass) -> Result<(), StoreError> {
-        let mut evictor = Evictor::default();
         for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
             let nodes = nodes.to_vec();
-            let (returned_evictor, tasks_to_evict) = read(&store, move |view| {
+            let tasks_to_evict = read(&store, move |view| {
+                let mut evictor = Evictor::default();
                 let mut tasks_to_evict = Vec::new();
                 for node_id in nodes {
                     if let Some(node) = view.get::<Node>(&node_id)?
@@ -110,10 +110,9 @@ impl Reconciler for Enforcer {
                         tasks_to_evict.extend(evictor.tasks_to_evict(view, &node)?);
                     }
                 }
-                Ok((evictor, tasks_to_evict))
+                Ok(tasks_to_evict)
             })
             .await?;
-            evictor = returned_evictor;
             if tasks_to_evict.is_empty() {
                 continue;
             }
@@ -133,7 +132,7 @@ impl Reconciler for Enforcer {
 /// Marks a task as rejected, unless it has terminated or is already shutting down.
 fn reject(tx: &mut Tx, id: &str, pass: &Pass) -> Result<(), StoreError> {
     task::edit(tx, id, |task: &mut Task| {
-        if task.desired_state > COMPLETE || task::observed_state(task) >= COMPLETE {
+        if !task::is_runnable(task) || task::observed_state(task) >= COMPLETE {
             return false;
         }
         let status = task.status.get_or_insert_default();

@@ -16,13 +16,13 @@ use tracing::info;
 
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use super::jobs::slot_state;
-use super::mode::{Pass, ServiceMode};
+use super::mode::{Pass, ServiceMode, read_node_and_tasks};
 use super::reconciler::Orchestrator;
-use super::restart::{RestartContext, restart};
+use super::restart::{RestartContext, keeps_slot, restart};
 use super::start::DelayedStart;
 use super::stop::StopReason;
-use super::task::{self, REMOVE, SHUTDOWN, SlotKey, TaskFactory};
-use super::updater::{is_dirty, is_in_progress, is_rolling_back};
+use super::task::{self, REMOVE, SHUTDOWN, TaskFactory};
+use super::updater::{is_dirty, is_in_progress};
 use super::{slots, start};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
@@ -74,11 +74,7 @@ impl ServiceMode for GlobalMode {
             return Ok(());
         }
         for node_id in nodes {
-            let id = node_id.clone();
-            let loaded = read(store, move |view| {
-                Ok((view.get::<Node>(&id)?, view.find::<Task>(By::NodeId(id))?))
-            });
-            let (node, tasks) = loaded.await?;
+            let (node, tasks) = read_node_and_tasks(store, node_id.clone()).await?;
             if task::is_down_drained_or_removed(node.as_deref()) {
                 let live = tasks.iter().filter(|task| task::is_runnable(task));
                 pass.pending.tasks.extend(live.map(|task| task.id.clone()));
@@ -87,11 +83,7 @@ impl ServiceMode for GlobalMode {
                 delete_tasks_of_removed_node(store, tasks, &services).await?;
                 continue;
             };
-            let mut by_service: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
-            for task in tasks {
-                let tasks = by_service.entry(task.service_id.clone()).or_default();
-                tasks.push(task);
-            }
+            let mut by_service = task::group_by(tasks, |task| task.service_id.clone());
             let mut missing = Vec::new();
             for (service, requirements) in services.values() {
                 let tasks = by_service.remove(&service.id).unwrap_or_default();
@@ -99,13 +91,12 @@ impl ServiceMode for GlobalMode {
                     continue;
                 }
                 let in_slot = occupants(service, tasks, pass);
+                let needs_update = |task: &Arc<Task>| is_dirty(service, task, Some(&*node));
                 if in_slot.is_empty() {
                     missing.push((Arc::clone(service), node_id.clone()));
                 } else if is_in_progress(service)
                     || in_slot.len() > 1
-                    || in_slot
-                        .iter()
-                        .any(|task| is_dirty(service, task, Some(&*node)))
+                    || in_slot.iter().any(needs_update)
                 {
                     // An update may have skipped the node while it was paused.
                     pass.pending.services.insert(service.id.clone());
@@ -183,14 +174,11 @@ fn plan(
     pass: &mut Pass<GlobalMode>,
 ) -> Plan {
     let mut plan = Plan::default();
-    let mut by_node: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
-    for task in tasks {
-        if !task::is_stale_iteration(&task, service) {
-            by_node.entry(task.node_id.clone()).or_default().push(task);
-        } else if task.desired_state < REMOVE {
-            plan.stale.push(task.id.clone());
-        }
-    }
+    let is_stale = |task: &Arc<Task>| task::is_stale_iteration(task, service);
+    let (mut stale, current): (Vec<_>, _) = tasks.into_iter().partition(is_stale);
+    stale.retain(|task| task.desired_state < REMOVE);
+    plan.stale.extend(stale.iter().map(|task| task.id.clone()));
+    let mut by_node = task::group_by(current, |task| task.node_id.clone());
     let requirements = NodeRequirements::of(service);
     for node in nodes {
         let tasks = by_node.remove(&node.id).unwrap_or_default();
@@ -234,13 +222,7 @@ fn occupants(
             None => Vec::new(),
         };
     }
-    // A rollback also refills slots whose restart policy is exhausted.
-    let refill = is_rolling_back(service);
-    let occupied = slots::occupants(tasks, |last| {
-        let key = SlotKey::of(last, service);
-        !refill && !pass.history.should_restart(last, &key)
-    });
-    occupied.unwrap_or_default()
+    slots::occupants(&tasks, |last| keeps_slot(last, service, &mut pass.history))
 }
 
 /// Global services and their node requirements, by service ID.
@@ -268,15 +250,13 @@ async fn delete_tasks_of_removed_node(
         service.is_some_and(|(service, _)| !task::is_job(service))
     });
     let ids = tasks.iter().map(|task| task.id.clone()).collect();
-    update_in_batches(
-        store,
-        ids,
-        "delete a task of a removed node",
-        |tx, id: &String| match tx.get::<Task>(id)? {
+    let action = "delete a task of a removed node";
+    update_in_batches(store, ids, action, |tx, id: &String| {
+        match tx.get::<Task>(id)? {
             Some(task) if tx.get::<Node>(&task.node_id)?.is_none() => tx.delete::<Task>(id),
             _ => Ok(()),
-        },
-    )
+        }
+    })
     .await?;
     Ok(())
 }
@@ -292,11 +272,8 @@ async fn create_missing(
     if missing.is_empty() {
         return Ok(());
     }
-    info!(
-        count = missing.len(),
-        ?scope,
-        "creating tasks on nodes that have none"
-    );
+    let count = missing.len();
+    info!(count, ?scope, "creating tasks on nodes that have none");
     let mut batch = store.batch();
     let mut missing = missing.into_iter().peekable();
     while missing.peek().is_some() {
@@ -323,11 +300,10 @@ fn create_chunk(
     scope: By,
     missing: &[(String, String)],
 ) -> Result<(), StoreError> {
-    let mut slots: BTreeMap<(String, String), Vec<Arc<Task>>> = BTreeMap::new();
-    for task in tx.find::<Task>(scope)? {
-        let key = (task.service_id.clone(), task.node_id.clone());
-        slots.entry(key).or_default().push(task);
-    }
+    let tasks = tx.find::<Task>(scope)?;
+    let mut slots = task::group_by(tasks, |task| {
+        (task.service_id.clone(), task.node_id.clone())
+    });
     for (service_id, node_id) in missing {
         let service = tx.get::<Service>(service_id)?;
         let node = tx.get::<Node>(node_id)?;

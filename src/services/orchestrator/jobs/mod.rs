@@ -25,13 +25,14 @@ use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError};
 
-pub use progress::{JobProgress, SlotState, slot_state};
+pub(super) use progress::slot_state;
+use progress::{JobProgress, SlotState};
 
 /// The control loop that runs replicated jobs.
 pub type JobOrchestrator = Orchestrator<JobMode>;
 
 /// The replicated job mode, with the progress of each job.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct JobMode {
     progress: HashMap<String, JobProgress>,
 }
@@ -65,8 +66,7 @@ impl ServiceMode for JobMode {
     ) -> Result<(), StoreError> {
         let changed = pass.pending.slots.remove(service_id).unwrap_or_default();
         let cached = pass.mode.progress.remove(service_id);
-        let service = store.view(|view| view.get::<Service>(service_id))?;
-        let Some(service) = service else {
+        let Some(service) = store.view(|view| view.get::<Service>(service_id))? else {
             return Ok(());
         };
         let Some(Mode::ReplicatedJob(job)) = task::mode(&service) else {
@@ -102,12 +102,10 @@ async fn load_iteration(
             count = stale.len(),
             "removing tasks of other iterations of a job"
         );
-        update_in_batches(
-            store,
-            stale,
-            "remove a task of another iteration",
-            |tx, id| task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration),
-        )
+        let action = "remove a task of another iteration";
+        update_in_batches(store, stale, action, |tx, id| {
+            task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
+        })
         .await?;
     }
     let undecided = progress.take_undecided();
@@ -167,9 +165,9 @@ async fn fill_slots(
     job: &ReplicatedJob,
     progress: &mut JobProgress,
 ) -> Result<(), StoreError> {
-    let vacancies = match progress.tasks_to_create(job) {
+    let count = match progress.tasks_to_create(job) {
         Ok(0) => return Ok(()),
-        Ok(vacancies) => vacancies,
+        Ok(count) => count,
         Err(error) => {
             error!(
                 service = service.id,
@@ -179,15 +177,11 @@ async fn fill_slots(
             return Ok(());
         }
     };
-    info!(
-        service = service.id,
-        count = vacancies,
-        "creating tasks of a job"
-    );
+    info!(service = service.id, count, "creating tasks of a job");
     let mut batch = store.batch();
-    let free = progress.lowest_free_slots(vacancies.min(CREATIONS_MAX));
+    let free = progress.lowest_free_slots(count.min(CREATIONS_MAX));
     let filled = create_in_slots(&mut batch, service, &free, &pass.factory).await?;
-    if !filled.is_empty() && vacancies > CREATIONS_MAX {
+    if !filled.is_empty() && count > CREATIONS_MAX {
         pass.pending.services.insert(service.id.clone());
     }
     for slot in filled {

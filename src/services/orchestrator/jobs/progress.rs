@@ -98,20 +98,8 @@ impl JobProgress {
         while self.occupied.contains_key(&self.occupied_below) {
             self.occupied_below += 1;
         }
-        let mut free = Vec::new();
-        let mut next = self.occupied_below;
-        let mut occupied = self
-            .occupied
-            .range(next..)
-            .map(|(slot, _)| *slot)
-            .peekable();
-        while (free.len() as u64) < count {
-            if occupied.next_if_eq(&next).is_none() {
-                free.push(next);
-            }
-            next += 1;
-        }
-        free
+        let free = (self.occupied_below..).filter(|slot| !self.occupied.contains_key(slot));
+        free.take(count as usize).collect()
     }
 }
 
@@ -122,11 +110,8 @@ pub fn slot_state(
     service: &Service,
     history: &mut RestartHistory,
 ) -> Option<SlotState> {
-    let current = || {
-        tasks
-            .iter()
-            .filter(|task| !task::is_stale_iteration(task, service))
-    };
+    let is_current = |task: &&Arc<Task>| !task::is_stale_iteration(task, service);
+    let current = || tasks.iter().filter(is_current);
     if current().any(|task| task::observed_state(task) == COMPLETE) {
         return Some(SlotState::Complete);
     }

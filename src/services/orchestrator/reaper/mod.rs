@@ -185,30 +185,21 @@ impl Reconciler for Reaper {
         let mut slots = std::mem::take(&mut pass.slots);
         let mut deletable = std::mem::take(&mut pass.deletable);
         for by in std::mem::take(&mut pass.to_scan) {
-            deletable = read(&store, move |view| {
-                view.each::<Task>(by, |task| {
-                    if task.desired_state == REMOVE {
-                        deletable.insert(task.id.clone());
-                    }
-                })?;
-                Ok(deletable)
-            })
-            .await?;
+            deletable.extend(read(&store, move |view| ids_marked_for_removal(view, by)).await?);
         }
         if pass.check_all_slots {
             let limit = pass.history_limit;
             slots.append(&mut read(&store, move |view| overfull_slots(view, limit)).await?);
         }
         let slots: Vec<SlotKey> = slots.into_iter().collect();
-        let services = slots.chunk_by(|a, b| a.service_id == b.service_id);
-        for slots in services.flat_map(|slots| slots.chunks(SLOTS_PER_VIEW)) {
+        let by_service = slots.chunk_by(|a, b| a.service_id == b.service_id);
+        for slots in by_service.flat_map(|slots| slots.chunks(SLOTS_PER_VIEW)) {
             for (slot, plan) in store.view(|view| plan_slots(view, slots, pass.history_limit))? {
                 over_limit.extend(plan.delete);
                 if plan.unfinished > 1 {
                     overlapping.insert(slot.clone());
                 }
             }
-
             tokio::task::yield_now().await;
         }
 
@@ -305,6 +296,16 @@ fn is_discarded(task: &Task) -> bool {
     removed || (task::is_terminal(task) && task.service_id.is_empty())
 }
 
+fn ids_marked_for_removal(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
+    let mut ids = Vec::new();
+    view.each::<Task>(by, |task| {
+        if task.desired_state == REMOVE {
+            ids.push(task.id.clone());
+        }
+    })?;
+    Ok(ids)
+}
+
 /// Returns the slot key from the task's own fields, without reading its service.
 fn slot_key(task: &Task) -> SlotKey {
     SlotKey {
@@ -388,24 +389,20 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
 }
 
 /// The tasks to delete from one slot.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Default)]
 struct ReapPlan {
     delete: Vec<String>,
     /// Number of tasks that were skipped only because they have not finished.
     unfinished: usize,
 }
 
-/// Plans the deletions for slots of one service.
+/// Plans the deletions for `slots`, which is a non-empty list of slots of one service.
 fn plan_slots<'a>(
     view: &ReadTx,
     slots: &'a [SlotKey],
     history_limit: i64,
 ) -> Result<Vec<(&'a SlotKey, ReapPlan)>, StoreError> {
-    let service = match slots.first() {
-        Some(slot) => view.get::<Service>(&slot.service_id)?,
-        None => None,
-    };
-    let Some(service) = service else {
+    let Some(service) = view.get::<Service>(&slots[0].service_id)? else {
         return Ok(Vec::new());
     };
     let Some(limit) = slot_limit(&service, history_limit) else {
@@ -449,10 +446,8 @@ fn tasks_of_each_slot(
 ) -> Result<Vec<Vec<Arc<Task>>>, StoreError> {
     let service_tasks = view.task_counts_of_service(&service.id).total();
     if task::is_global(service) && service_tasks <= (slots.len() * TASKS_PER_NODE_ESTIMATE) as u64 {
-        let mut by_node: HashMap<String, Vec<Arc<Task>>> = HashMap::new();
-        for task in view.find::<Task>(By::ServiceId(service.id.clone()))? {
-            by_node.entry(task.node_id.clone()).or_default().push(task);
-        }
+        let tasks = view.find::<Task>(By::ServiceId(service.id.clone()))?;
+        let mut by_node = task::group_by(tasks, |task| task.node_id.clone());
         let tasks = slots.iter().map(|slot| by_node.remove(&slot.node_id));
         return Ok(tasks.map(Option::unwrap_or_default).collect());
     }

@@ -5,7 +5,7 @@
 
 use crate::api::constraint;
 use crate::api::types::task_spec::Runtime;
-use crate::api::types::{EndpointSpec, Node, Service, Task, TaskSpec};
+use crate::api::types::{Node, Service, Task, TaskSpec};
 use crate::services::orchestrator::task::{self, READY, RUNNING};
 
 /// Returns true if an update must replace the task. `node` is the task's node, if known.
@@ -15,7 +15,8 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     {
         return false;
     }
-    if !same_endpoint(service, task) {
+    let endpoint = task.endpoint.as_ref();
+    if endpoint.is_some_and(|endpoint| endpoint.spec != service.spec().endpoint) {
         return true;
     }
     let desired = service.spec().task.as_ref();
@@ -42,13 +43,6 @@ pub(super) fn is_always_dirty(service: &Service, task: &Task) -> bool {
         ignore_pull_options(actual, desired);
     }
     is_dirty(service, &task, None)
-}
-
-fn same_endpoint(service: &Service, task: &Task) -> bool {
-    let desired: Option<&EndpointSpec> = service.spec().endpoint.as_ref();
-    task.endpoint
-        .as_ref()
-        .is_none_or(|endpoint| endpoint.spec.as_ref() == desired)
 }
 
 fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
@@ -78,8 +72,8 @@ mod tests {
     use super::*;
     use crate::api::types::container_spec::PullOptions;
     use crate::api::types::{
-        Annotations, ContainerSpec, Endpoint, Placement, ServiceSpec, TaskState, TaskStatus,
-        Version,
+        Annotations, ContainerSpec, Endpoint, EndpointSpec, Placement, ServiceSpec, TaskState,
+        TaskStatus, Version,
     };
     use crate::services::orchestrator::task::{IdSource, SHUTDOWN, TaskFactory};
     use crate::services::testutil::objects;

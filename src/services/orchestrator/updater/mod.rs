@@ -31,6 +31,7 @@ mod survey;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -61,12 +62,13 @@ pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreErr
     if let Some(state) = policy::state(service) {
         return Ok(matches!(state, UpdateState::Updating | UpdateState::Paused));
     }
-    let is_outdated = |task: &Arc<Task>| task::is_runnable(task) && is_dirty(service, task, None);
-    Ok(!task::is_job(service)
-        && tx
-            .find::<Task>(By::ServiceId(service.id.clone()))?
-            .iter()
-            .any(is_outdated))
+    if task::is_job(service) {
+        return Ok(false);
+    }
+    let mut tasks = tx
+        .find::<Task>(By::ServiceId(service.id.clone()))?
+        .into_iter();
+    Ok(tasks.any(|task| task::is_runnable(&task) && is_dirty(service, &task, None)))
 }
 
 /// Begins the update if restarting `task` is the first use of a new spec. Restarts could otherwise
@@ -75,11 +77,11 @@ pub(super) fn begin_on_restart(
     tx: &mut Tx,
     service: &Service,
     task: &Task,
-    factory: &TaskFactory,
+    now: Timestamp,
 ) -> Result<(), StoreError> {
     let has_new_spec = service.update_status.is_none() && service.previous_spec.is_some();
     if has_new_spec && !task::is_job(service) && dirty::is_always_dirty(service, task) {
-        write_status(tx, service, &StatusChange::Begin, factory)?;
+        write_status(tx, service, &StatusChange::Begin, now)?;
     }
     Ok(())
 }
@@ -114,28 +116,26 @@ impl Updates {
                 self.to_take_over.insert(service.id.clone());
             }
         })?;
-        let service_ids: Vec<String> = self.runs.keys().cloned().collect();
-        for service_id in service_ids {
-            let service = view.get::<Service>(&service_id)?;
-            let Some(run) = self.runs.get_mut(&service_id) else {
-                continue;
-            };
+        for (service_id, run) in &mut self.runs {
+            let service = view.get::<Service>(service_id)?;
             if service.is_none_or(|service| !run.targets_spec_of(&service)) {
                 run.supersede();
             }
             run.requeue_in_flight();
-            for task_id in run.task_ids() {
-                match view.get::<Task>(&task_id)? {
+            for id in run.task_ids() {
+                match view.get::<Task>(&id)? {
                     Some(task) => run.observe(&task, Action::Update, now.instant),
                     None => {
                         let deleted = Task {
-                            id: task_id,
+                            id,
                             ..Task::default()
                         };
                         run.observe(&deleted, Action::Remove, now.instant);
                     }
                 }
             }
+        }
+        for service_id in Vec::from_iter(self.runs.keys().cloned()) {
             self.reschedule(&service_id, now.instant);
         }
         Ok(())
@@ -174,13 +174,10 @@ impl Updates {
     /// Takes the steps that are due at `now`. Must be followed by [`Updates::settle`] or
     /// [`Updates::reload`], even if there are none.
     pub fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
-        let due = self
-            .by_time
-            .iter()
-            .take_while(|(due, _)| *due <= now.instant);
-        let due: Vec<String> = due.map(|(_, service_id)| service_id.clone()).collect();
+        let by_time = self.by_time.iter();
+        let due_runs = by_time.take_while(|(due, _)| *due <= now.instant);
         let mut items = Vec::new();
-        for service_id in due {
+        for (_, service_id) in Vec::from_iter(due_runs.cloned()) {
             if items.len() >= STEPS_MAX {
                 break;
             }
@@ -339,18 +336,16 @@ fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Out
     else {
         return Ok(Outcome::Superseded);
     };
+    let start_first = item.start_first;
     match &item.step {
         Step::Slot(slot) | Step::Unplaced(slot) => {
-            let progress = slot::advance(tx, &service, slot, item.start_first, factory)?;
-            Ok(Outcome::Slot(progress))
+            slot::advance(tx, &service, slot, start_first, factory).map(Outcome::Slot)
         }
         Step::FollowRestart(slot) => {
-            let progress = slot::follow_restart(tx, &service, slot, item.start_first)?;
-            Ok(Outcome::Slot(progress))
+            slot::follow_restart(tx, &service, slot, start_first).map(Outcome::Slot)
         }
         Step::Status(change) => {
-            write_status(tx, &service, change, factory)?;
-            Ok(Outcome::StatusWritten)
+            write_status(tx, &service, change, factory.now).map(|()| Outcome::StatusWritten)
         }
     }
 }
@@ -361,9 +356,9 @@ fn write_status(
     tx: &mut Tx,
     before: &Service,
     change: &StatusChange,
-    factory: &TaskFactory,
+    now: Timestamp,
 ) -> Result<(), StoreError> {
-    let Some(mut service) = change.apply(tx, before, factory.now)? else {
+    let Some(mut service) = change.apply(tx, before, now)? else {
         return Ok(());
     };
     if *change == StatusChange::Begin {
@@ -391,7 +386,7 @@ fn write_status(
     if let (Some(detail), Some(status)) = (detail, &mut service.update_status) {
         status.message = format!("{}; {detail}", status.message);
     }
-    records::append(tx, before, &service, failed.as_deref(), factory.now)?;
+    records::append(tx, before, &service, failed.as_deref(), now)?;
     tx.update(service).map(drop)
 }
 

@@ -51,10 +51,8 @@ impl Monitor {
 
     /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
     pub fn record_exit(&mut self, task_id: &str) -> bool {
-        let Some(slot) = self
-            .remove(task_id)
-            .filter(|slot| !self.decided.contains(slot))
-        else {
+        let slot = self.remove(task_id);
+        let Some(slot) = slot.filter(|slot| !self.decided.contains(slot)) else {
             return false;
         };
         let exits = self.failed.entry(slot.clone()).or_default();
@@ -95,11 +93,8 @@ impl Monitor {
 
     /// Records success for the tasks whose period has ended.
     pub fn tick(&mut self, now: Instant) {
-        while let Some((_, task_id)) = self
-            .by_deadline
-            .first()
-            .filter(|(end, _)| *end <= now)
-            .cloned()
+        while let Some((end, task_id)) = self.by_deadline.first().cloned()
+            && end <= now
         {
             if let Some(slot) = self.remove(&task_id)
                 && self.decided.insert(slot.clone())

@@ -140,7 +140,7 @@ impl Run {
 
     /// Monitors the up-to-date tasks that have not yet run for the monitor period, such as those
     /// created by a restart or by a previous leader.
-    pub(crate) fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
+    pub fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
         if !self.writes_status {
             return;
         }
@@ -152,10 +152,8 @@ impl Run {
                 continue;
             }
             let is_running = task::observed_state(task) == RUNNING;
-            let remaining = self
-                .policy
-                .monitor
-                .saturating_sub(task::time_in_state(task, now.wall));
+            let time_running = task::time_in_state(task, now.wall);
+            let remaining = self.policy.monitor.saturating_sub(time_running);
             if is_running && remaining.is_zero() && !self.monitor.is_retrying(&slot) {
                 continue;
             }
@@ -169,10 +167,11 @@ impl Run {
 
     /// Records an exit. Exceeding the failure ratio fails the run, unless the action is `continue`.
     fn task_exited(&mut self, task_id: &str) {
-        if !self.monitor.record_exit(task_id) || self.outcome.is_some() {
-            return;
-        }
-        if self.policy.on_failure != FailureAction::Continue && self.exceeds_failure_ratio() {
+        if self.monitor.record_exit(task_id)
+            && self.outcome.is_none()
+            && self.policy.on_failure != FailureAction::Continue
+            && self.exceeds_failure_ratio()
+        {
             self.fail(task_id);
         }
     }
@@ -182,18 +181,18 @@ impl Run {
         self.monitor.failed_slot_count() as f32 / slots as f32 > self.policy.max_failure_ratio
     }
 
-    pub(crate) fn targets_spec_of(&self, service: &Service) -> bool {
+    pub fn targets_spec_of(&self, service: &Service) -> bool {
         policy::same_target(&self.service, service)
     }
 
     /// Queues the `UPDATING` status again, since `UpdateService` clears it even for the same spec.
-    pub(crate) fn requeue_begin_status(&mut self) {
+    pub fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
         self.writes_status = true;
     }
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
-    pub(crate) fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
+    pub fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
         let tracked = self.awaited.values().chain(self.uncounted.values());
         let tracked = tracked
             .chain(self.exited.values())
@@ -212,7 +211,7 @@ impl Run {
     }
 
     /// Ends the run without a status, because the service was changed or removed.
-    pub(crate) fn supersede(&mut self) {
+    pub fn supersede(&mut self) {
         self.finished = true;
     }
 
@@ -231,14 +230,12 @@ impl Run {
             return Some(now);
         }
         let delay_expiry = self.delays.front().copied();
-        let stall = self
-            .may_stall()
-            .then(|| self.warned_at + STALL_WARNING_INTERVAL);
-        let end = self
-            .monitor
-            .finishes_at(now)
-            .filter(|_| self.all_slots_done());
-        delay_expiry.into_iter().chain(end).chain(stall).min()
+        let stall_warning =
+            Some(self.warned_at + STALL_WARNING_INTERVAL).filter(|_| self.may_stall());
+        let monitor_end = self.monitor.finishes_at(now);
+        let completion = monitor_end.filter(|_| self.all_slots_done());
+        let times = [delay_expiry, stall_warning, completion];
+        times.into_iter().flatten().min()
     }
 
     /// Returns up to `steps_max` steps to execute now, and marks the slot steps as in flight.
@@ -272,7 +269,7 @@ impl Run {
     }
 
     /// Handles the completion of a status step.
-    pub(crate) fn status_written(&mut self, change: &StatusChange) {
+    pub fn status_written(&mut self, change: &StatusChange) {
         if *change == StatusChange::Begin {
             self.begin_status_pending = false;
         } else {
@@ -281,7 +278,7 @@ impl Run {
     }
 
     /// Handles the completion of a slot step. `progress` is `None` if its write failed.
-    pub(crate) fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
+    pub fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
         let (slot, counts_towards_parallelism) = match step {
             Step::Slot(slot) => (slot, true),
             Step::Unplaced(slot) | Step::FollowRestart(slot) => (slot, false),
@@ -310,12 +307,12 @@ impl Run {
         }
     }
 
-    pub(crate) fn clear_in_flight(&mut self) {
+    pub fn clear_in_flight(&mut self) {
         self.in_flight = Vec::new();
     }
 
     /// Requeues the issued steps, whose outcome is unknown.
-    pub(crate) fn requeue_in_flight(&mut self) {
+    pub fn requeue_in_flight(&mut self) {
         for step in std::mem::take(&mut self.in_flight) {
             match step {
                 Step::Slot(slot) => self.recheck.push_back(slot),
@@ -371,8 +368,10 @@ impl Run {
             self.record_progress(now);
             if exited {
                 self.follow_restart(task_id, slot, replaced);
+            } else if is_running {
+                self.uncounted_task_started(slot, now);
             } else {
-                self.observe_uncounted(slot, is_running, now);
+                self.unplaced.push_back(slot);
             }
         } else if exited {
             self.follow_restart(task_id, SlotKey::of(task, &self.service), replaced);
@@ -398,28 +397,22 @@ impl Run {
         }
     }
 
-    /// Handles a task in `uncounted` that has started or been replaced.
-    fn observe_uncounted(&mut self, slot: SlotKey, is_running: bool, now: Instant) {
-        if is_running {
-            // This task may have taken the resources that an awaited task needs. Stop counting one
-            // awaited task, so that the update keeps going.
-            if !self.not_started.is_empty()
-                && let Some((task_id, slot)) = self.awaited.pop_first()
-            {
-                self.uncounted.insert(task_id, slot);
-                self.finish_slot(now);
-            }
-            if self.policy.start_first {
-                self.recheck.push_back(slot);
-            }
-        } else {
-            self.unplaced.push_back(slot);
+    fn uncounted_task_started(&mut self, slot: SlotKey, now: Instant) {
+        // The task that started may have taken the resources that a task in `counted` needs, which
+        // would then wait forever. Stop counting one such task, so that the update keeps going.
+        if !self.not_started.is_empty()
+            && let Some((task_id, slot)) = self.awaited.pop_first()
+        {
+            self.uncounted.insert(task_id, slot);
+            self.finish_slot(now);
+        }
+        if self.policy.start_first {
+            self.recheck.push_back(slot);
         }
     }
 
     fn fail(&mut self, task_id: &str) {
         let task_id = task_id.to_owned();
-        let rolling_back = policy::is_rolling_back(&self.service);
         info!(
             service = self.service.id,
             failures = self.monitor.failed_slot_count(),
@@ -427,7 +420,9 @@ impl Run {
             "too many new tasks have failed"
         );
         self.outcome = Some(match self.policy.on_failure {
-            FailureAction::Rollback if rolling_back => StatusChange::PauseRollback { task_id },
+            FailureAction::Rollback if policy::is_rolling_back(&self.service) => {
+                StatusChange::PauseRollback { task_id }
+            }
             FailureAction::Rollback => StatusChange::RollBack { task_id },
             FailureAction::Pause | FailureAction::Continue => StatusChange::Pause { task_id },
         });
@@ -489,16 +484,14 @@ impl Run {
         }
         if !self.writes_status {
             self.finished = true;
-            return;
-        }
-        if self.exceeds_failure_ratio()
+        } else if self.exceeds_failure_ratio()
             && let Some(task_id) = self.monitor.failed_task().cloned()
         {
             self.fail(&task_id);
-            return;
+        } else {
+            let failures = self.monitor.failed_slot_count();
+            self.outcome = Some(StatusChange::Complete { failures });
         }
-        let failures = self.monitor.failed_slot_count();
-        self.outcome = Some(StatusChange::Complete { failures });
     }
 
     fn warn_stalled(&mut self, now: Instant) {

@@ -10,7 +10,7 @@ use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::eligibility::is_eligible;
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{
-    self, ORPHANED, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskFactory,
+    self, ORPHANED, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory,
 };
 use crate::storage::{ReadTx, StoreError, Tx};
 
@@ -43,9 +43,7 @@ pub fn advance(
     runnable.retain(|task| task::is_runnable(task));
     if runnable.is_empty() {
         // A task that may not restart occupies its slot until the spec changes.
-        let last = tasks.iter().filter(|task| task.desired_state < REMOVE);
-        let last = last.max_by_key(|task| task::slot_order_key(task));
-        return match last {
+        return match task::last_in_slot(&tasks) {
             Some(last) if is_outdated(tx, service, last)? => {
                 replace(tx, service, key, &[], start_first, factory)
             }
@@ -68,9 +66,8 @@ pub fn follow_restart(
     let mut runnable = key.tasks(|by| tx.find::<Task>(by))?;
     runnable.retain(|task| task::is_runnable(task));
     match best_up_to_date(tx, service, &runnable)? {
-        Some(_) if runnable.len() == 1 => Ok(Progress::Done),
-        Some(task) => keep(tx, service, task, &runnable, start_first),
-        None => Ok(Progress::Done),
+        Some(task) if runnable.len() > 1 => keep(tx, service, task, &runnable, start_first),
+        _ => Ok(Progress::Done),
     }
 }
 

@@ -7,8 +7,8 @@ use prost_types::Timestamp;
 
 use super::policy;
 use crate::api::network::find_port_conflict;
+use crate::api::types::Service;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Service, UpdateStatus};
 use crate::storage::{By, StoreError, Tx};
 
 /// A transition of the update status.
@@ -65,6 +65,14 @@ impl StatusChange {
         let rolling_back = policy::is_rolling_back(before);
         let mut service = before.clone();
         let status = service.update_status.get_or_insert_default();
+        let mut pause = |message: String| {
+            status.set_state(if rolling_back {
+                UpdateState::RollbackPaused
+            } else {
+                UpdateState::Paused
+            });
+            status.message = message;
+        };
         match self {
             StatusChange::Begin => {
                 status.state = UpdateState::Updating as i32;
@@ -86,21 +94,18 @@ impl StatusChange {
                 status.completed_at = Some(now);
             }
             StatusChange::PauseOnWriteError => {
-                let message = "update paused: cannot store a new task; see the leader's log";
-                pause(status, rolling_back, message);
+                pause("update paused: cannot store a new task; see the leader's log".to_owned())
             }
-            StatusChange::Pause { task_id } => {
-                let message = failure_message("update paused", task_id);
-                pause(status, rolling_back, &message);
-            }
+            StatusChange::Pause { task_id } => pause(failure_message("update paused", task_id)),
             StatusChange::PauseRollback { task_id } => {
-                pause(status, true, &failure_message("rollback paused", task_id));
+                pause(failure_message("rollback paused", task_id))
             }
             StatusChange::RollBack { task_id } => {
                 if let Some(reason) = rollback_blocker(tx, before)? {
                     let failure = failure_message("update paused", task_id);
-                    let message = format!("{failure}; cannot roll back service because {reason}");
-                    pause(status, rolling_back, &message);
+                    pause(format!(
+                        "{failure}; cannot roll back service because {reason}"
+                    ));
                 } else {
                     status.state = UpdateState::RollbackStarted as i32;
                     status.message = failure_message("update rolled back", task_id);
@@ -132,14 +137,4 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
 
 fn failure_message(what: &str, task_id: &str) -> String {
     format!("{what} due to failure or early termination of task {task_id}")
-}
-
-fn pause(status: &mut UpdateStatus, rolling_back: bool, message: &str) {
-    let state = if rolling_back {
-        UpdateState::RollbackPaused
-    } else {
-        UpdateState::Paused
-    };
-    status.state = state as i32;
-    status.message = message.to_owned();
 }

@@ -1,6 +1,6 @@
 //! The scan that finds the slots an update must replace, and their order.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
 use super::dirty::is_dirty;
@@ -81,12 +81,11 @@ pub fn survey(
             .current
             .extend(tasks.iter().filter(is_current).cloned());
         if let [only] = tasks.as_slice() {
-            if !nodes.contains_key(&only.node_id) {
-                let node = view.get::<Node>(&only.node_id)?;
-                nodes.insert(only.node_id.clone(), node);
-            }
-            let node = nodes.get(&only.node_id).and_then(Option::as_deref);
-            if !is_dirty(&service, only, node) {
+            let node = match nodes.entry(only.node_id.clone()) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(view.get::<Node>(&only.node_id)?),
+            };
+            if !is_dirty(&service, only, node.as_deref()) {
                 if task::observed_state(only) != RUNNING {
                     not_running.push((Arc::clone(only), key));
                 }
