@@ -141,7 +141,7 @@ fn run(case: &Case) -> Run {
     let mut loading = Duration::ZERO;
     let start = Instant::now();
     for node in &nodes {
-        state.observe_node(node, /* removed */ false);
+        state.observe_node(node);
     }
     loading += start.elapsed();
     for number in 0..case.tasks {

@@ -79,7 +79,7 @@ impl Explainer {
     pub async fn task(&self, request: ExplainTaskRequest) -> ControlResult<ExplainTaskResponse> {
         self.run_with_context(move |context| {
             let id = required(&request.task_id)?;
-            let task = fetch::<Task>(context.view, "task", id)?;
+            let task = fetch::<Task>(context.view, id)?;
             Ok(ExplainTaskResponse {
                 explanation: Some(task::explain(context, &task)?),
             })
@@ -93,7 +93,7 @@ impl Explainer {
     ) -> ControlResult<ExplainServiceResponse> {
         self.run_with_context(move |context| {
             let id = required(&request.service_id)?;
-            let service = fetch::<Service>(context.view, "service", id)?;
+            let service = fetch::<Service>(context.view, id)?;
             service::explain(context, &service)
         })
         .await
@@ -114,7 +114,7 @@ impl Explainer {
     pub async fn updates(&self, request: ListUpdatesRequest) -> ControlResult<ListUpdatesResponse> {
         self.run_with_context(move |context| {
             let id = required(&request.service_id)?;
-            fetch::<Service>(context.view, "service", id)?;
+            fetch::<Service>(context.view, id)?;
             let history = context.view.get::<Resource>(id)?;
             let updates = history.as_deref().map(records::read);
             Ok(ListUpdatesResponse {
@@ -125,20 +125,13 @@ impl Explainer {
     }
 
     pub async fn rebalance(&self, request: RebalanceRequest) -> ControlResult<RebalanceResponse> {
-        let planning = self.run_with_context(move |context| {
-            if request.drain_node_id.is_empty() {
-                rebalance::plan(context, &request)
-            } else {
-                rebalance::plan_drain(context, &request)
-            }
-        });
+        let planning = self.run_with_context(move |context| rebalance::plan(context, &request));
         let (mut response, ready_moves) = planning.await?;
         let started = rebalance::begin(&self.store, ready_moves).await?;
         response.in_progress += started.len() as u64;
         response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
-        response
-            .moves
-            .retain(|planned_move| !started.contains(&planned_move.task_id));
+        let moves = &mut response.moves;
+        moves.retain(|planned| !started.contains(&planned.task_id));
         Ok(response)
     }
 

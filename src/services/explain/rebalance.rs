@@ -81,6 +81,27 @@ pub(super) fn plan(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
 ) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
+    let (mut response, mut to_start) = if request.drain_node_id.is_empty() {
+        plan_spread(context, request)?
+    } else {
+        plan_drain(context, request)?
+    };
+    response.notes.truncate(NOTES_PER_PLAN_MAX);
+    let parallelism = u64::from(request.parallelism_max.max(1));
+    to_start.truncate(parallelism.saturating_sub(response.in_progress) as usize);
+    if request.dry_run {
+        to_start.clear();
+    }
+    let factory = context.factory()?;
+    Ok((response, ReadyMoves { to_start, factory }))
+}
+
+/// Plans the moves that even out the requested services. Also returns the moves that each service's
+/// update parallelism allows to start.
+fn plan_spread(
+    context: &ExplainContext<'_>,
+    request: &RebalanceRequest,
+) -> ControlResult<(RebalanceResponse, Vec<ReadyMove>)> {
     let mut response = RebalanceResponse::default();
     let mut candidates: BTreeMap<String, CandidateService> = BTreeMap::new();
     let mut movable = Vec::new();
@@ -98,8 +119,6 @@ pub(super) fn plan(
     let moves = context.scheduler.rebalance(movable, MOVES_PER_PLAN_MAX);
     let moves = moves.ok_or_else(not_leader_error)?;
 
-    let parallelism = u64::from(request.parallelism_max.max(1));
-    let mut capacity = parallelism.saturating_sub(response.in_progress);
     let mut moves_per_service: BTreeMap<String, u64> = BTreeMap::new();
     let mut to_start = Vec::new();
     for planned in moves {
@@ -127,9 +146,7 @@ pub(super) fn plan(
             let note = format!("{name} is blocked: {waiting} of its tasks are not running");
             // Listed first, so that truncation keeps it.
             response.notes.insert(0, note);
-        } else if !request.dry_run && capacity > 0 && *service_moves < candidate.spare_parallelism()
-        {
-            capacity -= 1;
+        } else if *service_moves < candidate.spare_parallelism() {
             *service_moves += 1;
             to_start.push(ReadyMove {
                 task_id: task.id.clone(),
@@ -147,17 +164,15 @@ pub(super) fn plan(
             to_node: node_name(&planned.to)?,
         });
     }
-    response.notes.truncate(NOTES_PER_PLAN_MAX);
-    let factory = context.factory()?;
-    Ok((response, ReadyMoves { to_start, factory }))
+    Ok((response, to_start))
 }
 
 /// Plans start-first moves for all running replicated tasks of a paused or drained node.
-pub(super) fn plan_drain(
+fn plan_drain(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
-) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
-    let node = fetch::<Node>(context.view, "node", &request.drain_node_id)?;
+) -> ControlResult<(RebalanceResponse, Vec<ReadyMove>)> {
+    let node = fetch::<Node>(context.view, &request.drain_node_id)?;
     if !task::is_paused(&node) && !task::is_drained(&node) {
         return Err(ControlError::FailedPrecondition(format!(
             "cannot move tasks off node {}: it is active; pause it first",
@@ -175,11 +190,8 @@ pub(super) fn plan_drain(
             continue;
         };
         let slot = SlotKey::of(task, &service).tasks(|by| context.view.find::<Task>(by))?;
-        if !has_unfinished_update(&service)
-            && slot
-                .iter()
-                .any(|other| other.id != task.id && task::is_runnable(other))
-        {
+        let is_replacement = |other: &Arc<Task>| other.id != task.id && task::is_runnable(other);
+        if !has_unfinished_update(&service) && slot.iter().any(is_replacement) {
             response.in_progress += 1;
             continue;
         }
@@ -189,7 +201,6 @@ pub(super) fn plan_drain(
         let name = short_task_name(task);
         match drain_blocker(context, &service, task, &slot)? {
             Some(reason) => response.notes.push(format!("{name}: {reason}")),
-            None if request.dry_run => {}
             None => to_start.push(ReadyMove {
                 task_id: task.id.clone(),
                 stop_first: false,
@@ -202,12 +213,7 @@ pub(super) fn plan_drain(
             to_node: String::new(),
         });
     }
-    response.notes.truncate(NOTES_PER_PLAN_MAX);
-    to_start.truncate(
-        u64::from(request.parallelism_max.max(1)).saturating_sub(response.in_progress) as usize,
-    );
-    let factory = context.factory()?;
-    Ok((response, ReadyMoves { to_start, factory }))
+    Ok((response, to_start))
 }
 
 /// Returns the reason why a task cannot move now. A failed move is retried after the restart delay.
@@ -227,10 +233,8 @@ fn drain_blocker(
                 < task::restart_delay(task).max(RETRY_DELAY_MIN)
     });
     if let Some(failed) = failed {
-        return Ok(Some(format!(
-            "its replacement failed: {}",
-            failures::cause(failed)
-        )));
+        let cause = failures::cause(failed);
+        return Ok(Some(format!("its replacement failed: {cause}")));
     }
     let task = with_current_placement(task, service);
     let survey = context
@@ -244,17 +248,12 @@ fn drain_blocker(
 /// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
-    let results = update_in_batches(
-        store,
-        ready.to_start,
-        "move a task",
-        |tx, next: &ReadyMove| rebalance::begin(tx, &next.task_id, next.stop_first, &factory),
-    )
+    let mut results = update_in_batches(store, ready.to_start, "move a task", |tx, next| {
+        rebalance::begin(tx, &next.task_id, next.stop_first, &factory)
+    })
     .await?;
-    let started = results
-        .into_iter()
-        .filter(|(_, started)| *started == Some(true));
-    Ok(started.map(|(next, _)| next.task_id).collect())
+    results.retain(|(_, started)| *started == Some(true));
+    Ok(results.into_iter().map(|(next, _)| next.task_id).collect())
 }
 
 fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<Arc<Service>>> {
@@ -263,7 +262,7 @@ fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<A
         all.retain(|service| task::is_replicated(service));
         return Ok(all);
     }
-    let find = |id: &String| fetch(context.view, "service", id).map(Arc::new);
+    let find = |id: &String| fetch(context.view, id).map(Arc::new);
     BTreeSet::from_iter(ids).into_iter().map(find).collect()
 }
 
@@ -306,16 +305,16 @@ fn collect_movable(
         Some(id) => context.view.get::<Task>(id)?,
         None => None,
     };
-    let example = example.map(|example| Arc::new(with_current_placement(&example, &service)));
+    let movable = example.map(|example| MovableTasks {
+        example: with_current_placement(&example, &service),
+        tasks,
+    });
     let candidate = CandidateService {
         service,
         waiting: waiting.len() as u64,
         moving,
     };
-    Ok((
-        candidate,
-        example.map(|example| MovableTasks { example, tasks }),
-    ))
+    Ok((candidate, movable))
 }
 
 /// Returns the task with the service's current placement, which its replacement will use. The

@@ -95,17 +95,11 @@ fn count_unfilled_slots(
         Some(Mode::ReplicatedJob(_)) => scan.ended.len() as u64,
         Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
             let requirements = NodeRequirements::of(service);
-            let filled: HashSet<&String> = scan
-                .active
-                .union(&scan.completed)
-                .map(|slot| &slot.node_id)
-                .collect();
-            context
-                .view
-                .find::<Node>(By::All)?
-                .iter()
-                .filter(|node| requirements.can_create_on(node) && !filled.contains(&node.id))
-                .count() as u64
+            let filled_slots = scan.active.union(&scan.completed);
+            let filled: HashSet<&String> = filled_slots.map(|slot| &slot.node_id).collect();
+            let mut nodes = context.view.find::<Node>(By::All)?;
+            nodes.retain(|node| requirements.can_create_on(node) && !filled.contains(&node.id));
+            nodes.len() as u64
         }
         _ => task::replicas(service).saturating_sub(scan.active.len() as u64),
     })
@@ -125,13 +119,11 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
         } else if task::is_runnable(task) {
             scan.active.insert(slot);
             runnable.push(Arc::clone(task));
-        } else if task::is_terminal(task)
-            && scan
-                .ended
-                .get(&slot)
-                .is_none_or(|last| task::slot_order_key(last) < task::slot_order_key(task))
-        {
-            scan.ended.insert(slot, Arc::clone(task));
+        } else if task::is_terminal(task) {
+            let last = scan.ended.entry(slot).or_insert_with(|| Arc::clone(task));
+            if task::slot_order_key(last) < task::slot_order_key(task) {
+                *last = Arc::clone(task);
+            }
         }
     })?;
     scan.ended
@@ -176,11 +168,8 @@ impl TaskScan {
 }
 
 fn unfilled_reason(scan: &TaskScan) -> String {
-    let Some(last) = scan
-        .ended
-        .values()
-        .max_by_key(|task| task::status_time_key(task))
-    else {
+    let ended = scan.ended.values();
+    let Some(last) = ended.max_by_key(|task| task::status_time_key(task)) else {
         return "their tasks are being created".to_owned();
     };
     let cause = if has_exited(last) {
@@ -215,10 +204,8 @@ fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u
         let noun = if first.tasks == 1 { "task" } else { "tasks" };
         summary.push_str(&format!("; {} {noun}: {}", first.tasks, example.summary));
     } else if explanation.unfilled > 0 {
-        summary.push_str(&format!(
-            "; {} replicas: {}",
-            explanation.unfilled, explanation.unfilled_reason
-        ));
+        let (unfilled, reason) = (explanation.unfilled, &explanation.unfilled_reason);
+        summary += &format!("; {unfilled} replicas: {reason}");
     }
     summary
 }

@@ -1,7 +1,7 @@
 //! Placement simulation for a service spec, using a copy of the scheduler's state.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -60,15 +60,9 @@ pub(super) fn run(
         && let Some(task) = tasks.first()
     {
         // For a global service, explain only the nodes that received no task.
-        let is_global = !task.node_id.is_empty();
-        let except: HashSet<Arc<str>> = if is_global {
-            per_node.keys().cloned().collect()
-        } else {
-            HashSet::new()
-        };
-        let survey = trial.survey(&service.id, &Requirements::of(task), &except);
-        let spec = task.spec.clone().unwrap_or_default();
-        response.rejections = text::rejections(&survey.rejections, &spec);
+        let skip = |node_id: &str| task::is_global(&service) && per_node.contains_key(node_id);
+        let survey = trial.survey(&service.id, &Requirements::of(task), skip);
+        response.rejections = text::rejections(&survey.rejections, task.spec());
     }
     response.nodes = node_shares(&trial, &per_node);
     let omitted = per_node.len() - response.nodes.len();
@@ -117,8 +111,7 @@ fn build_tasks(
 /// Returns the caveats that apply to the simulation of this service.
 fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<String>> {
     let mut notes = Vec::new();
-    let template = service.spec().task.as_ref();
-    if template.is_some_and(|template| !template.networks.is_empty()) {
+    if !service.spec().task().networks.is_empty() {
         notes.push("free network addresses are not checked (swarmctl network ls)".to_owned());
     }
     let name = service.spec().annotations().name.as_str();

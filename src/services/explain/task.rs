@@ -13,9 +13,7 @@ use crate::services::allocator;
 use crate::services::control::ControlResult;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
-use crate::services::orchestrator::task::{
-    self, ASSIGNED, COMPLETE, NEW, PENDING, READY, RUNNING, SlotKey,
-};
+use crate::services::orchestrator::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, SlotKey};
 use crate::services::scheduler::requirements::Requirements;
 use crate::services::scheduler::requirements::rejection::Reason;
 
@@ -50,7 +48,7 @@ impl Stage {
         if task::is_terminal(task) {
             return Stage::Ended;
         }
-        if task.desired_state > COMPLETE {
+        if !task::is_runnable(task) {
             return Stage::Stopping;
         }
         match state {
@@ -97,9 +95,8 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
     }
     if let Some(failures) = Failures::before_unstarted(task) {
         explanation.summary += &format!("; {failures}");
-        explanation
-            .help
-            .push(format!("swarmctl service logs {}", task.service_id));
+        let help = format!("swarmctl service logs {}", task.service_id);
+        explanation.help.push(help);
     }
     if let Some((reason, detail)) = reason_of(task)
         && reason != StopReason::Terminated.code()
@@ -121,9 +118,8 @@ fn explain_allocation(
         explanation.summary = "waiting for the allocator".to_owned();
     } else {
         explanation.summary = format!("allocation failed: {}", explanation.error);
-        explanation
-            .help
-            .push(allocator::remedy(&explanation.error).to_owned());
+        let help = allocator::remedy(&explanation.error);
+        explanation.help.push(help.to_owned());
     }
     Ok(())
 }
@@ -231,10 +227,8 @@ fn explain_starting(context: &ExplainContext<'_>, task: &Task, explanation: &mut
     let since = task::status_time(task);
     let time_in_state = since.and_then(|since| time::to_std(&time::between(&since, &context.now)));
     if time_in_state.is_some_and(|elapsed| elapsed >= SLOW_START_THRESHOLD) {
-        let name = &explanation.node_name;
-        explanation
-            .help
-            .push(format!("check the log of node {name}"));
+        let help = format!("check the log of node {}", explanation.node_name);
+        explanation.help.push(help);
     }
 }
 
@@ -244,13 +238,12 @@ fn explain_unreachable(node: Option<&Node>, explanation: &mut TaskExplanation) {
         return;
     };
     let name = text::node_name(node);
-    let status = node.status.clone().unwrap_or_default();
     let state = if task::is_down(node) {
         "down"
     } else {
         "unreachable"
     };
-    let message = match status.message.as_str() {
+    let message = match node.status().message.as_str() {
         "" => String::new(),
         message => format!(" ({message})"),
     };
@@ -288,7 +281,7 @@ fn explain_ended(
     }
     let others = other_tasks_in_slot(context, task)?.into_iter();
     let successor = others
-        .filter(|other| other.desired_state <= COMPLETE)
+        .filter(|other| task::is_runnable(other))
         .max_by_key(|other| task::creation_key(other));
     match successor {
         Some(successor) => {

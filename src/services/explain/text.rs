@@ -100,12 +100,8 @@ pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
         Reason::Unreachable => "unreachable".to_owned(),
         Reason::Drained => "drained".to_owned(),
         Reason::Paused => "paused".to_owned(),
-        Reason::Executor {
-            needs_process: true,
-        } => "without an executor for processes".to_owned(),
-        Reason::Executor {
-            needs_process: false,
-        } => "without an executor for containers".to_owned(),
+        Reason::NoProcessExecutor => "without an executor for processes".to_owned(),
+        Reason::NoContainerExecutor => "without an executor for containers".to_owned(),
         Reason::Resources(_) => format!("with less than {} free", required_amounts(group)),
         Reason::Plugin((kind, name)) => {
             format!("without the {} plugin {name}", kind.to_lowercase())
@@ -125,12 +121,12 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
     match &group.reason {
         Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
-        Reason::Executor {
-            needs_process: true,
-        } => "let a swarmd node join (--executor process), or take a container image".to_owned(),
-        Reason::Executor {
-            needs_process: false,
-        } => "let a Docker Engine join, or run a process of the host (image `host`)".to_owned(),
+        Reason::NoProcessExecutor => {
+            "let a swarmd node join (--executor process), or take a container image".to_owned()
+        }
+        Reason::NoContainerExecutor => {
+            "let a Docker Engine join, or run a process of the host (image `host`)".to_owned()
+        }
         Reason::Resources(_) => {
             let required_amounts = required_amounts(group);
             format!("a node with {required_amounts} free, or smaller reservations")

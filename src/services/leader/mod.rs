@@ -90,7 +90,11 @@ pub(crate) async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -
                 services = running.len(),
                 "leader services are running"
             );
-            supervise(term, &mut running).await
+            tokio::select! {
+                biased;
+                _ = term.cancel.cancelled() => TermEnd::Cancelled,
+                end = first_exit(&mut running) => end,
+            }
         }
         Err(end) => end,
     };
@@ -130,15 +134,6 @@ async fn start_all(
         }
     }
     Ok(())
-}
-
-/// Waits until the term is cancelled or a service exits.
-async fn supervise(term: &Term, running: &mut [RunningService]) -> TermEnd {
-    tokio::select! {
-        biased;
-        _ = term.cancel.cancelled() => TermEnd::Cancelled,
-        end = first_exit(running) => end,
-    }
 }
 
 /// Waits for the first service to exit and returns that as a failure.
@@ -185,14 +180,13 @@ async fn stop_all(running: Vec<RunningService>) {
 }
 
 fn describe_join_error(error: tokio::task::JoinError) -> String {
-    if !error.is_panic() {
+    let Ok(payload) = error.try_into_panic() else {
         return "was aborted".to_string();
-    }
-    let payload = error.into_panic();
-    let text = payload
-        .downcast_ref::<&str>()
-        .map(|text| text.to_string())
-        .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "no message".to_string());
-    format!("panicked: {text}")
+    };
+    let literal = payload.downcast_ref::<&str>().copied();
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    format!(
+        "panicked: {}",
+        literal.or(formatted).unwrap_or("no message")
+    )
 }

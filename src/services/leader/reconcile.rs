@@ -259,14 +259,11 @@ async fn event_loop<R: Reconciler>(
         let is_caught_up = events.catch_up(reconciler, store.applied()).is_ok();
         if is_caught_up && in_flight.is_none() {
             let now = Now::system();
-            if reconciler
-                .next_due()
-                .is_some_and(|due| due.max(cooldown_end) <= now.instant)
-            {
+            let due = reconciler.next_due();
+            if due.is_some_and(|due| due.max(cooldown_end) <= now.instant) {
                 started = now.instant;
-                in_flight = reconciler
-                    .plan(now)
-                    .map(|work| R::perform(store.clone(), work).boxed());
+                let work = reconciler.plan(now);
+                in_flight = work.map(|work| R::perform(store.clone(), work).boxed());
             }
         }
         let due = reconciler.next_due().filter(|_| in_flight.is_none());
@@ -343,11 +340,8 @@ pub async fn read<R: Send + 'static>(
 ) -> Result<R, StoreError> {
     let store = store.clone();
     let reading = tokio::task::spawn_blocking(move || store.view(f));
-    reading.await.unwrap_or_else(|failure| {
-        Err(StoreError::inaccessible(format!(
-            "read was interrupted: {failure}"
-        )))
-    })
+    let interrupted = |error| StoreError::inaccessible(format!("read was interrupted: {error}"));
+    reading.await.map_err(interrupted)?
 }
 
 /// Adds one change to a batch. An error specific to the object is logged as "cannot `action`" and
@@ -414,28 +408,18 @@ where
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
         let items: Vec<I> = items.by_ref().take(ITEMS_PER_BATCH).collect();
-        batches.push(run_batch(store.batch(), items, action, apply.clone()));
+        let (mut batch, apply) = (store.batch(), apply.clone());
+        batches.push(async move {
+            let results = update_items(&mut batch, action, &items, apply).await?;
+            batch.commit().await?;
+            Ok::<_, StoreError>(Vec::from_iter(items.into_iter().zip(results)))
+        });
     }
     let results: Vec<Vec<_>> = stream::iter(batches)
         .buffered(BATCHES_IN_FLIGHT_MAX)
         .try_collect()
         .await?;
     Ok(results.into_iter().flatten().collect())
-}
-
-async fn run_batch<I, R>(
-    mut batch: Batch,
-    items: Vec<I>,
-    action: &'static str,
-    apply: impl Fn(&mut Tx, &I) -> Result<R, StoreError> + Send + Sync,
-) -> Result<Vec<(I, Option<R>)>, StoreError>
-where
-    I: AsRef<str> + Send + Sync,
-    R: Send,
-{
-    let results = update_items(&mut batch, action, &items, apply).await?;
-    batch.commit().await?;
-    Ok(items.into_iter().zip(results).collect())
 }
 
 fn concerns_one_object(failure: &StoreError) -> bool {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use tracing::{error, info, warn};
 
 use super::LeaderService;
 use super::reconcile::{Now, Reconciler, control_loop};
@@ -24,9 +25,7 @@ use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
 use crate::runtime::Backoff;
 use crate::services::members::{Member, check_removal};
-use crate::storage::{
-    Action, By, EventBatch, Interest, ProposeError, ReadTx, Store, StoreError, Table, Tx,
-};
+use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Maximum delay between retries of a blocked change.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -124,10 +123,8 @@ impl Reconciler for RoleReconciler {
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
         let due = self.queue.iter().filter(|(_, due)| **due <= now.instant);
-        let nodes: Vec<String> = due
-            .map(|(id, _)| id.clone())
-            .take(NODES_PER_PASS_MAX)
-            .collect();
+        let due = due.take(NODES_PER_PASS_MAX);
+        let nodes: Vec<String> = due.map(|(id, _)| id.clone()).collect();
         if nodes.is_empty() {
             return None;
         }
@@ -159,10 +156,8 @@ impl Reconciler for RoleReconciler {
         self.backoffs
             .retain(|id, _| retry.contains(id) || waiting.contains_key(id));
         for id in retry {
-            let backoff = self
-                .backoffs
-                .entry(id.clone())
-                .or_insert_with(|| Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
+            let backoff = self.backoffs.entry(id.clone());
+            let backoff = backoff.or_insert_with(|| Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
             self.queue.insert(id, now.instant + backoff.next_delay());
         }
     }
@@ -200,7 +195,7 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
         })
         .await?;
     if written {
-        tracing::info!(node_id, role = role.as_str_name(), "node role changed");
+        info!(node_id, role = role.as_str_name(), "node role changed");
     }
     Ok(())
 }
@@ -226,7 +221,7 @@ async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_i
     if !group.is_removal_forced(raft_id)
         && let Err(shortage) = check_removal(members, raft_id)
     {
-        tracing::warn!(
+        warn!(
             raft_id = id,
             reachable = shortage.reachable,
             needed = shortage.needed,
@@ -239,37 +234,33 @@ async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_i
         let transfer = tokio::spawn(group.transfer_leadership());
         match transfer.await {
             Ok(Ok(())) => {
-                tracing::info!("transferred leadership; the next leader will remove this manager");
+                info!("transferred leadership; the next leader will remove this manager");
                 return false;
             }
             Ok(Err(error)) => {
-                tracing::warn!(
+                warn!(
                     %error,
                     "failed to transfer leadership; removing this manager while it leads"
                 );
             }
             Err(error) => {
-                tracing::error!(%error, "leadership transfer task failed");
+                error!(%error, "leadership transfer task failed");
                 return false;
             }
         }
     }
     match tokio::time::timeout(REMOVAL_TIMEOUT, group.remove(raft_id)).await {
         Ok(Ok(())) => {
-            tracing::info!(raft_id = id, "removed raft member");
+            info!(raft_id = id, "removed raft member");
             true
         }
         Ok(Err(RaftError::IdRemoved | RaftError::IdNotFound)) => true,
         Ok(Err(error)) => {
-            tracing::warn!(raft_id = id, %error, "failed to remove raft member");
+            warn!(raft_id = id, %error, "failed to remove raft member");
             false
         }
         Err(_) => {
-            tracing::warn!(
-                raft_id = id,
-                error = %ProposeError::Busy,
-                "timed out removing raft member"
-            );
+            warn!(raft_id = id, "timed out removing raft member");
             false
         }
     }

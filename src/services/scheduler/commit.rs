@@ -66,8 +66,8 @@ pub async fn write(
     decisions: Vec<Decision>,
     now: Timestamp,
 ) -> Result<Vec<(Arc<str>, CommitResult)>, StoreError> {
-    let what = "write a scheduling decision";
-    let outcomes = update_in_batches(&store, decisions, what, move |tx, decision| {
+    let action = "write a scheduling decision";
+    let outcomes = update_in_batches(&store, decisions, action, move |tx, decision| {
         apply(tx, decision, now)
     })
     .await?;

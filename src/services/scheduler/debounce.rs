@@ -12,27 +12,26 @@ const BURST_MAX: Duration = Duration::from_millis(if cfg!(test) { 1000 } else { 
 /// A timer that coalesces a burst of changes.
 #[derive(Debug, Default)]
 pub struct Debounce {
-    /// The time of the burst's first change, and the time at which the next pass is due.
-    burst: Option<(Instant, Instant)>,
+    /// The time of the first change since the last pass.
+    first_change: Option<Instant>,
+    due: Option<Instant>,
 }
 
 impl Debounce {
     pub fn record_change(&mut self, now: Instant) {
-        self.burst = Some(match self.burst {
-            None => (now, now + QUIET),
-            Some((first, _)) if now.duration_since(first) > BURST_MAX => (first, now),
-            Some((first, _)) => (first, now + QUIET),
-        });
+        let first_change = *self.first_change.get_or_insert(now);
+        let is_overdue = now.duration_since(first_change) > BURST_MAX;
+        self.due = Some(if is_overdue { now } else { now + QUIET });
     }
 
-    /// Returns when the next pass is due.
+    /// Returns when the next pass is due, or `None` if nothing has changed since the last one.
     pub fn due(&self) -> Option<Instant> {
-        self.burst.map(|(_, due)| due)
+        self.due
     }
 
     /// Resets the timer at the start of a pass.
     pub fn clear(&mut self) {
-        self.burst = None;
+        *self = Debounce::default();
     }
 }
 

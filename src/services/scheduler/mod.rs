@@ -18,12 +18,12 @@
 
 pub mod commit;
 mod debounce;
-pub(crate) mod failures;
-pub(crate) mod nodes;
-pub(crate) mod order;
-pub(crate) mod pass;
+mod failures;
+mod nodes;
+mod order;
+mod pass;
 mod placement;
-pub(crate) mod queue;
+mod queue;
 pub(crate) mod rebalance;
 pub mod requirements;
 pub mod state;
@@ -55,12 +55,13 @@ impl SchedulerView {
         state.unwrap_or_default()
     }
 
-    /// Copies the model without its individual tasks. Returns `None` if it is not loaded.
-    fn copy(&self, copy_nodes: impl FnOnce(&Nodes) -> Nodes) -> Option<State> {
+    /// Copies the model without its individual tasks, or returns `None` if it is not loaded.
+    /// `includes` selects services by ID; see [`Nodes::copy`].
+    fn copy(&self, includes: impl Fn(&str) -> bool) -> Option<State> {
         let live = self.state();
         let live = live.lock();
         live.loaded
-            .then(|| State::new(copy_nodes(&live.nodes), live.failures.clone()))
+            .then(|| State::new(live.nodes.copy(includes), live.failures.clone()))
     }
 
     /// Returns the model's node usage counters, for comparison with a recount.
@@ -110,14 +111,14 @@ impl Reconciler for SchedulerLoop {
         // The recent failures cannot be reloaded from the store.
         *state = State::new(Nodes::default(), std::mem::take(&mut state.failures));
         view.each::<Service>(By::All, |service| {
-            state.observe_service(service, /* removed */ false);
+            state.observe_service(service);
         })?;
         let is_live = |_, observed| (PENDING..=RUNNING).contains(&observed);
         view.each_task_in_states(is_live, |task| {
             state.observe_task(task, now.instant);
         })?;
         view.each::<Node>(By::All, |node| {
-            state.observe_node(node, /* removed */ false);
+            state.observe_node(node);
         })?;
         state.loaded = true;
         self.next_pass_at = Some(now.instant);

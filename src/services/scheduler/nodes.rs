@@ -8,8 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use super::order::IdOrder;
 use crate::api::generic;
@@ -29,8 +28,14 @@ impl NodeIndex {
     }
 }
 
-/// A node's sort key: active tasks of all services, then ID order. The lowest key is the best.
-pub type Rank = (u32, u64, NodeIndex);
+/// A node's sort key when the service being placed is disregarded. The lowest key is the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    active_tasks: u32,
+    /// The tie-breaker: a number that sorts like the node ID.
+    order: u64,
+    pub index: NodeIndex,
+}
 
 /// A host port: protocol number and published port.
 pub type HostPort = (i32, u32);
@@ -74,6 +79,7 @@ pub struct NodeInfo {
     pub id: Arc<str>,
     /// An integer that sorts like the node ID.
     order: u64,
+    /// `None` if the node was removed or has not been seen yet.
     node: Option<Arc<Node>>,
     nano_cpus_reserved: i128,
     memory_bytes_reserved: i128,
@@ -88,22 +94,13 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Returns the node object, or `None` if it was removed or has not been seen yet.
-    pub fn node(&self) -> Option<&Arc<Node>> {
-        self.node.as_ref()
-    }
-
     /// Returns the unreserved CPU, which is negative if the node has shrunk below its reservations.
     pub fn nano_cpus_left(&self) -> i128 {
-        let capacity = self.capacity().map_or(0, |resources| resources.nano_cpus);
-        i128::from(capacity) - self.nano_cpus_reserved
+        i128::from(self.capacity().nano_cpus) - self.nano_cpus_reserved
     }
 
     pub fn memory_bytes_left(&self) -> i128 {
-        let capacity = self
-            .capacity()
-            .map_or(0, |resources| resources.memory_bytes);
-        i128::from(capacity) - self.memory_bytes_reserved
+        i128::from(self.capacity().memory_bytes) - self.memory_bytes_reserved
     }
 
     pub fn generic_left(&self) -> &[GenericResource] {
@@ -112,11 +109,6 @@ impl NodeInfo {
 
     pub fn uses_port(&self, port: HostPort) -> bool {
         self.host_ports.contains_key(&port)
-    }
-
-    /// Returns an integer that sorts like the node ID.
-    pub fn order(&self) -> u64 {
-        self.order
     }
 
     pub fn active_tasks(&self) -> u32 {
@@ -134,14 +126,14 @@ impl NodeInfo {
             && (usages.len(), active) == (self.tasks as usize, self.active as usize)
     }
 
-    fn capacity(&self) -> Option<&Resources> {
-        self.node.as_ref()?.description.as_ref()?.resources.as_ref()
+    fn capacity(&self) -> &Resources {
+        static NONE: LazyLock<Resources> = LazyLock::new(Resources::default);
+        let node = self.node.as_ref();
+        node.map_or(&*NONE, |node| node.description().resources())
     }
 
     fn recount_generic(&mut self) {
-        let mut left = self
-            .capacity()
-            .map_or(Vec::new(), |all| all.generic.clone());
+        let mut left = self.capacity().generic.clone();
         for assigned in self.generic_assigned.values() {
             generic::consume(&mut left, assigned);
         }
@@ -162,31 +154,25 @@ pub struct Nodes {
     services: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
     /// Nodes changed since the last [`Nodes::take_changed`].
     changed_nodes: BTreeSet<NodeIndex>,
-    evaluations: AtomicU64,
+    /// Number of times that the filters have run on a node.
+    #[cfg(test)]
+    pub evaluations: std::cell::Cell<u64>,
 }
 
 impl Nodes {
-    /// Returns a copy for simulation that has the task counts of only one service.
-    pub fn copy_for_service(&self, service: &str) -> Nodes {
-        let counts = self.services.get_key_value(service);
-        let counts = counts.map(|(service, nodes)| (Arc::clone(service), nodes.clone()));
+    /// Returns a copy for dry runs. To keep copying cheap, it has per-service task counts only for
+    /// the services for which `includes` returns true.
+    pub fn copy(&self, includes: impl Fn(&str) -> bool) -> Nodes {
+        let services = self.services.iter().filter(|(id, _)| includes(id));
+        let services = services.map(|(id, counts)| (Arc::clone(id), counts.clone()));
         Nodes {
             infos: self.infos.clone(),
             free: self.free.clone(),
             by_id: self.by_id.clone(),
             order: self.order.clone(),
             ranking: self.ranking.clone(),
-            services: counts.into_iter().collect(),
-            changed_nodes: BTreeSet::new(),
-            evaluations: AtomicU64::new(0),
-        }
-    }
-
-    /// Returns a copy for simulation with the task counts of all services.
-    pub fn copy(&self) -> Nodes {
-        Nodes {
-            services: self.services.clone(),
-            ..self.copy_for_service("")
+            services: services.collect(),
+            ..Nodes::default()
         }
     }
 
@@ -206,21 +192,12 @@ impl Nodes {
     /// Returns a node and its usage, if the node object is known.
     pub fn node_and_info(&self, index: NodeIndex) -> Option<(&Arc<Node>, &NodeInfo)> {
         let info = self.info(index)?;
-        Some((info.node()?, info))
-    }
-
-    /// Records one run of the filters on a node.
-    pub(super) fn count_evaluation(&self) {
-        self.evaluations.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub fn evaluations(&self) -> u64 {
-        self.evaluations.load(Ordering::Relaxed)
+        Some((info.node.as_ref()?, info))
     }
 
     /// Iterates over the known nodes, best first.
-    pub fn ranking(&self) -> impl Iterator<Item = &Rank> {
-        self.ranking.iter()
+    pub fn ranking(&self) -> impl Iterator<Item = NodeIndex> {
+        self.ranking.iter().map(|rank| rank.index)
     }
 
     /// Iterates over the nodes that rank after `rank`, best first.
@@ -234,20 +211,14 @@ impl Nodes {
 
     /// Returns the number of active tasks of a service on a node.
     pub fn service_tasks(&self, service: &str, index: NodeIndex) -> u32 {
-        let nodes = self.services.get(service);
-        nodes
-            .and_then(|nodes| nodes.get(&index))
-            .copied()
-            .unwrap_or(0)
+        let counts = self.services.get(service);
+        *counts.and_then(|counts| counts.get(&index)).unwrap_or(&0)
     }
 
     /// Iterates over the nodes with active tasks of a service, in no particular order.
     pub fn with_service(&self, service: &str) -> impl Iterator<Item = NodeIndex> {
-        self.services
-            .get(service)
-            .into_iter()
-            .flatten()
-            .map(|(index, _)| *index)
+        let counts = self.services.get(service).into_iter().flatten();
+        counts.map(|(index, _)| *index)
     }
 
     /// Returns the nodes that have changed since the last call.
@@ -305,9 +276,9 @@ impl Nodes {
     /// Reassigns the ID order numbers and rebuilds the ranking.
     fn renumber(&mut self) {
         for (id, order) in self.order.renumber() {
-            let index = self.by_id.get(id);
-            let info = index.and_then(|index| self.infos[index.position()].as_mut());
-            if let Some(info) = info {
+            if let Some(index) = self.by_id.get(id)
+                && let Some(info) = &mut self.infos[index.position()]
+            {
                 info.order = order;
             }
         }
@@ -452,18 +423,21 @@ impl Nodes {
         }
     }
 
-    fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
+    /// Returns `None` for a node that is not known.
+    pub fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
         let (_, info) = self.node_and_info(index)?;
-        Some((info.active, info.order, index))
+        Some(Rank {
+            active_tasks: info.active,
+            order: info.order,
+            index,
+        })
     }
 
     fn release_if_empty(&mut self, index: NodeIndex) {
-        let unused = |info: &NodeInfo| info.node.is_none() && info.tasks == 0;
-        if let Some(info) = self.info(index).filter(|info| unused(info)) {
-            let id = Arc::clone(&info.id);
-            self.by_id.remove(&id);
-            self.order.remove(&id);
-            self.infos[index.position()] = None;
+        let is_unused = |info: &mut NodeInfo| info.node.is_none() && info.tasks == 0;
+        if let Some(info) = self.infos[index.position()].take_if(is_unused) {
+            self.by_id.remove(&info.id);
+            self.order.remove(&info.id);
             self.free.push(index);
         }
     }
@@ -471,6 +445,10 @@ impl Nodes {
 
 #[cfg(test)]
 impl Nodes {
+    pub fn evaluations(&self) -> u64 {
+        self.evaluations.get()
+    }
+
     /// Formats all counters, for comparison with a recount.
     pub fn counts(&self) -> Vec<String> {
         let infos = self.infos.iter().flatten();
@@ -497,9 +475,9 @@ impl Nodes {
                 lines.push(format!("service {service} on {id:?}: {count}"));
             }
         }
-        let ranks = self.ranking.iter().filter_map(|(active, _, index)| {
-            let (_, info) = self.node_and_info(*index)?;
-            Some(format!("rank {active} {}", info.id))
+        let ranks = self.ranking.iter().filter_map(|rank| {
+            let (_, info) = self.node_and_info(rank.index)?;
+            Some(format!("rank {} {}", rank.active_tasks, info.id))
         });
         lines.extend(ranks);
         lines.sort();

@@ -23,10 +23,7 @@ struct SortKey {
     /// Recent failures of the service on the node, or 0 if they are below the threshold.
     failures: usize,
     service_tasks: u32,
-    active_tasks: u32,
-    /// The tie-breaker: a number that sorts like the node ID.
-    order: u64,
-    index: NodeIndex,
+    rank: Rank,
 }
 
 /// The service-specific inputs of the ranking.
@@ -39,13 +36,10 @@ pub struct Ranking {
 
 impl Ranking {
     fn key(&self, nodes: &Nodes, index: NodeIndex) -> Option<SortKey> {
-        let (_, info) = nodes.node_and_info(index)?;
         Some(SortKey {
             failures: self.faulty.get(&index).copied().unwrap_or(0),
             service_tasks: nodes.service_tasks(&self.service, index),
-            active_tasks: info.active_tasks(),
-            order: info.order(),
-            index,
+            rank: nodes.rank_of(index)?,
         })
     }
 }
@@ -67,11 +61,12 @@ impl NodeQueue {
     }
 
     fn pop(&mut self) -> Option<SortKey> {
-        let other = self.out_of_order.peek().map(|Reverse(key)| *key);
-        match (self.in_order.front(), other) {
-            (Some(first), Some(other)) if other > *first => self.in_order.pop_front(),
-            (_, Some(_)) => self.out_of_order.pop().map(|Reverse(key)| key),
-            (_, None) => self.in_order.pop_front(),
+        let first = self.in_order.front();
+        match self.out_of_order.peek() {
+            Some(Reverse(other)) if first.is_none_or(|first| other <= first) => {
+                self.out_of_order.pop().map(|Reverse(key)| key)
+            }
+            _ => self.in_order.pop_front(),
         }
     }
 }
@@ -149,18 +144,18 @@ impl Flat {
         }
         let with_service = self.with_service.as_mut()?;
         let key = with_service.pop().or_else(|| self.faulty.pop())?;
-        Some(key.index)
+        Some(key.rank.index)
     }
 
     fn next_without_service(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
         let ranking = &self.ranking;
         let mut rest = nodes.ranked_after(self.cursor.as_ref());
-        let found = rest.find(|(_, _, index)| {
+        let rank = *rest.find(|Rank { index, .. }| {
             !ranking.faulty.contains_key(index)
                 && nodes.service_tasks(&ranking.service, *index) == 0
-        });
-        self.cursor = Some(*found?);
-        self.cursor.map(|(_, _, index)| index)
+        })?;
+        self.cursor = Some(rank);
+        Some(rank.index)
     }
 
     fn queue_remaining_nodes(&mut self, nodes: &Nodes) {
@@ -219,8 +214,8 @@ impl Tree {
             leaf_of: HashMap::new(),
         };
         let mut children: BTreeMap<(usize, &str), usize> = BTreeMap::new();
-        for (_, _, index) in nodes.ranking() {
-            let Some((node, _)) = nodes.node_and_info(*index) else {
+        for index in nodes.ranking() {
+            let Some((node, _)) = nodes.node_and_info(index) else {
                 continue;
             };
             let mut vertex = ROOT;
@@ -230,7 +225,7 @@ impl Tree {
                     .entry((vertex, value))
                     .or_insert_with(|| tree.add_child(vertex, value));
             }
-            tree.add_node(nodes, vertex, *index);
+            tree.add_node(nodes, vertex, index);
         }
         for vertex in 1..tree.vertices.len() {
             tree.open(vertex);
@@ -268,7 +263,7 @@ impl Tree {
                 vertex = *child;
             }
             if let Some(key) = self.vertices[vertex].queue.pop() {
-                return Some(key.index);
+                return Some(key.rank.index);
             }
             if vertex == ROOT {
                 return None;

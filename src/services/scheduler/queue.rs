@@ -181,15 +181,12 @@ impl Queue {
         key: &GroupKey,
         requirements: Requirements,
     ) -> (GroupId, ArrivalNumber) {
-        let same_key = self.by_key.get(key).into_iter().flatten().copied();
-        let mut same_key = same_key.filter(|id| {
+        let mut same_key = self.by_key.get(key).into_iter().flatten().copied();
+        let existing = same_key.find(|id| {
             let group = self.groups.get(id);
             group.is_some_and(|group| *group.requirements == requirements)
         });
-        let id = match same_key.next() {
-            Some(id) => id,
-            None => self.create_group(key, requirements),
-        };
+        let id = existing.unwrap_or_else(|| self.create_group(key, requirements));
         let arrival = self.next_arrival;
         self.next_arrival += 1;
         if let Some(group) = self.groups.get_mut(&id) {

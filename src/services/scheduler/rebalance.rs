@@ -20,7 +20,7 @@ use crate::api::types::Task;
 #[derive(Debug)]
 pub struct MovableTasks {
     /// A representative task.
-    pub example: Arc<Task>,
+    pub example: Task,
     /// Task IDs by node.
     pub tasks: BTreeMap<String, Vec<Arc<str>>>,
 }
@@ -41,7 +41,7 @@ type SpreadScore = (Vec<u64>, u32, u32);
 impl SchedulerView {
     /// Plans up to `moves_max` moves, service by service. Returns `None` if no state is loaded.
     pub fn rebalance(&self, services: Vec<MovableTasks>, moves_max: usize) -> Option<Vec<Move>> {
-        let mut state = self.copy(Nodes::copy)?;
+        let mut state = self.copy(|_| true)?;
         let now = Instant::now();
         let mut moves = Vec::new();
         for mut service in services {
@@ -57,13 +57,13 @@ impl SchedulerView {
 
 impl State {
     fn next_move(&mut self, service: &mut MovableTasks, now: Instant) -> Option<Move> {
-        let example = Arc::clone(&service.example);
+        let example = &service.example;
         let service_id: Arc<str> = example.service_id.as_str().into();
-        let requirements = Arc::new(Requirements::of(&example));
+        let requirements = Arc::new(Requirements::of(example));
         let from = Load::of(&self.nodes, &service_id, &requirements.spread).most_loaded(service)?;
         let from_id = Arc::clone(&self.nodes.info(from)?.id);
         let task_id = service.tasks.get_mut(&*from_id)?.pop()?;
-        let usage = TaskUsage::of(Arc::clone(&service_id), &example);
+        let usage = TaskUsage::of(Arc::clone(&service_id), example);
         self.nodes.remove_task(from, &task_id, &usage);
 
         let version = example.spec_version.map_or(0, |version| version.index);

@@ -16,7 +16,7 @@ use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
 use crate::api::types::{GenericResource, Node, Service, Task};
-use crate::services::orchestrator::task::{self, COMPLETE, PENDING, RUNNING};
+use crate::services::orchestrator::task::{self, PENDING, RUNNING};
 use crate::storage::{Action, AnyObject, Change};
 
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
@@ -124,14 +124,17 @@ impl State {
         }
     }
 
-    /// Applies one store change.
+    /// Applies one store change. Each of the methods that it delegates to returns true if the
+    /// change calls for a scheduling pass.
     pub fn observe(&mut self, change: &Change, now: Instant) {
         let removed = change.action == Action::Remove;
         let needs_pass = match &change.object {
             AnyObject::Task(task) if removed => self.forget(&task.id),
             AnyObject::Task(task) => self.observe_task(task, now),
-            AnyObject::Node(node) => self.observe_node(node, removed),
-            AnyObject::Service(service) => self.observe_service(service, removed),
+            AnyObject::Node(node) if removed => self.remove_node(&node.id),
+            AnyObject::Node(node) => self.observe_node(node),
+            AnyObject::Service(service) if removed => self.remove_service(&service.id),
+            AnyObject::Service(service) => self.observe_service(service),
             _ => false,
         };
         if needs_pass {
@@ -139,32 +142,30 @@ impl State {
         }
     }
 
-    /// Applies a node change. Returns whether a pass is needed.
-    pub fn observe_node(&mut self, node: &Arc<Node>, removed: bool) -> bool {
-        if removed {
-            self.nodes.remove_node(&node.id);
-            // The "no suitable node" errors of pending tasks include node counts.
-            return !self.queue.is_empty();
-        }
+    pub fn observe_node(&mut self, node: &Arc<Node>) -> bool {
         self.nodes.set_node(node);
         self.unconfirmed.recheck_node(&node.id) || !self.queue.is_empty()
     }
 
-    /// Applies a service change. Returns whether a pass is needed.
-    pub(crate) fn observe_service(&mut self, service: &Service, removed: bool) -> bool {
-        let id: Arc<str> = service.id.as_str().into();
-        let has_withdrawn = self.withdrawn.contains_key(&id);
-        if removed {
-            self.spec_versions.remove(&id);
-            self.withdrawn.remove(&id);
-            return !self.queue.is_empty();
-        }
-        let version = service.spec_version.map(|version| version.index);
-        self.spec_versions.insert(id, version);
-        has_withdrawn
+    fn remove_node(&mut self, id: &str) -> bool {
+        self.nodes.remove_node(id);
+        // The "no suitable node" errors of pending tasks include node counts.
+        !self.queue.is_empty()
     }
 
-    /// Applies a task creation or update. Like its helpers, returns whether a pass is needed.
+    pub(super) fn observe_service(&mut self, service: &Service) -> bool {
+        let id = service.id.as_str();
+        let version = service.spec_version.map(|version| version.index);
+        self.spec_versions.insert(id.into(), version);
+        self.withdrawn.contains_key(id)
+    }
+
+    pub(super) fn remove_service(&mut self, id: &str) -> bool {
+        self.spec_versions.remove(id);
+        self.withdrawn.remove(id);
+        !self.queue.is_empty()
+    }
+
     pub fn observe_task(&mut self, task: &Task, now: Instant) -> bool {
         let state = task::observed_state(task);
         if state < PENDING {
@@ -179,21 +180,17 @@ impl State {
         if self.is_tentative(&task.id) && (state == PENDING || task.node_id.is_empty()) {
             return false;
         }
-        let id = self.intern_task_id(&task.id);
-        if state == PENDING && task.desired_state > COMPLETE {
+        let id = intern(&self.tasks, &task.id);
+        if state == PENDING && !task::is_runnable(task) {
             return self.withdraw(&id, task);
         }
-        if !task.node_id.is_empty() && state > PENDING {
-            return self.track_assigned(&id, task);
+        match (state, task.node_id.as_str()) {
+            (PENDING, "") => self.enqueue(&id, task),
+            (PENDING, _) => self.await_confirmation(&id, task),
+            // A task without a node holds no resources.
+            (_, "") => self.forget(&id),
+            _ => self.track_assigned(&id, task),
         }
-        if !task.node_id.is_empty() {
-            return self.await_confirmation(&id, task);
-        }
-        if state > PENDING {
-            // The task was never assigned, so it holds nothing.
-            return self.forget(&task.id);
-        }
-        self.enqueue(&id, task)
     }
 
     /// Removes a deleted or terminated task. Returns whether that may unblock others.
@@ -202,14 +199,8 @@ impl State {
             return false;
         };
         match tracked.stage {
-            Stage::Queued(group, arrival) => {
-                self.queue.remove(group, arrival);
-                false
-            }
-            Stage::Unconfirmed => {
-                self.unconfirmed.remove(task_id);
-                false
-            }
+            Stage::Queued(group, arrival) => self.queue.remove(group, arrival),
+            Stage::Unconfirmed => self.unconfirmed.remove(task_id),
             Stage::Withdrawn(service) => {
                 if let Some(tasks) = self.withdrawn.get_mut(&service) {
                     tasks.remove(task_id);
@@ -217,15 +208,15 @@ impl State {
                         self.withdrawn.remove(&service);
                     }
                 }
-                false
             }
             Stage::Holding { index, usage, .. } => {
                 let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
                 self.nodes.remove_task(index, task_id, &usage);
                 let waiting = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
-                waiting || !self.queue.is_empty()
+                return waiting || !self.queue.is_empty();
             }
         }
+        false
     }
 
     /// Checks node usage against a recount, for assertions. Always true above `RECOUNT_MAX` tasks.
@@ -311,12 +302,9 @@ impl State {
     fn withdraw(&mut self, id: &Arc<str>, task: &Task) -> bool {
         self.forget(id);
         let (service, version) = group_key(task);
-        self.insert(
-            id,
-            Stage::Withdrawn(Arc::clone(&service)),
-            !task.node_id.is_empty(),
-        );
-        let Some(version) = version.filter(|_| task.node_id.is_empty()) else {
+        let preassigned = !task.node_id.is_empty();
+        self.insert(id, Stage::Withdrawn(Arc::clone(&service)), preassigned);
+        let Some(version) = version.filter(|_| !preassigned) else {
             return false;
         };
         let tasks = self.withdrawn.entry(Arc::clone(&service)).or_default();
@@ -349,7 +337,7 @@ impl State {
         // Forgetting the task may release the node's index, so look it up again.
         self.forget(id);
         let index = self.nodes.find_or_allocate(&task.node_id);
-        let usage = TaskUsage::of(self.intern_service_id(&task.service_id), task);
+        let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
         self.nodes
             .add_task(index, id, &usage, &task.assigned_generic_resources);
         let stage = Stage::Holding {
@@ -377,16 +365,12 @@ impl State {
         self.tasks
             .insert(Arc::clone(id), TrackedTask { stage, preassigned });
     }
+}
 
-    fn intern_task_id(&self, id: &str) -> Arc<str> {
-        let tracked = self.tasks.get_key_value(id);
-        tracked.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
-    }
-
-    fn intern_service_id(&self, id: &str) -> Arc<str> {
-        let tracked = self.spec_versions.get_key_value(id);
-        tracked.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
-    }
+/// Returns `id`, sharing the allocation of an equal key of `map` if there is one.
+fn intern<V>(map: &HashMap<Arc<str>, V>, id: &str) -> Arc<str> {
+    let entry = map.get_key_value(id);
+    entry.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
 }
 
 fn group_key(task: &Task) -> GroupKey {

@@ -5,7 +5,7 @@
 //! scheduler's lock for only one traversal of the nodes.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -76,8 +76,8 @@ impl SchedulerView {
 
     /// Copies the model for a dry run of `service`. Returns `None` if no model is loaded.
     pub fn copy_for_dry_run(&self, service: &Service) -> Option<DryRunModel> {
-        let mut state = self.copy(|nodes| nodes.copy_for_service(&service.id))?;
-        state.observe_service(service, /* removed */ false);
+        let mut state = self.copy(|id| id == service.id)?;
+        state.observe_service(service);
         Some(DryRunModel(state))
     }
 }
@@ -104,16 +104,14 @@ impl DryRunModel {
         placed.collect()
     }
 
-    /// Evaluates the nodes outside `except` for one more task.
+    /// Evaluates the nodes for one more task, except those for whose ID `skip` returns true.
     pub fn survey(
         &self,
         service_id: &str,
         requirements: &Requirements,
-        except: &HashSet<Arc<str>>,
+        skip: impl Fn(&str) -> bool,
     ) -> Survey {
-        survey(&self.0.nodes, service_id, requirements, |id| {
-            except.contains(id)
-        })
+        survey(&self.0.nodes, service_id, requirements, skip)
     }
 
     /// Returns a node and its number of active tasks.
@@ -125,9 +123,8 @@ impl DryRunModel {
     /// Iterates over the node IDs, those with the fewest active tasks first.
     pub fn node_ids(&self) -> impl Iterator<Item = &Arc<str>> {
         let nodes = &self.0.nodes;
-        nodes
-            .ranking()
-            .filter_map(|(_, _, index)| Some(&nodes.info(*index)?.id))
+        let ranking = nodes.ranking();
+        ranking.filter_map(|index| Some(&nodes.info(index)?.id))
     }
 }
 
@@ -139,25 +136,23 @@ fn survey(
 ) -> Survey {
     let mut survey = Survey::default();
     let mut groups: BTreeMap<Reason, RejectionGroup> = BTreeMap::new();
-    for (_, _, index) in nodes.ranking() {
-        let known = nodes.node_and_info(*index);
+    for index in nodes.ranking() {
+        let known = nodes.node_and_info(index);
         let Some((node, info)) = known.filter(|(node, _)| !skip(&node.id)) else {
             continue;
         };
         survey.nodes += 1;
-        let Some((_, Some(filter))) = requirements.run_filters(nodes, *index, service_id) else {
+        let Some((_, Some(filter))) = requirements.run_filters(nodes, index, service_id) else {
             survey.suitable += 1;
             continue;
         };
         let (reason, shortages) = requirements.rejection_reason(filter, node, info);
-        let group = groups
-            .entry(reason.clone())
-            .or_insert_with(|| RejectionGroup {
-                filter,
-                reason,
-                nodes: 0,
-                examples: Vec::new(),
-            });
+        let group = groups.entry(reason.clone()).or_insert(RejectionGroup {
+            filter,
+            reason,
+            nodes: 0,
+            examples: Vec::new(),
+        });
         group.nodes += 1;
         group.add_example(Example {
             node: Arc::clone(node),

@@ -10,6 +10,9 @@ mod tests;
 use std::fmt;
 use std::sync::Arc;
 
+use strum::VariantArray as _;
+use strum_macros::{IntoStaticStr, VariantArray};
+
 use super::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
 use crate::api::constraint::label_after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
@@ -27,7 +30,7 @@ use crate::services::orchestrator::task::reservations;
 const SPREAD_LEVELS_MAX: usize = 16;
 
 /// The node filters, in evaluation order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum_macros::IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum Filter {
@@ -44,30 +47,17 @@ pub enum Filter {
 }
 
 impl Filter {
-    pub const ALL: [Filter; 8] = [
-        Filter::Ready,
-        Filter::Executor,
-        Filter::Resource,
-        Filter::Plugin,
-        Filter::Constraint,
-        Filter::Platform,
-        Filter::HostPort,
-        Filter::MaxReplicas,
-    ];
-
     /// Returns the filter's name in machine-readable output.
     pub fn name(self) -> &'static str {
         self.into()
     }
 
     /// Describes `count` rejections. Clients depend on these texts.
-    fn explain(self, count: u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn describe(self, count: u32) -> String {
+        let nodes = if count == 1 { "node" } else { "nodes" };
         let reason = match self {
-            Filter::Ready if count == 1 => {
-                return f.write_str("1 node not available for new tasks");
-            }
-            Filter::Ready => return write!(f, "{count} nodes not available for new tasks"),
-            Filter::MaxReplicas => return f.write_str("max replicas per node limit exceed"),
+            Filter::Ready => return format!("{count} {nodes} not available for new tasks"),
+            Filter::MaxReplicas => return "max replicas per node limit exceed".to_owned(),
             Filter::Executor => "needs another executor",
             Filter::Resource => "insufficient resources",
             Filter::Plugin => "missing plugin",
@@ -75,15 +65,14 @@ impl Filter {
             Filter::Platform => "unsupported platform",
             Filter::HostPort => "host-mode port already in use",
         };
-        let nodes = if count == 1 { "node" } else { "nodes" };
-        write!(f, "{reason} on {count} {nodes}")
+        format!("{reason} on {count} {nodes}")
     }
 }
 
 /// The number of nodes that each filter rejected. `Display` lists them by descending count, with
 /// ties in filter order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FilterCounts([u32; Filter::ALL.len()]);
+pub struct FilterCounts([u32; Filter::VARIANTS.len()]);
 
 impl FilterCounts {
     pub fn add(&mut self, filter: Filter) {
@@ -105,16 +94,14 @@ impl From<Filter> for FilterCounts {
 
 impl fmt::Display for FilterCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut reasons: Vec<(Filter, u32)> = Filter::ALL.into_iter().zip(self.0).collect();
-        reasons.retain(|(_, count)| *count > 0);
-        reasons.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-        for (number, (filter, count)) in reasons.into_iter().enumerate() {
-            if number > 0 {
-                f.write_str("; ")?;
-            }
-            filter.explain(count, f)?;
-        }
-        Ok(())
+        let mut counts: Vec<_> = Filter::VARIANTS.iter().zip(self.0).collect();
+        counts.retain(|(_, count)| *count > 0);
+        counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        let texts: Vec<String> = counts
+            .iter()
+            .map(|(filter, count)| filter.describe(*count))
+            .collect();
+        f.write_str(&texts.join("; "))
     }
 }
 
@@ -188,7 +175,8 @@ impl Requirements {
         service: &str,
     ) -> Option<(&'a NodeInfo, Option<Filter>)> {
         let (node, info) = nodes.node_and_info(index)?;
-        nodes.count_evaluation();
+        #[cfg(test)]
+        nodes.evaluations.set(nodes.evaluations.get() + 1);
         let service_tasks = nodes.service_tasks(service, index);
         Some((info, self.rejected_by(node, info, service_tasks)))
     }
@@ -201,21 +189,19 @@ impl Requirements {
         info: &NodeInfo,
         service_tasks: u32,
     ) -> Option<Filter> {
-        Filter::ALL.into_iter().find(|filter| !match filter {
+        first_failing_filter(|filter| match filter {
             Filter::Resource => self.has_resources(info),
             Filter::HostPort => !self.host_ports.iter().any(|port| info.uses_port(*port)),
             Filter::MaxReplicas => {
                 self.max_replicas == 0 || u64::from(service_tasks) < self.max_replicas
             }
-            other => self.passes_static(*other, node),
+            other => self.passes_static(other, node),
         })
     }
 
     /// Returns the first rejecting filter among those that do not depend on the node's load.
     pub(crate) fn static_rejection(&self, node: &Node) -> Option<Filter> {
-        Filter::ALL
-            .into_iter()
-            .find(|filter| !self.passes_static(*filter, node))
+        first_failing_filter(|filter| self.passes_static(filter, node))
     }
 
     fn passes_static(&self, filter: Filter, node: &Node) -> bool {
@@ -261,6 +247,11 @@ impl SpreadLabel {
         }
         .map_or("", String::as_str)
     }
+}
+
+fn first_failing_filter(passes: impl Fn(Filter) -> bool) -> Option<Filter> {
+    let mut filters = Filter::VARIANTS.iter().copied();
+    filters.find(|filter| !passes(*filter))
 }
 
 fn is_ready_and_active(node: &Node) -> bool {
@@ -333,11 +324,8 @@ fn has_plugin(node: &Node, (kind, name): &Plugin) -> bool {
     let Some(engine) = node.description().engine.as_ref() else {
         return true;
     };
-    let mut of_kind = engine
-        .plugins
-        .iter()
-        .filter(|plugin| plugin.r#type == *kind)
-        .peekable();
+    let plugins = engine.plugins.iter();
+    let mut of_kind = plugins.filter(|plugin| plugin.r#type == *kind).peekable();
     if *kind == "Log" && of_kind.peek().is_none() {
         return true;
     }

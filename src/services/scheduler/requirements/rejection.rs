@@ -34,10 +34,10 @@ pub enum Reason {
     Unreachable,
     Drained,
     Paused,
-    /// The node cannot run the task: a host process if `needs_process`, otherwise a container.
-    Executor {
-        needs_process: bool,
-    },
+    /// The task is a container, which the node cannot run.
+    NoContainerExecutor,
+    /// The task is a host process, which the node cannot run.
+    NoProcessExecutor,
     /// These resources are insufficient.
     Resources(Vec<Resource>),
     Plugin(Plugin),
@@ -59,9 +59,8 @@ impl Requirements {
     ) -> (Reason, Vec<Shortage>) {
         let reason = match filter {
             Filter::Ready => unready_reason(node),
-            Filter::Executor => Reason::Executor {
-                needs_process: self.is_process,
-            },
+            Filter::Executor if self.is_process => Reason::NoProcessExecutor,
+            Filter::Executor => Reason::NoContainerExecutor,
             Filter::Resource => {
                 let shortages = self.shortages(info);
                 let kinds = shortages.iter().map(|shortage| shortage.resource.clone());
@@ -98,13 +97,10 @@ impl Requirements {
             needed: needed.into(),
             free,
         };
+        let (cpu_left, memory_left) = (info.nano_cpus_left(), info.memory_bytes_left());
         let mut shortages = vec![
-            shortage(Resource::Cpu, self.nano_cpus, info.nano_cpus_left()),
-            shortage(
-                Resource::Memory,
-                self.memory_bytes,
-                info.memory_bytes_left(),
-            ),
+            shortage(Resource::Cpu, self.nano_cpus, cpu_left),
+            shortage(Resource::Memory, self.memory_bytes, memory_left),
         ];
         shortages.retain(|amount| amount.needed > amount.free);
         let left = info.generic_left();

@@ -108,14 +108,14 @@ async fn decision_for_drained_node_is_rejected() {
 
     // Once the scheduler sees the drain, it writes the reason to the task's status. It places the
     // task when the node is active again.
-    state.observe_node(&Arc::new(drained), /* removed */ false);
+    state.observe_node(&Arc::new(drained));
     let results = schedule_and_commit(&store, &mut state).await;
     undo_rejected(&mut state, results);
     let reason = "no suitable node (1 node not available for new tasks)";
     assert_eq!(stored(&store, "t").status.as_ref().unwrap().err, reason);
     let reactivated = node("n1", 4, &[]);
     upsert(&store, reactivated.clone()).await;
-    state.observe_node(&Arc::new(reactivated), /* removed */ false);
+    state.observe_node(&Arc::new(reactivated));
     schedule_and_commit(&store, &mut state).await;
     assert_eq!(observed_state(&stored(&store, "t")), ASSIGNED);
 }

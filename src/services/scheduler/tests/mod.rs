@@ -87,10 +87,10 @@ fn state(nodes: Vec<Node>, tasks: Vec<Task>) -> State {
     let mut state = State::default();
     let now = Instant::now();
     for node in nodes {
-        state.observe_node(&Arc::new(node), false);
+        state.observe_node(&Arc::new(node));
     }
     for task in tasks {
-        state.observe_service(&objects::service(&task.service_id), false);
+        state.observe_service(&objects::service(&task.service_id));
         state.observe_task(&task, now);
     }
     state

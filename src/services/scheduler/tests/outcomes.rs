@@ -104,7 +104,7 @@ fn reasons_are_counted_and_ordered() {
     // New tasks get the changed reason immediately, and existing ones after a delay.
     let mut drained = small;
     drained.spec.get_or_insert_default().availability = Availability::Drain as i32;
-    state.observe_node(&Arc::new(drained), false);
+    state.observe_node(&Arc::new(drained));
     state.observe_task(&task("u", "web", 2, &[]), now);
     let all_unavailable = "no suitable node (3 nodes not available for new tasks)";
     let (decisions, next_pass_at) = state.pass(now);
@@ -126,10 +126,10 @@ fn transient_reason_is_corrected_on_new_tasks() {
     let original = reasons(&mut state, now)["t"].clone();
     let mut drained = small.clone();
     drained.spec.get_or_insert_default().availability = Availability::Drain as i32;
-    state.observe_node(&Arc::new(drained), false);
+    state.observe_node(&Arc::new(drained));
     state.observe_task(&task("u", "web", 2, &[]), now);
     assert_ne!(reasons(&mut state, now)["u"], original);
-    state.observe_node(&Arc::new(small), false);
+    state.observe_node(&Arc::new(small));
     let (_, next_pass_at) = state.pass(now);
     let later = next_pass_at.expect("a later pass should update the reason");
     assert_eq!(reasons(&mut state, later)["u"], original);
@@ -186,8 +186,7 @@ fn tasks_of_removed_services_leave_the_queue() {
     let mut state = state(Vec::new(), vec![task("t", "web", 1, &[])]);
     assert_eq!(reasons(&mut state, now)["t"], "no suitable node");
     assert!(!state.queue.is_empty());
-    // `true` means that the service was removed.
-    state.observe_service(&objects::service("web"), true);
+    state.remove_service("web");
     assert!(state.pass(now).0.is_empty());
     assert!(state.queue.is_empty());
     // A task that never had a service waits for as long as it exists.
@@ -210,7 +209,7 @@ fn withdrawn_task_of_old_version_is_shut_down() {
         spec_version: Some(Version { index: 2 }),
         ..objects::service("web")
     };
-    assert!(state.observe_service(&newer, false));
+    assert!(state.observe_service(&newer));
     let (decisions, _) = state.pass(now);
     assert!(matches!(decisions[0].kind, DecisionKind::ShutDown));
 }
@@ -313,7 +312,7 @@ fn blocked_group_reevaluates_only_changed_nodes() {
     for number in 0..UPDATES {
         let mut changed = nodes[number % NODES].clone();
         changed.description.get_or_insert_default().hostname = format!("host{number}");
-        state.observe_node(&Arc::new(changed), false);
+        state.observe_node(&Arc::new(changed));
         state.pass(now);
     }
     let evaluations = state.nodes.evaluations() - before;

@@ -243,7 +243,7 @@ impl FakeStore {
             state.observe_task(task, now);
         }
         for node in self.nodes.values() {
-            state.observe_node(node, /* removed */ false);
+            state.observe_node(node);
         }
         state
     }
@@ -262,7 +262,7 @@ fn host_port() -> Endpoint {
 
 fn observe_services(state: &mut State) {
     for id in ["s0", "s1", "s2"] {
-        state.observe_service(&objects::service(id), /* removed */ false);
+        state.observe_service(&objects::service(id));
     }
 }
 

@@ -1,8 +1,6 @@
 //! Tests that surveys (which nodes suit a task, and why others do not) and trials (dry runs of
 //! placement) agree with the scheduler.
 
-use std::collections::HashSet;
-
 use tokio::time::Instant;
 
 use super::{node, running, state, summarize, task};
@@ -93,11 +91,11 @@ fn trial_matches_scheduler_without_side_effects() {
         .map(|(task, node)| (task.to_string(), node.to_string()))
         .collect();
     assert_eq!(shared_view.counts(), before);
-    let after_trial = trial.survey("web", &Requirements::of(&tasks[0]), &HashSet::new());
+    let after_trial = trial.survey("web", &Requirements::of(&tasks[0]), |_| false);
     assert_eq!((after_trial.nodes, after_trial.suitable), (8, 0));
 
     let mut real = cluster();
-    real.observe_service(&service, false);
+    real.observe_service(&service);
     for task in &tasks {
         real.observe_task(task, now);
     }
