@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use super::remotes::{NoRemotes, Remote, SUCCESS_WEIGHT, SharedRemotes};
 
 /// Timeout for connecting, including the TLS handshake.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DialError {
@@ -89,20 +89,20 @@ impl Broker {
             });
         }
         let remote = self.remotes.select(&[])?;
-        let result = tokio::time::timeout(DIAL_TIMEOUT, self.dialer.dial(&remote.addr)).await;
-        let error = match result {
-            Ok(Ok(channel)) => {
-                return Ok(Connection {
-                    channel,
-                    remote: Some(remote),
-                    epoch: self.dialer.epoch(),
-                });
-            }
-            Ok(Err(error)) => error,
-            Err(_) => DialError::Failed(format!("timed out after {DIAL_TIMEOUT:?}")),
-        };
-        self.remotes.observe_if_exists(&remote, -SUCCESS_WEIGHT);
-        Err(ConnectError::Dial(remote.addr, error))
+        let channel = tokio::time::timeout(DIAL_TIMEOUT, self.dialer.dial(&remote.addr))
+            .await
+            .unwrap_or_else(|_| {
+                Err(DialError::Failed(format!(
+                    "timed out after {DIAL_TIMEOUT:?}"
+                )))
+            })
+            .inspect_err(|_| self.remotes.observe_if_exists(&remote, -SUCCESS_WEIGHT))
+            .map_err(|error| ConnectError::Dial(remote.addr.clone(), error))?;
+        Ok(Connection {
+            channel,
+            remote: Some(remote),
+            epoch: self.dialer.epoch(),
+        })
     }
 
     /// Waits until the local manager starts serving. If it is already serving, waits for its next
@@ -137,8 +137,8 @@ impl Connection {
         }
     }
 
-    /// Closes the connection and makes its manager less likely to be selected again.
-    pub fn close_after_failure(self, remotes: &SharedRemotes) {
+    /// Makes this connection's manager less likely to be selected again.
+    pub fn record_failure(&self, remotes: &SharedRemotes) {
         if let Some(remote) = &self.remote {
             remotes.observe_if_exists(remote, -SUCCESS_WEIGHT);
         }

@@ -80,7 +80,7 @@ pub enum DbError {
 
 impl DbError {
     /// Returns whether the data is permanently unreadable.
-    pub fn is_corruption(&self) -> bool {
+    fn is_corruption(&self) -> bool {
         matches!(self, DbError::Corrupt { .. } | DbError::Row { .. })
     }
 }
@@ -377,10 +377,10 @@ impl Disk {
             let (key, value) = row.map_err(|error| rocks_error("read", &self.path, &error))?;
             let id = String::from_utf8_lossy(&key).into_owned();
             let mut task: Task = self.decode(TASK, &id, &value)?;
-            task.status = match self.get(STATUS, &id)? {
-                Some(value) => Some(self.decode(STATUS, &id, &value)?),
-                None => None,
-            };
+            let status = self.get(STATUS, &id)?;
+            task.status = status
+                .map(|row| self.decode(STATUS, &id, &row))
+                .transpose()?;
             let assigned = self.get(ASSIGNED, &id)?.is_some();
             stored.push(StoredTask { task, assigned });
         }

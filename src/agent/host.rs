@@ -2,7 +2,9 @@
 
 use std::io;
 
-use crate::api::types::{NodeDescription, Platform, Resources};
+use crate::api::types::{
+    EngineDescription, NodeDescription, Platform, PluginDescription, Resources,
+};
 
 /// Returns the host's name, platform, CPUs and memory.
 pub(crate) fn describe() -> io::Result<NodeDescription> {
@@ -19,7 +21,7 @@ pub(crate) fn describe() -> io::Result<NodeDescription> {
     })
 }
 
-pub(crate) fn name_and_platform() -> NodeDescription {
+pub(super) fn name_and_platform() -> NodeDescription {
     let system = rustix::system::uname();
     let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
     NodeDescription {
@@ -32,9 +34,17 @@ pub(crate) fn name_and_platform() -> NodeDescription {
     }
 }
 
-/// Returns the engine version that the built-in executors report.
-pub(crate) fn engine_version() -> String {
-    format!("swarmd/{}", env!("CARGO_PKG_VERSION"))
+/// Describes `swarmd` as the node's engine. Each plugin is given as `(type, name)`.
+pub(super) fn engine(plugins: &[(&str, &str)]) -> EngineDescription {
+    let plugins = plugins.iter().map(|&(kind, name)| PluginDescription {
+        r#type: kind.to_owned(),
+        name: name.to_owned(),
+    });
+    EngineDescription {
+        engine_version: format!("swarmd/{}", env!("CARGO_PKG_VERSION")),
+        plugins: plugins.collect(),
+        ..Default::default()
+    }
 }
 
 fn total_memory_bytes() -> io::Result<i64> {

@@ -88,11 +88,8 @@ impl WorkerKey {
         };
         let record = parse(path, &bytes)?;
         let key = WorkerKey(record.open(path, kek)?);
-        let expected = match kek.key() {
-            None => WRAPPING_NONE,
-            Some(_) => WRAPPING_KEK,
-        };
-        if !record.more.is_empty() || record.first.wrapping != expected {
+        let is_wrapped = record.first.wrapping == WRAPPING_KEK;
+        if !record.more.is_empty() || is_wrapped != kek.key().is_some() {
             // Finish an interrupted change of the unlock key.
             key.write(path, &[kek])?;
         }

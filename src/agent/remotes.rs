@@ -21,7 +21,7 @@ use crate::runtime::blocking;
 use crate::storage::files;
 
 /// Bound on the magnitude of weights and observations.
-pub(crate) const WEIGHT_MAX: i64 = 256;
+const WEIGHT_MAX: i64 = 256;
 /// The weight observed on a success; a failure observes its negative. Each *observation* moves a
 /// manager's weight halfway towards the observed value.
 pub(crate) const SUCCESS_WEIGHT: i64 = 10;
@@ -65,13 +65,13 @@ pub struct NoRemotes;
 
 /// Managers and their weights.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Remotes {
+struct Remotes {
     weights: BTreeMap<Remote, i64>,
 }
 
 impl Remotes {
     /// Moves the weight halfway towards `observation`. An unknown manager is first added at 0.
-    pub fn observe(&mut self, remote: &Remote, observation: i64) {
+    fn observe(&mut self, remote: &Remote, observation: i64) {
         if self.weights.len() < REMOTES_MAX {
             self.weights.entry(remote.clone()).or_insert(0);
         }
@@ -79,18 +79,18 @@ impl Remotes {
     }
 
     /// Like [`Remotes::observe`], but ignores an unknown manager.
-    pub(crate) fn observe_if_exists(&mut self, remote: &Remote, observation: i64) {
+    fn observe_if_exists(&mut self, remote: &Remote, observation: i64) {
         if let Some(weight) = self.weights.get_mut(remote) {
             *weight = blend(*weight, observation);
         }
     }
 
-    pub(crate) fn weight(&self, remote: &Remote) -> Option<i64> {
+    fn weight(&self, remote: &Remote) -> Option<i64> {
         self.weights.get(remote).copied()
     }
 
     /// Selects a manager whose node ID and address are not in `excludes`.
-    pub fn select<R: Rng>(&self, excludes: &[&str], rng: &mut R) -> Result<Remote, NoRemotes> {
+    fn select<R: Rng>(&self, excludes: &[&str], rng: &mut R) -> Result<Remote, NoRemotes> {
         let is_excluded = |name: &str| excludes.contains(&name);
         let mut candidates: Vec<(&Remote, &i64)> = self.weights.iter().collect();
         candidates
@@ -103,7 +103,7 @@ impl Remotes {
 
     /// Replaces the set with the managers in a session message, using each listed weight as an
     /// observation. An empty list is ignored, because the node could otherwise never reconnect.
-    pub fn replace(&mut self, managers: &[WeightedPeer]) {
+    fn replace(&mut self, managers: &[WeightedPeer]) {
         let listed: Vec<(Remote, i64)> = managers
             .iter()
             .filter_map(|entry| {
@@ -123,7 +123,7 @@ impl Remotes {
     }
 
     /// Returns all managers, sorted by node ID and address.
-    pub fn list(&self) -> Vec<Remote> {
+    fn list(&self) -> Vec<Remote> {
         self.weights.keys().cloned().collect()
     }
 }
@@ -188,11 +188,8 @@ impl SharedRemotes {
 
     /// See [`Remotes::replace`].
     pub fn replace(&self, managers: &[WeightedPeer]) {
-        let list = {
-            let mut remotes = self.remotes.lock();
-            remotes.replace(managers);
-            remotes.list()
-        };
+        self.remotes.lock().replace(managers);
+        let list = self.list();
         self.list.send_if_modified(|current| {
             let changed = *current != list;
             *current = list;

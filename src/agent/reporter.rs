@@ -31,7 +31,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The unacknowledged statuses, and those acknowledged in this session.
 #[derive(Debug, Default)]
-pub struct StatusQueue {
+struct StatusQueue {
     unacked: BTreeMap<String, TaskStatus>,
     acked: BTreeMap<String, TaskStatus>,
     /// The ID of the last task sent. The next batch starts after it, so that no task starves.
@@ -40,7 +40,7 @@ pub struct StatusQueue {
 
 impl StatusQueue {
     /// Queues a status unless it is a duplicate or has an earlier state than the task's latest.
-    pub fn put(&mut self, id: &str, status: TaskStatus) {
+    fn put(&mut self, id: &str, status: TaskStatus) {
         let newest = self.unacked.get(id).or_else(|| self.acked.get(id));
         if newest.is_some_and(|newest| newest.state > status.state || *newest == status) {
             return;
@@ -49,7 +49,7 @@ impl StatusQueue {
     }
 
     /// Queues `statuses` for a new session, discarding earlier acknowledgements.
-    pub fn reset(&mut self, statuses: impl IntoIterator<Item = (String, TaskStatus)>) {
+    fn reset(&mut self, statuses: impl IntoIterator<Item = (String, TaskStatus)>) {
         self.acked.clear();
         for (id, status) in statuses {
             self.put(&id, status);
@@ -57,14 +57,14 @@ impl StatusQueue {
     }
 
     /// Drops the state of a removed task.
-    pub fn forget(&mut self, id: &str) {
+    fn forget(&mut self, id: &str) {
         self.unacked.remove(id);
         self.acked.remove(id);
     }
 
     /// Returns the next batch, which is empty if nothing is pending. It starts after the cursor,
     /// wraps around and advances the cursor.
-    pub(crate) fn next_batch(&mut self) -> Vec<(String, TaskStatus)> {
+    fn next_batch(&mut self) -> Vec<(String, TaskStatus)> {
         let count = if self.unacked.len() > UNBATCHED_BACKLOG_MAX {
             BATCH_MAX
         } else {
@@ -92,7 +92,7 @@ impl StatusQueue {
     }
 
     /// Records the acknowledgement of a batch.
-    pub(crate) fn acknowledge(&mut self, batch: Vec<(String, TaskStatus)>) {
+    fn acknowledge(&mut self, batch: Vec<(String, TaskStatus)>) {
         for (id, status) in batch {
             // The task may have been forgotten during the call. Recording it would leak the entry.
             let Some(latest) = self.unacked.get(&id) else {
@@ -106,7 +106,7 @@ impl StatusQueue {
     }
 
     /// Drops statuses that the manager has rejected.
-    pub(crate) fn discard(&mut self, batch: &[(String, TaskStatus)]) {
+    fn discard(&mut self, batch: &[(String, TaskStatus)]) {
         for (id, status) in batch {
             if self.unacked.get(id) == Some(status) {
                 self.unacked.remove(id);
@@ -168,34 +168,30 @@ impl Reporter {
     pub async fn run(&self) {
         let mut channel = self.channel.subscribe();
         loop {
-            let Some(current) = channel.borrow_and_update().clone() else {
-                if channel.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            };
+            let current = channel.borrow_and_update().clone();
+            // `changed` cannot fail, because `self` owns the sender.
             tokio::select! {
                 biased;
-                changed = channel.changed() => if changed.is_err() { return },
+                _ = channel.changed() => {}
                 () = self.send_all(current) => {}
             }
         }
     }
 
-    /// Sends until a call fails, then reports the error and waits to be cancelled. Never returns.
-    async fn send_all(&self, mut channel: ReportChannel) {
-        loop {
+    /// Sends statuses through `channel`, if there is one, until a call fails. Then passes the error
+    /// to the session. Never returns: `run` drops this future when the session changes.
+    async fn send_all(&self, mut channel: Option<ReportChannel>) {
+        while let Some(channel) = &mut channel {
             let batch = self.pending.lock().next_batch();
             if batch.is_empty() {
                 self.wake.notified().await;
-                continue;
-            }
-            if let Err(status) = self.send(&mut channel, batch).await {
+            } else if let Err(status) = self.send(channel, batch).await {
                 // The session may be ending for another reason already.
                 let _ = channel.failed.try_send(status);
-                return std::future::pending().await;
+                break;
             }
         }
+        std::future::pending().await
     }
 
     /// Sends one batch. An error ends the session.

@@ -24,7 +24,7 @@ use crate::runtime::blocking;
 use crate::storage::files;
 
 /// Timeout for removing all tasks when the node leaves.
-pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After a session fails sooner than this, the next registration does not reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);

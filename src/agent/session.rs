@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::task::AbortOnDropHandle;
 
 use tokio::sync::{mpsc, watch};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
@@ -111,26 +111,19 @@ impl Session {
             session_id: previous_id.to_owned(),
         };
         let opening = open(client.clone(), epoch::request(request, connection.epoch));
-        let opened = tokio::time::timeout(REGISTRATION_TIMEOUT, opening)
+        let (first, messages) = tokio::time::timeout(REGISTRATION_TIMEOUT, opening)
             .await
-            .unwrap_or_else(|_| Err(failure("session initiation timed out")));
-        match opened {
-            Ok((first, messages)) => {
-                let session = Session {
-                    id: first.session_id.clone(),
-                    client,
-                    connection,
-                    messages,
-                    description,
-                };
-                handle_message(context, first).await;
-                Ok(session)
-            }
-            Err(reason) => {
-                connection.close_after_failure(&context.remotes);
-                Err(reason)
-            }
-        }
+            .unwrap_or_else(|_| Err(failure("session initiation timed out")))
+            .inspect_err(|_| connection.record_failure(&context.remotes))?;
+        let id = first.session_id.clone();
+        handle_message(context, first).await;
+        Ok(Session {
+            id,
+            client,
+            connection,
+            messages,
+            description,
+        })
     }
 
     pub(crate) fn target(&self) -> &str {
@@ -162,7 +155,7 @@ impl Session {
         context.reporter.session_ended();
         // A description change is not the manager's fault and does not count against it.
         if matches!(reason, SessionEnd::Failed(_)) {
-            self.connection.close_after_failure(&context.remotes);
+            self.connection.record_failure(&context.remotes);
         }
         reason
     }
@@ -173,16 +166,13 @@ async fn open(
     mut client: DispatcherClient<Channel>,
     request: tonic::Request<SessionRequest>,
 ) -> Result<(SessionMessage, Streaming<SessionMessage>), SessionEnd> {
-    let mut messages = client
-        .session(request)
-        .await
-        .map_err(|status| rpc_failure("cannot open a session", &status))?
-        .into_inner();
-    match messages.message().await {
-        Ok(Some(first)) if !first.session_id.is_empty() => Ok((first, messages)),
-        Ok(Some(_)) => Err(failure("manager sent no session ID")),
-        Ok(None) => Err(failure("manager closed the session during registration")),
-        Err(status) => Err(rpc_failure("cannot open a session", &status)),
+    let open_failure = |status| rpc_failure("cannot open a session", &status);
+    let response = client.session(request).await.map_err(open_failure)?;
+    let mut messages = response.into_inner();
+    match messages.message().await.map_err(open_failure)? {
+        Some(first) if !first.session_id.is_empty() => Ok((first, messages)),
+        Some(_) => Err(failure("manager sent no session ID")),
+        None => Err(failure("manager closed the session during registration")),
     }
 }
 

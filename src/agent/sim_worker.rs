@@ -12,16 +12,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::exec::sim::controller::{exit_result, stage_result};
+use super::exec::sim::controller::{container_status, exit_result, stage_result};
 use super::exec::sim::plan::{Plan, Timeline};
-use super::exec::sim::{SimExecutor, container_id, plan_for_task};
+use super::exec::sim::{SimExecutor, plan_for_task};
 use crate::agent::exec::TaskError;
 use crate::agent::reporter::Reporter;
 use crate::agent::task::machine::{self, Step};
 use crate::agent::worker::{self, AssignmentKind, Request, Worker};
 use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
-use crate::api::types::{AssignmentChange, ContainerStatus, Task, TaskState, TaskStatus};
+use crate::api::types::{AssignmentChange, Task, TaskState, TaskStatus};
 use crate::runtime::sleep_until;
 
 /// Starts a worker with no tasks.
@@ -203,11 +203,8 @@ impl SimTask {
         self.needs_report = true;
         let is_started = self.status.state >= TaskState::Starting as i32;
         if exit_code != 0 || (is_started && self.status.runtime_status.is_none()) {
-            self.status.runtime_status = Some(RuntimeStatus::Container(ContainerStatus {
-                container_id: container_id(id),
-                exit_code,
-                ..Default::default()
-            }));
+            let container = container_status(id, exit_code);
+            self.status.runtime_status = Some(RuntimeStatus::Container(container));
         }
         Some(now)
     }

@@ -37,18 +37,18 @@ impl ClusterView {
     }
 
     /// Returns the role that the operator has requested.
-    pub fn desired_role(&self) -> Option<NodeRole> {
+    fn desired_role(&self) -> Option<NodeRole> {
         let spec = self.node.as_ref()?.spec.as_ref()?;
         NodeRole::try_from(spec.desired_role).ok()
     }
 
     /// Returns the role for which the CA will issue certificates.
-    pub fn role(&self) -> Option<NodeRole> {
+    fn role(&self) -> Option<NodeRole> {
         NodeRole::try_from(self.node.as_ref()?.role).ok()
     }
 
     /// Returns whether the managers have requested a certificate renewal.
-    pub fn renewal_requested(&self) -> bool {
+    fn renewal_requested(&self) -> bool {
         self.certificate()
             .and_then(|certificate| certificate.status.as_ref())
             .is_some_and(|status| status.state == IssuanceState::Rotate as i32)
@@ -99,7 +99,7 @@ pub enum NodeChange {
 
 /// Returns the changes between two views. If `before` is empty, every value set in `after` is a
 /// change.
-pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
+fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     let mut changes = Vec::new();
     if !after.root_ca.is_empty() && after.root_ca != before.root_ca {
         changes.push(NodeChange::RootCa(after.root_ca.clone()));

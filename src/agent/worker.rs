@@ -16,7 +16,7 @@ use super::db::{Assignments, DbError, StoredTask, TaskDb};
 use super::exec::Executor;
 use super::exec::dependencies::Dependencies;
 use super::reporter::Reporter;
-use super::task::driver::{StatusSink, TaskHandle};
+use super::task::driver::TaskHandle;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::{AssignmentChange, Task, TaskState, TaskStatus};
@@ -142,13 +142,6 @@ impl Worker {
     }
 }
 
-/// The database passes each status to the reporter after storing it.
-impl StatusSink for TaskDb {
-    fn put(&self, task_id: &str, status: TaskStatus) {
-        self.put_status(task_id, status);
-    }
-}
-
 /// A task on this node and its driver.
 struct TaskEntry {
     handle: TaskHandle,
@@ -258,7 +251,7 @@ impl Actor {
             self.start_removal(id);
         }
         if kind == AssignmentKind::Complete {
-            let ids: BTreeSet<String> = self.tasks.keys().cloned().collect();
+            let ids = self.tasks.keys().cloned().collect();
             self.executor.retain(ids).await;
         }
         Ok(())
@@ -326,7 +319,10 @@ impl Actor {
 
     fn spawn(&mut self, task: Arc<Task>) {
         let id = task.id.clone();
-        let (handle, join_handle) = TaskHandle::spawn(task, self.executor.clone(), self.db.clone());
+        // The database passes each status to the reporter after storing it.
+        let db = self.db.clone();
+        let sink = Box::new(move |id: &str, status| db.put_status(id, status));
+        let (handle, join_handle) = TaskHandle::spawn(task, self.executor.clone(), sink);
         let entry = TaskEntry {
             handle,
             driver: join_handle.abort_handle(),
@@ -358,8 +354,7 @@ impl Actor {
             return;
         };
         if panicked {
-            self.restart_after_panic(&id, entry);
-            return;
+            return self.restart_after_panic(&id, entry);
         }
         if !entry.removing {
             return;

@@ -52,20 +52,16 @@ impl TaskError {
         TaskError::Fatal(text.into())
     }
 
-    pub fn temporary(text: impl Into<String>) -> TaskError {
+    #[cfg(test)]
+    pub(crate) fn temporary(text: impl Into<String>) -> TaskError {
         TaskError::Temporary(text.into())
     }
 }
 
 /// An error describing or configuring the node.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("executor {executor}: cannot {action}: {reason}")]
-pub struct ExecutorError {
-    /// Name of the executor, such as `process`.
-    pub executor: &'static str,
-    pub action: String,
-    pub reason: String,
-}
+#[error("{0}")]
+pub struct ExecutorError(String);
 
 /// A task runtime.
 #[tonic::async_trait]

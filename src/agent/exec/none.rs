@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{Controller, Executor, ExecutorError, TaskError};
 use crate::agent::host;
-use crate::api::types::{EngineDescription, NodeDescription, PluginDescription, Resources, Task};
+use crate::api::types::{NodeDescription, Resources, Task};
 
 /// An executor that rejects every task.
 #[derive(Debug, Clone, Copy, Default)]
@@ -17,14 +17,7 @@ impl Executor for NoneExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
         Ok(NodeDescription {
             resources: Some(Resources::default()),
-            engine: Some(EngineDescription {
-                engine_version: host::engine_version(),
-                plugins: vec![PluginDescription {
-                    r#type: "Executor".to_owned(),
-                    name: "none".to_owned(),
-                }],
-                ..Default::default()
-            }),
+            engine: Some(host::engine(&[("Executor", "none")])),
             ..host::name_and_platform()
         })
     }

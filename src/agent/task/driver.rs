@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng as _;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -21,10 +20,8 @@ use crate::api::types::{Task, TaskState, TaskStatus};
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// A receiver of task statuses. It must not block.
-pub trait StatusSink: Send + Sync + 'static {
-    fn put(&self, task_id: &str, status: TaskStatus);
-}
+/// A callback that receives the task ID and each new status. It must not block.
+pub type StatusSink = Box<dyn Fn(&str, TaskStatus) + Send + Sync>;
 
 /// A request to stop a driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +44,7 @@ impl TaskHandle {
     pub fn spawn(
         task: Arc<Task>,
         executor: Arc<dyn Executor>,
-        sink: Arc<dyn StatusSink>,
+        sink: StatusSink,
     ) -> (TaskHandle, JoinHandle<()>) {
         let status = watch::Sender::new(task.status.clone().unwrap_or_default());
         let handle = TaskHandle {
@@ -107,7 +104,7 @@ struct Driver {
     stop: watch::Receiver<Option<StopMode>>,
     status: watch::Sender<TaskStatus>,
     executor: Arc<dyn Executor>,
-    sink: Arc<dyn StatusSink>,
+    sink: StatusSink,
     /// Temporary failures since the last completed step or task update.
     consecutive_failures: u32,
 }
@@ -242,7 +239,7 @@ impl Driver {
         let stamped = machine::timestamp_if_changed(&self.status.borrow(), status, time::now());
         if let Some(status) = stamped {
             self.status.send_replace(status.clone());
-            self.sink.put(&self.current.id, status);
+            (self.sink)(&self.current.id, status);
         }
     }
 
@@ -314,10 +311,9 @@ async fn next_update(updates: &mut watch::Receiver<Arc<Task>>) {
 
 /// Returns the delay for the zero-based `attempt`: exponential, with 25% jitter.
 fn retry_delay(attempt: u32) -> Duration {
-    let base = RETRY_DELAY_MIN
-        .saturating_mul(1u32.checked_shl(attempt).unwrap_or(u32::MAX))
-        .min(RETRY_DELAY_MAX);
-    base.mul_f64(rand::rng().random_range(0.75..1.25))
+    let base = RETRY_DELAY_MIN.saturating_mul(2u32.saturating_pow(attempt));
+    let jitter = rand::random_range(0.75..1.25);
+    base.min(RETRY_DELAY_MAX).mul_f64(jitter)
 }
 
 #[cfg(test)]
@@ -434,14 +430,6 @@ mod tests {
         }
     }
 
-    struct ChannelSink(mpsc::UnboundedSender<TaskStatus>);
-
-    impl StatusSink for ChannelSink {
-        fn put(&self, _task_id: &str, status: TaskStatus) {
-            let _ = self.0.send(status);
-        }
-    }
-
     /// A task under test.
     struct Fixture {
         script: Arc<Script>,
@@ -470,7 +458,7 @@ mod tests {
             let (handle, driver) = TaskHandle::spawn(
                 Arc::new(task),
                 Arc::new(ScriptedExecutor(script.clone())),
-                Arc::new(ChannelSink(sender)),
+                Box::new(move |_, status| drop(sender.send(status))),
             );
             Fixture {
                 script,

@@ -82,14 +82,7 @@ impl ProcessController {
 
     /// Starts the process through a shim. Fails with `AlreadyStarted` if another shim has done so.
     async fn launch(&self) -> Result<(), TaskError> {
-        let launch = {
-            let mut launch = self.launch.lock();
-            match &*launch {
-                Some(in_flight) => in_flight.clone(),
-                None => launch.insert(self.spawn_launch()?).clone(),
-            }
-        };
-        let response = launch.await;
+        let response = self.join_or_spawn_launch()?.await;
         *self.launch.lock() = None;
         match response? {
             LaunchResponse::Started => Ok(()),
@@ -104,13 +97,14 @@ impl ProcessController {
         }
     }
 
-    fn spawn_launch(&self) -> Result<InFlight<LaunchResponse>, TaskError> {
+    /// Returns the launch that an earlier, cancelled `start` left in flight, or else spawns one.
+    fn join_or_spawn_launch(&self) -> Result<InFlight<LaunchResponse>, TaskError> {
         let plan = self.plan()?.clone();
         let (executor, task) = (self.executor.clone(), self.task.clone());
         let workspace = self.workspace.clone();
-        Ok(spawn_in_flight(move || {
-            launch::launch(&executor, &workspace, &task, &plan)
-        }))
+        let work = move || launch::launch(&executor, &workspace, &task, &plan);
+        let mut launch = self.launch.lock();
+        Ok(launch.get_or_insert_with(|| spawn_in_flight(work)).clone())
     }
 
     /// Signals the shim and waits for the exit. `SIGTERM` stops the task; `SIGUSR1` kills it.
@@ -174,8 +168,8 @@ impl ProcessController {
         loop {
             tokio::time::sleep(tracker.next_delay(uptime())).await;
             let uptime_at_check = uptime();
-            let success = match check::run(self.health_check_command(health)?, health.timeout).await
-            {
+            let command = self.health_check_command(health)?;
+            let success = match check::run(command, health.timeout).await {
                 Ok(success) => success,
                 Err(error) => {
                     tracing::warn!(task = %self.workspace.id, %error, "failed to run health check");
@@ -363,11 +357,11 @@ impl Controller for ProcessController {
             return launched;
         }
         self.started_at.get_or_init(Instant::now);
-        if let Some(health) = self.plan()?.health.clone() {
+        if let Some(health) = &self.plan()?.health {
             tokio::select! {
                 biased;
                 exit_state = self.workspace.exited() => return self.exit_result(exit_state?),
-                result = self.run_health_checks(&health, HealthState::Starting) => result?,
+                result = self.run_health_checks(health, HealthState::Starting) => result?,
             }
         }
         launched
@@ -375,14 +369,14 @@ impl Controller for ProcessController {
 
     async fn wait(&self) -> Result<(), TaskError> {
         self.check_not_closed()?;
-        let health = self.plan.as_ref().ok().and_then(|plan| plan.health.clone());
+        let health = self.plan().ok().and_then(|plan| plan.health.as_ref());
         let exit_state = match health {
             None => self.workspace.exited().await?,
             Some(health) => tokio::select! {
                 biased;
                 exit_state = self.workspace.exited() => exit_state?,
                 // `start` has already waited for a successful check.
-                result = self.run_health_checks(&health, HealthState::Healthy) => return result,
+                result = self.run_health_checks(health, HealthState::Healthy) => return result,
             },
         };
         self.exit_result(exit_state)

@@ -32,13 +32,11 @@ impl HealthCheck {
         let Some(config) = config else {
             return Ok(None);
         };
-        let Some((kind, rest)) = config.test.split_first() else {
-            return Ok(None);
-        };
-        let test = match (kind.as_str(), rest) {
-            ("NONE", _) => return Ok(None),
-            ("CMD", [_, ..]) => rest.to_vec(),
-            ("CMD-SHELL", [script]) => {
+        let test = match config.test.as_slice() {
+            [] => return Ok(None),
+            [kind, ..] if kind == "NONE" => return Ok(None),
+            [kind, argv @ ..] if kind == "CMD" && !argv.is_empty() => argv.to_vec(),
+            [kind, script] if kind == "CMD-SHELL" => {
                 vec!["/bin/sh".to_owned(), "-c".to_owned(), script.clone()]
             }
             _ => {

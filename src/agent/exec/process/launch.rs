@@ -47,8 +47,6 @@ pub(crate) fn launch(
         grace: plan.grace,
         ports,
         log_key: key.expose().to_vec(),
-        log_file_bytes_max: executor.config.log_file_bytes_max,
-        log_files_max: executor.config.log_files_max,
     };
     let request = encode_request(&request).map_err(fatal)?;
     spawn_shim(executor, &request).map_err(|error| match error.kind() {

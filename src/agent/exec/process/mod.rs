@@ -31,7 +31,7 @@ mod tests;
 mod users;
 mod workspace;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -41,9 +41,7 @@ use super::{Controller, Executor, ExecutorError, LogCursor, TaskError};
 use crate::agent::exec::dependencies::Dependencies;
 use crate::agent::host;
 use crate::agent::key::WorkerKey;
-use crate::api::types::{
-    EngineDescription, GenericResource, NodeDescription, PluginDescription, Task,
-};
+use crate::api::types::{GenericResource, NodeDescription, Task};
 use crate::runtime::blocking;
 use crate::storage::files;
 use controller::ProcessController;
@@ -53,9 +51,13 @@ use workspace::RootDirs;
 pub(crate) use plan::Strictness;
 pub use shim::{SHIM_ARGUMENT, shim_main};
 
-/// Default rotation size and number of log files.
-pub(crate) const LOG_FILE_BYTES_MAX: u64 = 10 << 20;
-pub(crate) const LOG_FILES_MAX: u64 = 3;
+/// The advertised plugins, sorted by type and name. Without a `Log` entry, the scheduler would
+/// allow any log driver.
+const PLUGINS: &[(&str, &str)] = &[
+    ("Executor", "process"),
+    ("Log", "local"),
+    ("Network", "host"),
+];
 /// Default parent of the task directories when running as root.
 const RUN_DIR: &str = "/run/swarmd";
 /// `statfs` types of the in-memory file systems.
@@ -92,12 +94,8 @@ pub struct ProcessConfig {
     pub worker_dir: PathBuf,
     /// A tmpfs directory for task files. Default when running as root: `/run/swarmd`, if a tmpfs.
     pub task_tmpfs: Option<PathBuf>,
-    /// Engine labels set by the operator.
-    pub engine_labels: BTreeMap<String, String>,
     pub generic_resources: Vec<GenericResource>,
     pub strictness: Strictness,
-    pub log_file_bytes_max: u64,
-    pub log_files_max: u64,
     pub shim: ShimCommand,
 }
 
@@ -109,11 +107,8 @@ impl ProcessConfig {
             hostname: None,
             worker_dir: worker_dir.into(),
             task_tmpfs: None,
-            engine_labels: BTreeMap::new(),
             generic_resources: Vec::new(),
             strictness: Strictness::default(),
-            log_file_bytes_max: LOG_FILE_BYTES_MAX,
-            log_files_max: LOG_FILES_MAX,
             shim: ShimCommand::default(),
         }
     }
@@ -201,12 +196,8 @@ fn is_tmpfs(path: &Path) -> io::Result<bool> {
     Ok(kind == TMPFS_MAGIC || kind == RAMFS_MAGIC)
 }
 
-fn executor_error(action: &str, reason: &dyn std::fmt::Display) -> ExecutorError {
-    ExecutorError {
-        executor: "process",
-        action: action.to_owned(),
-        reason: reason.to_string(),
-    }
+fn executor_error(action: &str, error: &io::Error) -> ExecutorError {
+    ExecutorError(format!("executor process: cannot {action}: {error}"))
 }
 
 /// Describes the host and this executor's plugins.
@@ -219,20 +210,7 @@ fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
     if let Some(resources) = &mut description.resources {
         resources.generic.clone_from(&config.generic_resources);
     }
-    let plugin = |kind: &str, name: &str| PluginDescription {
-        r#type: kind.to_owned(),
-        name: name.to_owned(),
-    };
-    description.engine = Some(EngineDescription {
-        engine_version: host::engine_version(),
-        labels: config.engine_labels.clone(),
-        // Sorted by type and name. Without a `Log` entry, the scheduler would allow any log driver.
-        plugins: vec![
-            plugin("Executor", "process"),
-            plugin("Log", "local"),
-            plugin("Network", "host"),
-        ],
-    });
+    description.engine = Some(host::engine(PLUGINS));
     Ok(description)
 }
 

@@ -23,7 +23,7 @@ use crate::api::types::{
 use crate::api::{naming, time};
 
 /// The image name that selects a host process.
-pub const HOST_IMAGE: &str = "host";
+pub(super) const HOST_IMAGE: &str = "host";
 /// Default time between the stop signal and `SIGKILL`.
 const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 
@@ -287,13 +287,11 @@ fn stop_signal(text: &str) -> Result<i32, TaskError> {
 }
 
 fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskError> {
-    references
-        .iter()
-        .filter_map(|reference| {
-            let secret_reference::Target::File(target) = reference.target.as_ref()?;
-            Some(file_plan(&reference.secret_id, target))
-        })
-        .collect()
+    let files = references.iter().filter_map(|reference| {
+        let secret_reference::Target::File(target) = reference.target.as_ref()?;
+        Some(file_plan(&reference.secret_id, target))
+    });
+    files.collect()
 }
 
 /// Plans the config files, skipping configs with a runtime target.

@@ -15,8 +15,9 @@
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, ExitStatus};
 
 use rustix::process::{Pid, PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
@@ -121,18 +122,16 @@ struct Stat {
 impl Stat {
     fn read(pid: i32) -> io::Result<Stat> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        // The parenthesized name may contain spaces and parentheses. It is followed by the state
-        // (field 3), group (5), session (6) and start time (22).
-        let fields = text
-            .rsplit_once(')')
-            .map(|(_, rest)| rest.split_whitespace());
-        let parsed = fields.and_then(|mut fields| {
-            let state = fields.next()?;
+        // Fields are numbered as in proc(5). Field 2, the parenthesized name, may contain spaces
+        // and parentheses, so parsing starts after it, with field 3.
+        let parsed = text.rsplit_once(')').and_then(|(_, rest)| {
+            let fields: Vec<&str> = rest.split_whitespace().collect();
+            let field = |number: usize| fields.get(number - 3).copied();
             Some(Stat {
-                group: fields.nth(1)?.parse().ok()?,
-                session: fields.next()?.parse().ok()?,
-                start: fields.nth(15)?.parse().ok()?,
-                alive: !matches!(state, "Z" | "X"),
+                alive: !matches!(field(3)?, "Z" | "X"),
+                group: field(5)?.parse().ok()?,
+                session: field(6)?.parse().ok()?,
+                start: field(22)?.parse().ok()?,
             })
         });
         parsed
@@ -209,6 +208,27 @@ pub(crate) struct ExitRecord {
     pub(crate) failed: Option<(FailedStep, i32)>,
     /// Unix time of the exit, as seconds and nanoseconds.
     pub(crate) time: (i64, i32),
+}
+
+impl ExitRecord {
+    pub(crate) fn of(status: ExitStatus) -> ExitRecord {
+        let now = crate::api::time::now();
+        let signal = status.signal();
+        let code = status.code().or(signal.map(|signal| 128 + signal));
+        ExitRecord {
+            code: code.unwrap_or(-1),
+            signal,
+            failed: None,
+            time: (now.seconds, now.nanos),
+        }
+    }
+
+    pub(crate) fn not_started(step: FailedStep, errno: i32) -> ExitRecord {
+        ExitRecord {
+            failed: Some((step, errno)),
+            ..ExitRecord::of(ExitStatus::default())
+        }
+    }
 }
 
 /// The control directory of one task.

@@ -17,9 +17,8 @@ use std::fs::File;
 use std::io::{self, Read, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
-use std::process::{Child, ExitCode, ExitStatus, Stdio};
+use std::process::{Child, ExitCode, Stdio};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -35,7 +34,6 @@ use super::record::{
     BoundPort, ControlDir, ExitRecord, FailedStep, ProcessHandle, ProcessId, ShimRecord,
 };
 use super::spawn::{DetachMode, ResourceLimit, Spawn, UserIds};
-use crate::api::time;
 use crate::api::types::LogStream;
 use crate::storage::crypto::seal::Dek;
 
@@ -53,6 +51,9 @@ const KILL_ROUND_DELAY: Duration = Duration::from_millis(2);
 const EXIT_RECORD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Read buffer size, equal to the default pipe capacity.
 const READ_BYTES: usize = 64 << 10;
+/// The size at which the task's log rotates.
+const LOG_FILE_BYTES_MAX: u64 = 10 << 20;
+const LOG_FILES_MAX: u64 = 3;
 
 /// The agent's request to a shim.
 #[derive(Serialize, Deserialize)]
@@ -73,8 +74,6 @@ pub(crate) struct LaunchRequest {
     pub(crate) grace: Duration,
     pub(crate) ports: Vec<BoundPort>,
     pub(crate) log_key: Vec<u8>,
-    pub(crate) log_file_bytes_max: u64,
-    pub(crate) log_files_max: u64,
 }
 
 /// The shim's response.
@@ -109,15 +108,14 @@ fn run() -> io::Result<()> {
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        match Shim::start(request) {
-            Ok(shim) => {
-                respond(socket, &LaunchResponse::Started);
-                shim.supervise().await
-            }
-            Err(failure) => {
-                respond(socket, &failure);
-                Ok(())
-            }
+        let shim = Shim::start(request);
+        respond(
+            socket,
+            shim.as_ref().err().unwrap_or(&LaunchResponse::Started),
+        );
+        match shim {
+            Ok(shim) => shim.supervise().await,
+            Err(_) => Ok(()),
         }
     })
 }
@@ -381,8 +379,8 @@ fn open_log(request: &LaunchRequest) -> io::Result<Arc<Mutex<LogWriter>>> {
     let config = LogConfig {
         dir: ControlDir(request.control.clone()).log_dir(),
         task_id: request.task_id.clone(),
-        file_bytes_max: request.log_file_bytes_max,
-        files_max: request.log_files_max,
+        file_bytes_max: LOG_FILE_BYTES_MAX,
+        files_max: LOG_FILES_MAX,
     };
     let key = Dek::from_bytes(&request.log_key).map_err(io::Error::other)?;
     Ok(Arc::new(Mutex::new(LogWriter::open(config, key)?)))
@@ -414,31 +412,5 @@ fn copy_to_log(
 fn record_exit(control: &ControlDir, record: &ExitRecord) {
     while control.write_exit(record).is_err() && control.0.exists() {
         std::thread::sleep(EXIT_RECORD_RETRY_DELAY);
-    }
-}
-
-impl ExitRecord {
-    fn of(status: ExitStatus) -> ExitRecord {
-        let now = time::now();
-        let signal = status.signal();
-        ExitRecord {
-            code: status
-                .code()
-                .or(signal.map(|signal| 128 + signal))
-                .unwrap_or(-1),
-            signal,
-            failed: None,
-            time: (now.seconds, now.nanos),
-        }
-    }
-
-    fn not_started(step: FailedStep, errno: i32) -> ExitRecord {
-        let now = time::now();
-        ExitRecord {
-            code: 0,
-            signal: None,
-            failed: Some((step, errno)),
-            time: (now.seconds, now.nanos),
-        }
     }
 }

@@ -170,10 +170,8 @@ impl Spawn {
         if let Some(dir) = &self.dir {
             command.current_dir(dir);
         }
-        let mut limits = Vec::new();
-        if let Some(original) = ORIGINAL_NOFILE_LIMIT.get() {
-            limits.push((Resource::Nofile, *original));
-        }
+        let original = ORIGINAL_NOFILE_LIMIT.get();
+        let mut limits = Vec::from_iter(original.map(|limit| (Resource::Nofile, *limit)));
         for limit in &self.limits {
             limits.push(limit.to_rlimit()?);
         }

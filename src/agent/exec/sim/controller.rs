@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 
-use super::container_id;
 use super::plan::{Plan, Stage, Timeline};
 use crate::agent::exec::{Controller, TaskError};
 use crate::api::types::{ContainerStatus, Task};
@@ -32,6 +31,15 @@ pub(crate) fn stage_result(stage: Stage, action: &str) -> Result<(), TaskError> 
         Err(TaskError::fatal(format!("simulated failure to {action}")))
     } else {
         Ok(())
+    }
+}
+
+/// Returns the status of a task's imaginary container.
+pub(crate) fn container_status(task_id: &str, exit_code: i32) -> ContainerStatus {
+    ContainerStatus {
+        container_id: format!("sim-{task_id}"),
+        pid: 0,
+        exit_code,
     }
 }
 
@@ -83,9 +91,6 @@ impl Controller for SimController {
     async fn close(&self) {}
 
     async fn container_status(&self) -> Option<ContainerStatus> {
-        Some(ContainerStatus {
-            container_id: container_id(&self.task_id),
-            ..Default::default()
-        })
+        Some(container_status(&self.task_id, 0))
     }
 }

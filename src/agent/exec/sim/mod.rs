@@ -17,13 +17,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Controller, Executor, ExecutorError, TaskError};
 use crate::agent::host;
-use crate::api::types::{
-    EngineDescription, NodeDescription, Platform, PluginDescription, Resources, Task,
-};
+use crate::api::types::{NodeDescription, Platform, Resources, Task};
 use controller::SimController;
 
 pub use plan::Plan;
-pub(crate) use plan::PlanError;
+use plan::PlanError;
 
 /// Prefix of the container labels that override a task's plan.
 const LABEL_PREFIX: &str = "sim.";
@@ -88,18 +86,14 @@ pub(crate) fn plan_for_task(task: &Task, base: &Plan) -> Result<Plan, PlanError>
     Ok(plan)
 }
 
-pub(crate) fn container_id(task_id: &str) -> String {
-    format!("sim-{task_id}")
-}
-
 #[tonic::async_trait]
 impl Executor for SimExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
         let reconnects = self.reconnects.load(Ordering::Relaxed);
-        let plugins = PLUGINS.iter().map(|(kind, name)| PluginDescription {
-            r#type: (*kind).to_owned(),
-            name: (*name).to_owned(),
-        });
+        let mut engine = host::engine(PLUGINS);
+        if reconnects > 0 {
+            engine.labels = [(RECONNECTS_LABEL.to_owned(), reconnects.to_string())].into();
+        }
         Ok(NodeDescription {
             hostname: "sim".to_owned(),
             platform: Some(Platform {
@@ -111,14 +105,7 @@ impl Executor for SimExecutor {
                 memory_bytes: self.capacity.memory_bytes,
                 generic: Vec::new(),
             }),
-            engine: Some(EngineDescription {
-                engine_version: host::engine_version(),
-                labels: (reconnects > 0)
-                    .then(|| (RECONNECTS_LABEL.to_owned(), reconnects.to_string()))
-                    .into_iter()
-                    .collect(),
-                plugins: plugins.collect(),
-            }),
+            engine: Some(engine),
             ..Default::default()
         })
     }
