@@ -244,16 +244,14 @@ impl Address {
         if uri.scheme() != Some(&Scheme::HTTPS) || authority.as_str().contains('@') {
             return Err(ExternalErrorKind::InvalidUrl);
         }
+        let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let host = authority.host();
         let host = host.trim_start_matches('[').trim_end_matches(']');
         Ok(Address {
             authority: authority.to_string(),
             host: host.to_owned(),
             port: authority.port_u16().unwrap_or(DEFAULT_PORT),
-            path: uri
-                .path_and_query()
-                .map_or("/", |path| path.as_str())
-                .to_owned(),
+            path: path.to_owned(),
         })
     }
 }

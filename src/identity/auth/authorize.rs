@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::future::Either;
 use http::{HeaderMap, Request, Response};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -29,7 +30,7 @@ use crate::identity::tls::SecurityConfig;
 use crate::identity::tls::connect::Connection;
 
 /// A check of whether a node ID was removed from the cluster. An error fails the request.
-pub type RemovalCheck = dyn Fn(&str) -> Result<bool, Status> + Send + Sync;
+type RemovalCheck = dyn Fn(&str) -> Result<bool, Status> + Send + Sync;
 
 /// The authorization policy of a manager.
 pub struct Authorizer {
@@ -66,19 +67,18 @@ impl Authorizer {
         connection: &Connection,
         headers: &HeaderMap,
     ) -> Result<Caller, Status> {
-        let mut result = self.authorize(path, connection, headers);
-        if let Err(status) = &mut result
-            && status.code() == Code::PermissionDenied
-        {
-            if is_removal(status) {
-                status
-                    .metadata_mut()
-                    .insert(METADATA_EPOCH, self.epoch.into());
-            }
-            let reason = status.message();
-            self.audit.log_denied(path, connection, headers, reason);
+        let mut status = match self.authorize(path, connection, headers) {
+            Err(status) if status.code() == Code::PermissionDenied => status,
+            result => return result,
+        };
+        if is_removal(&status) {
+            status
+                .metadata_mut()
+                .insert(METADATA_EPOCH, self.epoch.into());
         }
-        result
+        let reason = status.message();
+        self.audit.log_denied(path, connection, headers, reason);
+        Err(status)
     }
 
     /// Identifies the caller of the gRPC method `path`. Fails with `PERMISSION_DENIED` if it lacks
@@ -267,20 +267,15 @@ fn is_removal(status: &Status) -> bool {
 /// If `status` reports that the caller was removed, returns the reporting manager's recovery epoch,
 /// or 0 if it sent none.
 pub fn removal_epoch(status: &Status) -> Option<u64> {
-    let epoch = status
-        .metadata()
-        .get(METADATA_EPOCH)
-        .and_then(|value| value.to_str().ok()?.parse().ok());
+    let header = status.metadata().get(METADATA_EPOCH);
+    let epoch = header.and_then(|value| value.to_str().ok()?.parse().ok());
     is_removal(status).then_some(epoch.unwrap_or_default())
 }
 
 /// Formats roles like a Go slice: `[a b]`.
 fn role_list(roles: &[Role]) -> String {
-    let units: Vec<&str> = roles
-        .iter()
-        .map(|role| role.organizational_unit())
-        .collect();
-    format!("[{}]", units.join(" "))
+    let units = roles.iter().map(|role| role.organizational_unit());
+    format!("[{}]", units.collect::<Vec<_>>().join(" "))
 }
 
 /// A service that applies an [`Authorizer`] before it calls `inner`.
@@ -296,7 +291,7 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = futures::future::Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+    type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -314,11 +309,11 @@ where
         match result {
             Ok(caller) => {
                 request.extensions_mut().insert(caller);
-                futures::future::Either::Left(self.inner.call(request))
+                Either::Left(self.inner.call(request))
             }
             Err(status) => {
                 tracing::debug!(path, code = ?status.code(), "{}", status.message());
-                futures::future::Either::Right(ready(Ok(status.into_http())))
+                Either::Right(ready(Ok(status.into_http())))
             }
         }
     }
@@ -343,12 +338,9 @@ pub struct Caller {
 
 impl Caller {
     /// Returns the caller that the authorization layer attached to `request`.
-    pub fn of<T>(request: &tonic::Request<T>) -> Result<Caller, tonic::Status> {
-        request
-            .extensions()
-            .get::<Caller>()
-            .cloned()
-            .ok_or_else(|| tonic::Status::internal("request has no caller identity"))
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        caller.ok_or_else(|| Status::internal("request has no caller identity"))
     }
 }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable};
 use data_encoding::HEXLOWER;
-use rand::Rng;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -42,7 +41,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum attempts for each step of a join or renewal.
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay between the attempts of a joining node.
-pub const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY: ConstantBuilder = ConstantBuilder::new()
     .with_delay(JOIN_RETRY_DELAY)
     .with_max_times(ATTEMPTS_MAX as usize - 1);
@@ -79,9 +78,7 @@ pub enum JoinError {
     #[error("invalid issued certificate: {0}")]
     Certificate(CertError),
     /// The certificate chains to a root that this node does not trust yet.
-    #[error(
-        "invalid issued certificate: {error}", error = CertError::UnknownAuthority
-    )]
+    #[error("invalid issued certificate: {error}", error = CertError::UnknownAuthority)]
     UnknownAuthority {
         /// Role in the issued certificate.
         role: Role,
@@ -159,7 +156,7 @@ impl JitteredBackoff {
         }
         let doubled = self.base.saturating_mul(1 << (failures - 1).min(20));
         let ceiling = self.base.saturating_add(doubled).min(self.max);
-        ceiling.mul_f64(rand::rng().random_range(0.0..1.0))
+        ceiling.mul_f64(rand::random())
     }
 }
 
@@ -277,12 +274,8 @@ pub async fn fetch_current_root(
     managers: &dyn Managers,
     security: &SecurityConfig,
 ) -> Result<RootCa, JoinError> {
-    let roots = request_root(
-        managers,
-        TransportSecurity::node(security),
-        security.epoch(),
-    )
-    .await?;
+    let transport = TransportSecurity::node(security);
+    let roots = request_root(managers, transport, security.epoch()).await?;
     Ok(RootCa::from_roots(&roots, security.clock().now())?)
 }
 
@@ -294,9 +287,8 @@ async fn request_root(
     let (address, channel) = connect_any(managers, Scope::Remote, &transport).await?;
     let response = CaClient::new(channel)
         .get_root_ca_certificate(ca_request(GetRootCaCertificateRequest {}, epoch))
-        .await;
-    let response =
-        response.map_err(|status| call_error(&address, "GetRootCACertificate", status))?;
+        .await
+        .map_err(|status| call_error(&address, "GetRootCACertificate", status))?;
     Ok(response.into_inner().certificate)
 }
 
@@ -353,19 +345,17 @@ impl CertificateRequest<'_> {
         if let Some(node_id) = &self.assigned_node_id {
             return self.wait_until_issued(node_id, address, channel).await;
         }
-        let (token, availability) = match self.credential {
-            JoinCredential::Token {
-                token,
-                availability,
-            } => (token.clone(), *availability),
-            JoinCredential::Certificate(_) => (String::new(), 0),
-        };
-        let request = IssueNodeCertificateRequest {
+        let mut request = IssueNodeCertificateRequest {
             csr: self.csr.clone(),
-            token,
-            availability,
             ..Default::default()
         };
+        if let JoinCredential::Token {
+            token,
+            availability,
+        } = self.credential
+        {
+            (request.token, request.availability) = (token.clone(), *availability);
+        }
         let node_id = NodeCaClient::new(channel.clone())
             .issue_node_certificate(ca_request(request, self.credential.epoch()))
             .await

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rand::Rng;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -173,8 +172,7 @@ impl Renewer {
             };
             return now + backoff.delay(failures).as_secs() as i64;
         }
-        let jitter = rand::rng().random_range(0.0..1.0);
-        renewal_time(not_before, not_after, jitter)
+        renewal_time(not_before, not_after, rand::random())
     }
 
     fn record(&self, result: Result<(), RenewalError>) {
@@ -249,7 +247,7 @@ impl Renewer {
 
 /// Returns the renewal time for a validity period, all in Unix seconds. `jitter` in `0..1` selects
 /// the minute within the renewal window.
-pub fn renewal_time(not_before: i64, not_after: i64, jitter: f64) -> i64 {
+fn renewal_time(not_before: i64, not_after: i64, jitter: f64) -> i64 {
     let minutes = not_after.saturating_sub(not_before) / 60;
     let earliest = minutes / 2;
     let latest = minutes.saturating_mul(4) / 5;

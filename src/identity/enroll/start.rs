@@ -149,10 +149,8 @@ pub fn certificates_dir(state_dir: &Path) -> PathBuf {
 
 /// Returns whether a node certificate exists, valid or not.
 pub fn has_certificate(state_dir: &Path) -> bool {
-    let dir = certificates_dir(state_dir);
-    KeyFile::new(&dir, Kek::default())
-        .certificate_path()
-        .exists()
+    let key_file = KeyFile::new(&certificates_dir(state_dir), Kek::default());
+    key_file.certificate_path().exists()
 }
 
 /// Loads the node's identity, or creates a cluster, or joins one.
@@ -229,8 +227,7 @@ fn load(
 ) -> Result<SecurityConfig, StartError> {
     let dir = certificates_dir(&options.state_dir);
     let path = key_file.certificate_path();
-    let dek = key_file.dek();
-    let root = match dek {
+    let root = match key_file.dek() {
         Some(dek) if !root.can_sign() => with_pending_ca_key(&dir, root, &dek, &options.clock)?,
         _ => root,
     };

@@ -22,11 +22,11 @@ use zeroize::Zeroizing;
 
 use super::key_cipher;
 use crate::identity::files::{self, FileError};
-use crate::identity::pki::pem::{self, Block};
-use crate::identity::pki::private_key::{EC_PARAMETERS_LABEL, KeyError, PrivateKey};
+use crate::identity::pki::pem::Block;
+use crate::identity::pki::private_key::{self, KeyError, PrivateKey};
 
-pub const CURRENT_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE";
-pub const PREVIOUS_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE_PREV";
+const CURRENT_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE";
+const PREVIOUS_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE_PREV";
 /// Suffix of the variables that name a passphrase file instead.
 const FILE_SUFFIX: &str = "_FILE";
 
@@ -95,10 +95,8 @@ enum Source {
 impl Source {
     fn from_env(variable: &'static str) -> Result<Source, PassphraseError> {
         let non_empty_var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        match (
-            non_empty_var(variable),
-            non_empty_var(&format!("{variable}{FILE_SUFFIX}")),
-        ) {
+        let path = non_empty_var(&format!("{variable}{FILE_SUFFIX}"));
+        match (non_empty_var(variable), path) {
             (Some(_), Some(_)) => Err(PassphraseError::BothSet(variable)),
             (None, Some(path)) => Ok(Source::File {
                 variable,
@@ -270,9 +268,7 @@ impl LoadedPassphrases {
 }
 
 fn key_block(text: &[u8]) -> Result<Block, CaKeyError> {
-    pem::blocks(text)
-        .find(|block| block.label != EC_PARAMETERS_LABEL)
-        .ok_or(CaKeyError::NotPem)
+    private_key::find_key_block(text).ok_or(CaKeyError::NotPem)
 }
 
 fn plain_pem(key: &PrivateKey) -> Zeroizing<Vec<u8>> {
@@ -290,6 +286,7 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::identity::pki::pem;
     use crate::identity::testutil::{openssl, openssl_ok};
 
     fn key() -> PrivateKey {

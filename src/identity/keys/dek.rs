@@ -165,8 +165,8 @@ pub enum RecordError {
     Encrypted,
     #[error("cannot decrypt: record is not encrypted")]
     NotEncrypted,
-    #[error("cannot decrypt record encrypted using {0}")]
-    UnknownAlgorithm(String),
+    #[error("cannot decrypt record encrypted using the unknown algorithm {0}")]
+    UnknownAlgorithm(i32),
     #[error("cannot decrypt: invalid nonce size {0}, expected {NONCE_BYTES}")]
     NonceSize(usize),
     #[error("cannot decrypt: wrong key or corrupt record")]
@@ -212,9 +212,8 @@ fn seal_secretbox(
 /// Opens a record. With a key, only encrypted records are accepted; without one, only plain ones.
 pub fn open(record: &[u8], key: Option<&[u8]>) -> Result<Zeroizing<Vec<u8>>, RecordError> {
     let record = MaybeEncryptedRecord::decode(record).map_err(|_| RecordError::NotARecord)?;
-    let algorithm = Algorithm::try_from(record.algorithm).map_err(|_| {
-        RecordError::UnknownAlgorithm(format!("the unknown algorithm {}", record.algorithm))
-    })?;
+    let algorithm = Algorithm::try_from(record.algorithm)
+        .map_err(|_| RecordError::UnknownAlgorithm(record.algorithm))?;
     match (algorithm, key.filter(|key| !key.is_empty())) {
         (Algorithm::None, None) => Ok(Zeroizing::new(record.data)),
         (Algorithm::None, Some(_)) => Err(RecordError::NotEncrypted),

@@ -78,11 +78,9 @@ pub fn decrypt(block: &Block, password: Option<&[u8]>) -> Result<PrivateKey, Key
 }
 
 fn dek_info(block: &Block) -> Option<&str> {
-    let found = block
-        .headers
-        .iter()
-        .find(|(name, _)| name.trim().eq_ignore_ascii_case(DEK_INFO))?;
-    Some(&found.1)
+    let mut headers = block.headers.iter();
+    let (_, value) = headers.find(|(name, _)| name.trim().eq_ignore_ascii_case(DEK_INFO))?;
+    Some(value)
 }
 
 fn encrypt_pbes2(

@@ -38,7 +38,7 @@ const PENDING_CERT_NAME: &str = ".swarm-node.crt";
 /// A temporary key that early SwarmKit releases may have left.
 const LEGACY_KEY_NAME: &str = ".swarm-node.key";
 
-pub(super) const KEK_VERSION_HEADER: &str = "kek-version";
+const KEK_VERSION_HEADER: &str = "kek-version";
 
 /// An error reading or writing the node key file.
 #[derive(Debug, thiserror::Error)]
@@ -155,7 +155,7 @@ impl std::fmt::Debug for KeyFile {
 }
 
 /// The KEK and DEKs as last read or written.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     kek: Kek,
     deks: DekHeaders,
@@ -164,13 +164,10 @@ struct State {
 impl KeyFile {
     /// Creates a handle for the files in `dir`, a state directory's `certificates/`. Does no I/O.
     pub fn new(dir: &Path, kek: Kek) -> KeyFile {
-        let state = State {
-            kek,
-            deks: DekHeaders::default(),
-        };
+        let deks = DekHeaders::default();
         KeyFile {
             dir: dir.to_owned(),
-            state: Mutex::new(state),
+            state: Mutex::new(State { kek, deks }),
             kek_listeners: Mutex::default(),
         }
     }
@@ -310,11 +307,8 @@ impl KeyFile {
         let mut state = self.state.lock();
         let (_, key) = self.read_key(&state.kek)?;
         let deks = std::mem::take(&mut state.deks);
-        let result = self.write_with_kek(&mut state, &key, Kek::default());
-        if result.is_err() {
-            state.deks = deks;
-        }
-        result
+        self.write_with_kek(&mut state, &key, Kek::default())
+            .inspect_err(|_| state.deks = deks)
     }
 
     /// Writes the key, encrypted with `kek`. If that locks an unlocked file, marks the DEK for

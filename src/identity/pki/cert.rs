@@ -214,20 +214,16 @@ impl Certificate {
         if self.units.is_empty() {
             return Err(CertError::NoUnit);
         }
-        let organization = self
-            .organizations
-            .first()
-            .ok_or(CertError::NoOrganization)?;
+        let organization = self.organizations.first();
+        let organization = organization.ok_or(CertError::NoOrganization)?;
         if self.common_name.is_empty() {
             return Err(CertError::NoName);
         }
+        let mut units = self.units.iter();
         Ok(Subject {
             node_id: self.common_name.clone(),
             organization: organization.clone(),
-            role: self
-                .units
-                .iter()
-                .find_map(|unit| Role::from_organizational_unit(unit)),
+            role: units.find_map(|unit| Role::from_organizational_unit(unit)),
             units: self.units.clone(),
         })
     }
@@ -317,8 +313,8 @@ fn check_ca_key(public_key_info: &[u8]) -> Result<(), CertError> {
             let Ok(PublicKey::RSA(key)) = info.parsed() else {
                 return Err(CertError::KeyAlgorithm);
             };
-            if key.key_size() < RSA_BITS_MIN {
-                let bits = key.key_size();
+            let bits = key.key_size();
+            if bits < RSA_BITS_MIN {
                 return Err(CertError::RsaKey(format!(
                     "{bits} bits, at least {RSA_BITS_MIN} needed"
                 )));

@@ -50,6 +50,10 @@ const LEAF_BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 const SERIAL_BYTES: usize = 20;
 
+/// The values of an extension's `critical` flag.
+const CRITICAL: bool = true;
+const NON_CRITICAL: bool = false;
+
 /// An error building a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IssueError {
@@ -125,9 +129,9 @@ pub(crate) fn self_signed_root(
         path_len_constraint: None,
     };
     let extensions = vec![
-        extension(&KeyUsage(usage), true)?,
-        extension(&constraints, true)?,
-        extension(&key_id(&public_key)?, false)?,
+        extension(&KeyUsage(usage), CRITICAL)?,
+        extension(&constraints, CRITICAL)?,
+        extension(&key_id(&public_key)?, NON_CRITICAL)?,
     ];
     let validity = not_before..not_before + ROOT_LIFETIME.as_secs() as i64;
     sign_certificate(&signer, &name, &name, &public_key, validity, extensions)
@@ -176,10 +180,10 @@ pub(crate) fn node_certificate(
     };
     let purposes = ExtendedKeyUsage(vec![ID_KP_SERVER_AUTH, ID_KP_CLIENT_AUTH]);
     let mut extensions = vec![
-        extension(&KeyUsage(usage), true)?,
-        extension(&purposes, false)?,
-        extension(&constraints, true)?,
-        extension(&key_id(public_key)?, false)?,
+        extension(&KeyUsage(usage), CRITICAL)?,
+        extension(&purposes, NON_CRITICAL)?,
+        extension(&constraints, CRITICAL)?,
+        extension(&key_id(public_key)?, NON_CRITICAL)?,
     ];
     if let Some(id) = &ca.subject_key_id
         && ca.subject != subject
@@ -191,15 +195,10 @@ pub(crate) fn node_certificate(
         .into_iter()
         .map(|name| Ia5String::new(name).map(GeneralName::DnsName))
         .collect::<Result<Vec<_>, _>>()?;
-    extensions.push(extension(&SubjectAltName(dns_names), false)?);
-    sign_certificate(
-        ca_key,
-        &ca.subject,
-        &subject,
-        public_key,
-        start - LEAF_BACKDATE.as_secs() as i64..start + lifetime,
-        extensions,
-    )
+    extensions.push(extension(&SubjectAltName(dns_names), NON_CRITICAL)?);
+    let validity = start - LEAF_BACKDATE.as_secs() as i64..start + lifetime;
+    let issuer = &ca.subject;
+    sign_certificate(ca_key, issuer, &subject, public_key, validity, extensions)
 }
 
 /// Creates a PEM CSR with no subject or attributes.
@@ -315,7 +314,7 @@ pub(super) fn authority_key_id(id: &[u8]) -> Result<Extension, IssueError> {
         key_identifier: Some(OctetString::new(id)?),
         ..Default::default()
     };
-    extension(&authority, false)
+    extension(&authority, NON_CRITICAL)
 }
 
 fn extension<T: Encode + AssociatedOid>(

@@ -41,8 +41,8 @@ impl Block {
 
     /// Returns the value of a header. Names are case-sensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
-        let found = self.headers.iter().find(|(key, _)| key == name)?;
-        Some(&found.1)
+        let (_, value) = self.headers.iter().find(|(key, _)| key == name)?;
+        Some(value)
     }
 
     /// Encodes the block, with `Proc-Type` first and the other headers in byte order.

@@ -18,8 +18,10 @@ use zeroize::Zeroizing;
 
 use super::pem::{self, Block};
 
-/// Label of a redundant block that some tools write before a SEC1 key.
-pub(crate) const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
+/// Returns a key's PEM block, skipping the redundant one that some tools write before a SEC1 key.
+pub(crate) fn find_key_block(text: &[u8]) -> Option<Block> {
+    pem::blocks(text).find(|block| block.label != "EC PARAMETERS")
+}
 
 /// An invalid or unusable private key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -135,9 +137,7 @@ impl PrivateKey {
 
     /// Parses an unencrypted PEM key.
     pub(crate) fn from_pem(text: &[u8]) -> Result<PrivateKey, KeyError> {
-        let block = pem::blocks(text)
-            .find(|block| block.label != EC_PARAMETERS_LABEL)
-            .ok_or(KeyError::NotPem)?;
+        let block = find_key_block(text).ok_or(KeyError::NotPem)?;
         PrivateKey::from_der(&block.der)
     }
 
@@ -160,7 +160,7 @@ impl PrivateKey {
         let inner = match material {
             _ if self.form == KeyForm::Pkcs8 => return Ok(self.clone()),
             Material::Ec { .. } => {
-                let mut key = EcPrivateKey::from_der(&self.der).map_err(|_| KeyError::Malformed)?;
+                let mut key = parse_ec_key(&self.der)?;
                 key.curve = None;
                 encode(&key)?
             }
@@ -179,21 +179,15 @@ impl PrivateKey {
             return Ok(self.clone());
         }
         let info = PrivateKeyInfo::from_der(&self.der).map_err(|_| KeyError::Malformed)?;
-        match self.material()? {
-            Material::Rsa { pkcs1 } => Ok(PrivateKey {
-                form: KeyForm::Pkcs1,
-                der: Zeroizing::new(pkcs1.to_vec()),
-            }),
+        let (form, der) = match self.material()? {
+            Material::Rsa { pkcs1 } => (KeyForm::Pkcs1, Zeroizing::new(pkcs1.to_vec())),
             Material::Ec { curve, .. } => {
-                let mut key =
-                    EcPrivateKey::from_der(info.private_key).map_err(|_| KeyError::Malformed)?;
+                let mut key = parse_ec_key(info.private_key)?;
                 key.curve = Some(curve);
-                Ok(PrivateKey {
-                    form: KeyForm::Sec1,
-                    der: encode(&key)?,
-                })
+                (KeyForm::Sec1, encode(&key)?)
             }
-        }
+        };
+        Ok(PrivateKey { form, der })
     }
 
     /// Returns the public key as a DER SubjectPublicKeyInfo.
@@ -250,7 +244,7 @@ impl PrivateKey {
                 (info.private_key, curve.ok())
             }
         };
-        let key = EcPrivateKey::from_der(ec).map_err(|_| KeyError::Malformed)?;
+        let key = parse_ec_key(ec)?;
         let curve = curve.or(key.curve).ok_or(KeyError::Malformed)?;
         let public = key
             .public_key
@@ -272,6 +266,10 @@ pub(super) fn curve_name(curve: ObjectIdentifier) -> String {
         rfc5912::SECP_521_R_1 => "P-521".into(),
         other => other.to_string(),
     }
+}
+
+fn parse_ec_key(der: &[u8]) -> Result<EcPrivateKey<'_>, KeyError> {
+    EcPrivateKey::from_der(der).map_err(|_| KeyError::Malformed)
 }
 
 fn encode(value: &impl Encode) -> Result<Zeroizing<Vec<u8>>, KeyError> {

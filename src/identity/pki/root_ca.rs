@@ -21,7 +21,7 @@ use super::private_key::{KeyError, PrivateKey, SigningKey};
 /// Default lifetime of a node certificate: 90 days.
 pub const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(2160 * 3600);
 /// Minimum lifetime of a node certificate. Shorter settings select the default.
-pub const MIN_NODE_LIFETIME: Duration = Duration::from_secs(3600);
+const MIN_NODE_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// An invalid root CA or a signing failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,7 +54,7 @@ pub enum RootCaError {
 }
 
 /// A CA key and its certificate.
-pub struct Signer {
+struct Signer {
     certificate: Certificate,
     certificate_pem: Vec<u8>,
     key: SigningKey,

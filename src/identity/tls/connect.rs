@@ -49,18 +49,12 @@ pub enum Address {
 impl Address {
     /// Creates a TCP address, adding [`DEFAULT_PORT`] if `text` has no port.
     pub fn tcp(text: &str) -> Address {
-        let bare_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
-        if bare_v6 {
-            return Address::Tcp(format!("[{text}]:{DEFAULT_PORT}"));
-        }
-        let has_port = text
-            .rsplit_once(':')
-            .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        if has_port {
-            Address::Tcp(text.to_owned())
-        } else {
-            Address::Tcp(format!("{text}:{DEFAULT_PORT}"))
-        }
+        let is_bare_ipv6 = text.parse::<std::net::Ipv6Addr>().is_ok();
+        Address::Tcp(match text.rsplit_once(':') {
+            _ if is_bare_ipv6 => format!("[{text}]:{DEFAULT_PORT}"),
+            Some((_, port)) if port.parse::<u16>().is_ok() => text.to_owned(),
+            _ => format!("{text}:{DEFAULT_PORT}"),
+        })
     }
 }
 
@@ -342,10 +336,7 @@ fn describe_tls_error(tls_failure: &rustls::Error) -> String {
         rustls::Error::AlertReceived(AccessDenied) => return "the manager is locked".to_owned(),
         other => return other.to_string(),
     };
-    let text = |time: &UnixTime| {
-        let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
-        time::rfc3339_secs(seconds)
-    };
+    let text = |time: &UnixTime| time::rfc3339_secs(time.as_secs().try_into().unwrap_or(i64::MAX));
     format!(
         "server certificate is not valid {relation} {} (local time is {}); check the clocks of \
          both machines",

@@ -91,8 +91,8 @@ macro_rules! signature_verification {
 }
 
 /// A rustls resolver and verifier that delegates to the current credentials.
-#[derive(Clone, Debug)]
-struct CurrentCredentials(Arc<ArcSwap<Credentials>>);
+#[derive(Debug)]
+struct CurrentCredentials(ArcSwap<Credentials>);
 
 impl ResolvesServerCert for CurrentCredentials {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
@@ -173,11 +173,10 @@ impl ServerCertVerifier for AcceptAnyServer {
 }
 
 /// Builds the server configuration for the remote API and the control socket.
-pub(super) fn server_config(
-    credentials: Arc<ArcSwap<Credentials>>,
+fn server_config(
+    current: Arc<CurrentCredentials>,
     clock: &Clock,
 ) -> Result<ServerConfig, TlsError> {
-    let current = Arc::new(CurrentCredentials(credentials));
     let mut config = ServerConfig::builder_with_details(PROVIDER.clone(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
         .map_err(config_error)?
@@ -190,11 +189,10 @@ pub(super) fn server_config(
 }
 
 /// Builds the client configuration of a node that has a certificate.
-pub(super) fn node_client_config(
-    credentials: Arc<ArcSwap<Credentials>>,
+fn node_client_config(
+    current: Arc<CurrentCredentials>,
     clock: &Clock,
 ) -> Result<ClientConfig, TlsError> {
-    let current = Arc::new(CurrentCredentials(credentials));
     let config = client_builder(clock)?
         .dangerous()
         .with_custom_certificate_verifier(current.clone())
@@ -399,7 +397,7 @@ fn to_rustls_key(key: &PrivateKey) -> PrivateKeyDer<'static> {
 
 /// The credentials of a running node, and the files they come from.
 pub struct SecurityConfig {
-    current: Arc<ArcSwap<Credentials>>,
+    current: Arc<CurrentCredentials>,
     /// Serializes replacements.
     replace_lock: Mutex<()>,
     changes: watch::Sender<Arc<Credentials>>,
@@ -428,9 +426,8 @@ impl SecurityConfig {
         clock: Clock,
         expiry: Expiry,
     ) -> Result<SecurityConfig, SecurityError> {
-        let initial = Credentials::new(Arc::new(root), pair, &clock, expiry)?;
-        let initial = Arc::new(initial);
-        let current = Arc::new(ArcSwap::new(initial.clone()));
+        let initial = Arc::new(Credentials::new(Arc::new(root), pair, &clock, expiry)?);
+        let current = Arc::new(CurrentCredentials(ArcSwap::new(initial.clone())));
         Ok(SecurityConfig {
             server: Arc::new(server_config(current.clone(), &clock)?),
             client: Arc::new(node_client_config(current.clone(), &clock)?),
@@ -474,7 +471,7 @@ impl SecurityConfig {
 
     /// Returns the current credentials.
     pub fn current(&self) -> Arc<Credentials> {
-        self.current.load_full()
+        self.current.0.load_full()
     }
 
     /// Subscribes to credential changes.
@@ -507,7 +504,7 @@ impl SecurityConfig {
     ) -> Result<rustls::ClientConfig, TlsError> {
         let config = client_builder(&self.clock)?
             .with_root_certificates(roots.to_store())
-            .with_client_cert_resolver(Arc::new(CurrentCredentials(self.current.clone())));
+            .with_client_cert_resolver(self.current.clone());
         let mut config = with_client_defaults(config);
         config.alpn_protocols = vec![EXTERNAL_CA_ALPN.to_vec()];
         Ok(config)
@@ -539,7 +536,7 @@ impl SecurityConfig {
 
     fn publish(&self, next: Credentials) {
         let next = Arc::new(next);
-        self.current.store(next.clone());
+        self.current.0.store(next.clone());
         self.changes.send_replace(next);
     }
 }
