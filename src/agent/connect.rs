@@ -1,8 +1,8 @@
 //! Selection of a manager to connect to.
 //!
-//! A manager's agent uses the local control socket once it is serving. Other agents pick a known
-//! manager at random, preferring those that have not failed (see `remotes`). TLS is hidden behind
-//! [`Dialer`].
+//! The agent on a manager node uses the local control socket once that manager is serving. Other
+//! agents pick a known manager at random, preferring those that have not failed (see `remotes`).
+//! TLS is hidden behind [`Dialer`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,8 @@ pub trait Dialer: Send + Sync + 'static {
     /// Connects eagerly to `addr` (`host:port`).
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>>;
 
-    /// Returns the recovery epoch that a remote manager must belong to, if any.
+    /// Returns the recovery epoch that a remote manager must belong to, or `None` if any will do.
+    /// See [`crate::identity::auth::epoch`].
     fn epoch(&self) -> Option<u64> {
         None
     }
@@ -124,7 +125,7 @@ pub struct Connection {
     pub channel: Channel,
     /// `None` for the local control socket.
     pub remote: Option<Remote>,
-    /// See [`Dialer::epoch`].
+    /// The recovery epoch to name in requests; see [`Dialer::epoch`].
     pub epoch: Option<u64>,
 }
 

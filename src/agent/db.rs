@@ -61,7 +61,7 @@ pub enum DbError {
     },
     /// A row is corrupt or sealed with another key.
     #[error("cannot read the {family} row of task {id}: {reason}")]
-    Row {
+    CorruptRow {
         family: &'static str,
         id: String,
         reason: String,
@@ -81,7 +81,7 @@ pub enum DbError {
 impl DbError {
     /// Returns whether the data is permanently unreadable.
     fn is_corruption(&self) -> bool {
-        matches!(self, DbError::Corrupt { .. } | DbError::Row { .. })
+        matches!(self, DbError::Corrupt { .. } | DbError::CorruptRow { .. })
     }
 }
 
@@ -90,7 +90,7 @@ impl DbError {
 pub struct Assignments {
     /// New and updated tasks. An update keeps the stored status, which only the agent changes.
     pub put: Vec<Arc<Task>>,
-    /// Tasks that are no longer assigned. They stay in the database until `TaskDb::delete`.
+    /// IDs of tasks that are no longer assigned. Their rows stay until `TaskDb::delete`.
     pub unassign: Vec<String>,
 }
 
@@ -119,8 +119,10 @@ struct Queue {
 }
 
 /// A callback that receives the task ID and status after each write attempt, even a failed one.
+/// The agent uses it to report the status to the managers.
 pub type OnStatus = Arc<dyn Fn(&str, &TaskStatus) + Send + Sync>;
 
+/// The state that [`TaskDb`] shares with its writer thread.
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
@@ -153,7 +155,7 @@ impl TaskDb {
                     .map_err(|error| io_error("quarantine", path, &error))?;
                 TaskDb::open(path, key, on_status)
             }
-            opened => opened,
+            result => result,
         }
     }
 
@@ -261,6 +263,7 @@ impl Writer {
             self.shared.wake.wait(&mut queue);
         }
         let work = std::mem::take(&mut *queue);
+        // `take` has also reset this flag.
         queue.closing = work.closing;
         Some(work)
     }
@@ -313,12 +316,12 @@ impl Writer {
         if let Err(error) = result {
             let tasks = statuses.len();
             tracing::warn!(%error, tasks, "failed to store task statuses; will retry");
-            self.requeue(statuses);
+            self.requeue_after_delay(statuses);
         }
     }
 
     /// Waits for the retry delay or new work, then requeues the statuses that are not superseded.
-    fn requeue(&mut self, statuses: BTreeMap<String, TaskStatus>) {
+    fn requeue_after_delay(&mut self, statuses: BTreeMap<String, TaskStatus>) {
         let mut queue = self.shared.queue.lock();
         if queue.closing {
             return;
@@ -387,6 +390,7 @@ impl Disk {
         Ok(stored)
     }
 
+    /// Adds the task's `task` and `assigned` rows to `batch`.
     fn put_task(&self, batch: &mut WriteBatch, task: &Task) -> Result<(), DbError> {
         let without_status = Task {
             status: None,
@@ -432,6 +436,7 @@ impl Disk {
             .map_err(|error| rocks_error("read", &self.path, &error))
     }
 
+    /// Seals a row and adds it to `batch`. The seal binds it to its column family and task ID.
     fn put(
         &self,
         batch: &mut WriteBatch,
@@ -451,16 +456,16 @@ impl Disk {
         id: &str,
         sealed: &[u8],
     ) -> Result<M, DbError> {
-        let corrupt = |reason: String| DbError::Row {
+        let corrupt = |reason: String| DbError::CorruptRow {
             family,
             id: id.to_owned(),
             reason,
         };
-        let opened = self
+        let plaintext = self
             .sealer
             .open(&[family.as_bytes(), id.as_bytes()], 0, sealed)
             .map_err(|error| corrupt(error.to_string()))?;
-        M::decode(opened.body.as_slice()).map_err(|error| corrupt(error.to_string()))
+        M::decode(plaintext.body.as_slice()).map_err(|error| corrupt(error.to_string()))
     }
 }
 
@@ -573,7 +578,7 @@ mod tests {
 
         /// Reopens the database and returns `<ID> <task state> <assigned|unassigned>` for each
         /// task.
-        fn stored(&self) -> Vec<String> {
+        fn stored_summaries(&self) -> Vec<String> {
             let (_, stored) = self.open();
             stored
                 .iter()
@@ -631,7 +636,7 @@ mod tests {
             db.delete(vec!["c".to_owned()]).await.unwrap();
         }
         assert_eq!(
-            fixture.stored(),
+            fixture.stored_summaries(),
             ["a Running assigned", "b Assigned unassigned"]
         );
         let (_, stored) = fixture.open();
@@ -651,7 +656,7 @@ mod tests {
             db.assign(assignments(&["b"], &[])).await.unwrap();
         }
         assert!(fixture.reported.try_recv().is_err());
-        assert_eq!(fixture.stored(), ["b Assigned assigned"]);
+        assert_eq!(fixture.stored_summaries(), ["b Assigned assigned"]);
     }
 
     #[tokio::test]
@@ -664,7 +669,7 @@ mod tests {
                 db.put_status("a", running_status());
             }
         }
-        assert_eq!(fixture.stored(), ["a Running assigned"]);
+        assert_eq!(fixture.stored_summaries(), ["a Running assigned"]);
         assert!(fixture.reported.recv().await.is_some());
     }
 
@@ -743,6 +748,7 @@ mod tests {
         let fixture = Fixture::new();
         {
             let (db, _) = fixture.open();
+            // 2,400 deletions exceed `COMPACT_AFTER_DELETES` twice.
             for round in 0..4 {
                 let ids: Vec<String> = (0..600).map(|n| format!("{round}-{n}")).collect();
                 let names: Vec<&str> = ids.iter().map(String::as_str).collect();
@@ -751,7 +757,7 @@ mod tests {
             }
             db.assign(assignments(&["last"], &[])).await.unwrap();
         }
-        assert_eq!(fixture.stored(), ["last Assigned assigned"]);
+        assert_eq!(fixture.stored_summaries(), ["last Assigned assigned"]);
         let sst_bytes: u64 = std::fs::read_dir(fixture.path())
             .unwrap()
             .map(|entry| entry.unwrap())

@@ -1,10 +1,11 @@
 //! The worker's data key, which seals (encrypts and authenticates) everything that the agent stores
 //! about tasks.
 //!
-//! The key is stored as JSON in `worker/key` (mode 0600), either in plaintext (`none`) or wrapped
-//! with the autolock unlock key (`kek`, for key encryption key). While the unlock key changes, the
-//! file holds a copy under both the old and the new one, so whichever opens the node's TLS key also
-//! opens this file. An unreadable file is never overwritten.
+//! The key is stored as JSON in `worker/key` (mode 0600). It is in plaintext (wrapping `none`), or
+//! encrypted with the node's key encryption key, or KEK (wrapping `kek`). The KEK is the autolock
+//! unlock key. While the KEK changes, the file holds one copy for the old KEK and one for the new,
+//! so after a crash the KEK that opens the node's TLS key also opens this file. An unreadable file
+//! is never overwritten.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -56,14 +57,16 @@ struct KeyRecord {
     version: u32,
     #[serde(flatten)]
     first: WrappedKey,
-    /// The same key under other wrappings.
+    /// The same key wrapped for other KEKs. Empty except while the KEK changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     more: Vec<WrappedKey>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct WrappedKey {
+    /// [`WRAPPING_NONE`] or [`WRAPPING_KEK`].
     wrapping: String,
+    /// The key in base64.
     key: String,
 }
 
@@ -123,7 +126,8 @@ impl WorkerKey {
         Sealer::new(DekRing::single(self.0.clone()), salt, "worker rows")
     }
 
-    /// Derives the key of one task's output log. It opens nothing else, so the shim may have it.
+    /// Derives the key of one task's output log. That key opens nothing else, so it is safe to give
+    /// to the task's supervisor process.
     pub(crate) fn log_key(&self, task_id: &str) -> Result<Dek, SealError> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.expose());
         let mut context = hmac::Context::with_key(&key);
@@ -133,6 +137,7 @@ impl WorkerKey {
     }
 }
 
+/// The listener that rewrites the key file when the KEK changes.
 struct Rewrapper {
     path: PathBuf,
     key: WorkerKey,
@@ -239,8 +244,8 @@ mod tests {
         let path = dir.path().join("key");
         let no_kek = Kek::default();
         let created = WorkerKey::open_or_create(&path, &no_kek).unwrap();
-        let read = WorkerKey::open_or_create(&path, &no_kek).unwrap();
-        assert_eq!(created.0.expose(), read.0.expose());
+        let reopened = WorkerKey::open_or_create(&path, &no_kek).unwrap();
+        assert_eq!(created.0.expose(), reopened.0.expose());
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_ne!(

@@ -19,7 +19,7 @@ use crate::api::types::{
 };
 use crate::runtime::blocking;
 
-/// Interval between polls for new lines and new tasks under `follow`.
+/// Interval between polls for new lines and new tasks, if a subscription has `follow` set.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum lines per message. A line has at most 16 KiB, so a message stays below the broker's
 /// limit of 4 MiB.
@@ -34,7 +34,7 @@ pub(super) async fn publish(
 ) {
     let (sender, batches) = mpsc::channel(1);
     let publisher = Publisher {
-        id: subscription.id.clone(),
+        subscription_id: subscription.id.clone(),
         selector: subscription.selector.unwrap_or_default(),
         options: subscription.options.unwrap_or_default(),
         sender,
@@ -48,8 +48,9 @@ pub(super) async fn publish(
     }
 }
 
+/// The reader of the logs that one subscription selects.
 struct Publisher {
-    id: String,
+    subscription_id: String,
     selector: LogSelector,
     options: LogSubscriptionOptions,
     sender: mpsc::Sender<PublishLogsMessage>,
@@ -59,29 +60,30 @@ impl Publisher {
     async fn run(mut self, worker: Worker, executor: Arc<dyn Executor>) -> anyhow::Result<()> {
         let mut logs: BTreeMap<String, TaskLog> = BTreeMap::new();
         loop {
-            let mut previous = std::mem::take(&mut logs);
+            let mut previous_logs = std::mem::take(&mut logs);
             let mut tasks = worker.tasks().await?;
             tasks.retain(|task| self.selects(task));
-            let mut idle = true;
+            let mut sent_lines = false;
             for task in tasks {
-                let mut log = previous
+                let mut log = previous_logs
                     .remove(&task.id)
                     .unwrap_or_else(|| TaskLog::new(&*executor, &task, &self.options));
                 let (messages, log) = blocking(move || (log.read(), log)).await;
                 logs.insert(task.id.clone(), log);
                 for batch in messages.chunks(BATCH_LINES_MAX) {
-                    idle = false;
+                    sent_lines = true;
                     self.send(batch.to_vec()).await?;
                 }
             }
             // All lines of a task that appears later are new, so `tail` must not skip any.
             self.options.tail = 0;
-            if idle && !self.options.follow {
+            if sent_lines {
+                continue;
+            }
+            if !self.options.follow {
                 return self.send(Vec::new()).await;
             }
-            if idle {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -94,7 +96,7 @@ impl Publisher {
     /// Sends a batch of lines. An empty batch closes the subscription.
     async fn send(&self, messages: Vec<LogMessage>) -> anyhow::Result<()> {
         let batch = PublishLogsMessage {
-            subscription_id: self.id.clone(),
+            subscription_id: self.subscription_id.clone(),
             close: messages.is_empty(),
             messages,
         };
@@ -107,14 +109,16 @@ struct TaskLog {
     context: LogContext,
     /// `None` once the log has ended or failed.
     cursor: Option<Box<dyn LogCursor>>,
-    /// A second cursor that locates the tail before the first read, and the number of tail lines.
+    /// If only the last `n` lines are wanted: a second cursor, which finds where they start, and
+    /// `n`. The first read consumes it.
     tail: Option<(Box<dyn LogCursor>, u64)>,
-    /// Lines still to skip from the start.
-    skip: u64,
+    lines_to_skip: u64,
+    /// The wanted `LogStream` values. Empty means all.
     streams: Vec<i32>,
+    /// Lines before this Unix time are omitted.
     since_ns: i128,
-    /// Later lines are omitted. Without `follow` this is the time of the request, so that a busy
-    /// task cannot keep the stream open.
+    /// Lines after this Unix time are omitted. Without `follow` it is the time of the request, so
+    /// that a busy task cannot keep the stream open.
     until_ns: i128,
 }
 
@@ -130,7 +134,7 @@ impl TaskLog {
             },
             cursor: executor.log(&task.id),
             tail: tail_lines.and_then(|lines| Some((executor.log(&task.id)?, lines))),
-            skip: u64::try_from(options.tail).unwrap_or(0),
+            lines_to_skip: u64::try_from(options.tail).unwrap_or(0),
             streams: options.streams.clone(),
             since_ns: options
                 .since
@@ -173,10 +177,10 @@ impl TaskLog {
                 Some(_) => {}
             }
             entries.retain(|entry| self.matches(entry));
-            let skipped = self.skip.min(entries.len() as u64);
-            self.skip -= skipped;
-            let unskipped = entries.into_iter().skip(skipped as usize);
-            messages.extend(unskipped.map(|entry| self.message(entry)));
+            let skipped = self.lines_to_skip.min(entries.len() as u64);
+            self.lines_to_skip -= skipped;
+            let remaining = entries.into_iter().skip(skipped as usize);
+            messages.extend(remaining.map(|entry| self.message(entry)));
         }
         Ok(messages)
     }

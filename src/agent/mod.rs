@@ -17,7 +17,7 @@
 //! - [`task`]: the per-task state machine and its driver.
 //! - [`reporter`], `logs`: delivery of task statuses and logs.
 //! - `view`: this node and the cluster as the managers report them.
-//! - `key`, `host`: the data encryption key and host information.
+//! - [`key`], `host`: the data encryption key and host information.
 //! - `sim_worker`: the replacement for `worker` on simulated nodes.
 //! - [`exec`]: the executor interface and the `process`, `none` and `sim` executors.
 

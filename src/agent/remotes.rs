@@ -1,9 +1,10 @@
 //! The weighted set of managers that a node can connect to.
 //!
-//! Session messages raise the weights of the managers they list, a failure lowers a manager's
-//! weight, and selection is random in proportion to the weight. A manager is never dropped for
-//! having failed. [`SharedRemotes`] is the node's shared instance. It atomically persists the
-//! addresses, but not the weights, to `state.json`, so that a restarted node finds its cluster.
+//! Selection is random in proportion to the weight. As in SwarmKit, an *observation* is a number
+//! that moves a manager's weight halfway towards itself: a positive one when a session message
+//! lists the manager, and a negative one after a failure. A manager is never dropped for having
+//! failed. [`SharedRemotes`] is the node's shared instance. It atomically persists the addresses,
+//! but not the weights, to `state.json`, so that a restarted node finds its cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,8 +23,7 @@ use crate::storage::files;
 
 /// Bound on the magnitude of weights and observations.
 const WEIGHT_MAX: i64 = 256;
-/// The weight observed on a success; a failure observes its negative. Each *observation* moves a
-/// manager's weight halfway towards the observed value.
+/// The observation for a success. The observation for a failure is its negative.
 pub(crate) const SUCCESS_WEIGHT: i64 = 10;
 /// Added to each weight (a negative one counts as 0), so that any manager can be selected.
 const SELECTION_BIAS: f64 = 0.001;
@@ -247,8 +247,6 @@ pub(crate) fn save(path: &Path, remotes: &[Remote]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap as Map;
-
     use rand::SeedableRng;
     use rand::rngs::StdRng;
 
@@ -277,7 +275,7 @@ mod tests {
         let peer = remote("a", "a:1");
         remotes.observe(&peer, 10);
         assert_eq!(remotes.weight(&peer), Some(5));
-        let from_five = remotes.clone();
+        let at_weight_five = remotes.clone();
         for _ in 0..10 {
             remotes.observe(&peer, 10);
         }
@@ -285,7 +283,7 @@ mod tests {
         remotes.observe(&peer, -10);
         assert_eq!(remotes.weight(&peer), Some(0));
 
-        let mut remotes = from_five;
+        let mut remotes = at_weight_five;
         remotes.observe(&peer, -10);
         assert_eq!(remotes.weight(&peer), Some(-2));
     }
@@ -321,7 +319,7 @@ mod tests {
             }
         }
         remotes.observe(&remote("c", "c"), -10);
-        let mut counts: Map<String, u32> = Map::new();
+        let mut counts: BTreeMap<String, u32> = BTreeMap::new();
         for _ in 0..20_000 {
             let chosen = remotes.select(&[], &mut rng).unwrap();
             *counts.entry(chosen.node_id).or_default() += 1;

@@ -23,13 +23,13 @@ use crate::services::dispatcher::FOREIGN_TASK;
 /// Maximum statuses per call.
 const BATCH_MAX: usize = 1024;
 /// Maximum size of a batch, unless one status is larger. Managers reject calls over 4 MiB, and a
-/// task's error may quote its spec.
+/// status can be large because its error may quote the task's spec.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Largest backlog that is sent one status at a time.
 const UNBATCHED_BACKLOG_MAX: usize = 8;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The unacknowledged statuses, and those acknowledged in this session.
+/// The unacknowledged statuses, and those acknowledged in this session, by task ID.
 #[derive(Debug, Default)]
 struct StatusQueue {
     unacked: BTreeMap<String, TaskStatus>,
@@ -121,7 +121,7 @@ pub struct ReportChannel {
     pub client: DispatcherClient<Channel>,
     pub session_id: String,
     /// Receives the error that ends the session.
-    pub failed: tokio::sync::mpsc::Sender<Status>,
+    pub errors: tokio::sync::mpsc::Sender<Status>,
 }
 
 /// The sender of task statuses, which outlives individual sessions.
@@ -187,7 +187,7 @@ impl Reporter {
                 self.wake.notified().await;
             } else if let Err(status) = self.send(channel, batch).await {
                 // The session may be ending for another reason already.
-                let _ = channel.failed.try_send(status);
+                let _ = channel.errors.try_send(status);
                 break;
             }
         }
@@ -202,6 +202,7 @@ impl Reporter {
     ) -> Result<(), Status> {
         match report(channel, &batch).await {
             Ok(()) => self.pending.lock().acknowledge(batch),
+            // The manager does not know this node. The next session resends all statuses.
             Err(status) if status.code() == Code::NotFound => self.pending.lock().discard(&batch),
             // Some task is not assigned to this node. Send the statuses one by one, so that only
             // the denied one is discarded.
@@ -361,10 +362,8 @@ mod tests {
             TaskState::Complete,
         ];
         let mut acked: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-        let mut transitions: Vec<(usize, usize)> =
-            (0..100).flat_map(|n| (0..4).map(move |s| (s, n))).collect();
-        transitions.sort_by_key(|(step, _)| *step);
-        let mut queue = transitions.into_iter();
+        // All 100 tasks take the first step, then all take the second, and so on.
+        let mut queue = (0..steps.len()).flat_map(|step| (0..100).map(move |n| (step, n)));
         loop {
             // Queue a few transitions between calls; the number is arbitrary.
             for (step, n) in queue.by_ref().take(7) {
@@ -400,11 +399,11 @@ mod tests {
         mpsc::Receiver<Status>,
     ) {
         let (manager, calls) = FakeManager::start();
-        let (failed, failures) = mpsc::channel(1);
+        let (errors, failures) = mpsc::channel(1);
         let channel = ReportChannel {
             client: DispatcherClient::new(manager.channel().await),
             session_id: "s".to_owned(),
-            failed,
+            errors,
         };
         let reporter = Reporter::new();
         let running = reporter.clone();

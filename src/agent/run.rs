@@ -26,7 +26,8 @@ use crate::storage::files;
 /// Timeout for removing all tasks when the node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// After a session fails sooner than this, the next registration does not reset the backoff.
+/// A session that fails sooner than this does not reset the backoff, nor does the registration that
+/// follows it. Otherwise a node whose sessions all fail at once would reconnect in a tight loop.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 const BACKOFF_STEP: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
@@ -47,8 +48,8 @@ pub struct AgentConfig {
     pub dependencies: Arc<Dependencies>,
     /// The TLS part of the node description. A change starts a new session immediately.
     pub tls_info: watch::Receiver<Option<NodeTlsInfo>>,
-    /// Fails instead of retrying if a manager's certificate is untrusted. Set for a joining node,
-    /// and effective until its first registration.
+    /// Whether the agent fails instead of retrying if a manager's certificate is untrusted. Set for
+    /// a joining node, and effective until its first registration.
     pub fail_if_untrusted: bool,
 }
 
@@ -157,6 +158,7 @@ impl Agent {
 /// The owner of an agent's tokio tasks.
 struct Supervisor {
     worker_task: JoinHandle<()>,
+    /// Saves the list of known managers. `None` on a simulated node.
     persist_task: Option<JoinHandle<()>>,
     fail_if_untrusted: bool,
 }
@@ -267,9 +269,9 @@ impl SessionLoop {
             }
             Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
         };
-        let registered =
+        let registration =
             Session::register(&self.context, connection, description, &self.session_id).await;
-        let session = match registered {
+        let session = match registration {
             Ok(session) => session,
             Err(end) => return Ok(end),
         };
@@ -303,8 +305,8 @@ impl AgentHandle {
     /// Waits for the first registration. Fails if the agent stops first.
     pub async fn ready(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
-        let reached = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
-        match reached.await.as_deref() {
+        let wait = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
+        match wait.await.as_deref() {
             Ok(Phase::Ready) => Ok(()),
             Ok(Phase::Ended(Err(error))) => Err(error.clone()),
             _ => Err(AgentError::Stopped),
@@ -314,8 +316,8 @@ impl AgentHandle {
     /// Waits until the agent has stopped.
     pub async fn ended(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
-        let reached = phase.wait_for(|phase| matches!(phase, Phase::Ended(_)));
-        match reached.await.as_deref() {
+        let wait = phase.wait_for(|phase| matches!(phase, Phase::Ended(_)));
+        match wait.await.as_deref() {
             Ok(Phase::Ended(result)) => result.clone(),
             _ => Err(AgentError::Stopped),
         }
@@ -442,8 +444,8 @@ mod tests {
         async fn next<T>(&mut self, select: impl Fn(&Call) -> Option<T>) -> T {
             loop {
                 let call = self.calls.recv().await.unwrap();
-                if let Some(found) = select(&call) {
-                    return found;
+                if let Some(selected) = select(&call) {
+                    return selected;
                 }
             }
         }
@@ -540,9 +542,9 @@ mod tests {
             Some(NodeChange::Role(NodeRole::Manager))
         );
         assert_eq!(fixture.remotes.watch().borrow().len(), 2);
-        let configured = fixture.executor.take_log();
-        let count = configured.iter().filter(|l| l.starts_with("configure"));
-        assert_eq!(count.count(), 1);
+        let log = fixture.executor.take_log();
+        let configure_calls = log.iter().filter(|line| line.starts_with("configure"));
+        assert_eq!(configure_calls.count(), 1);
         agent.stop().await.unwrap();
         assert_eq!(changes.next().await, None);
     }
@@ -691,7 +693,8 @@ mod tests {
         // The first backoff step, plus 50 ms of slack.
         assert!(last.elapsed() <= Duration::from_millis(150));
 
-        // Registration times out after 5 s, followed by up to 300 ms of backoff.
+        // Let the session become stable. The next registration then times out after 5 s, followed
+        // by up to 300 ms of backoff.
         tokio::time::sleep(2 * STABLE_AFTER).await;
         fixture.manager.set_session_behavior(Behavior::Hang);
         fixture.manager.close_session();
@@ -914,6 +917,8 @@ mod tests {
             let mut fixture = Fixture::new();
             fail::cfg("tasks::write", "pause").unwrap();
             let _agent = fixture.start().await;
+            // Storing the first assignments times out, which ends the first session. The second
+            // session waits for the blocked worker before it sends any heartbeat.
             fixture.next_session().await;
             assert_eq!(fixture.next_session().await, "session-1");
             let silence =

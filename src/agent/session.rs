@@ -29,7 +29,7 @@ use crate::api::types::{
 };
 use crate::identity::auth::epoch;
 
-/// Timeout for the first session message.
+/// Timeout for the first session message, which confirms the registration.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Heartbeat period if the manager sends none.
@@ -47,6 +47,7 @@ const GAPS_MAX: u32 = 3;
 const REJECTION_GRACE: Duration = Duration::from_secs(1);
 /// Timeout for applying an assignment set, which needs one synced write.
 const ASSIGN_TIMEOUT: Duration = Duration::from_secs(60);
+/// gRPC's maximum, because one message holds all of a node's tasks, secrets and configs.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The agent state that sessions use.
@@ -57,6 +58,7 @@ pub(crate) struct Context {
     pub(crate) remotes: SharedRemotes,
     pub(crate) view: watch::Sender<ClusterView>,
     pub(crate) tls_info: watch::Receiver<Option<NodeTlsInfo>>,
+    /// Overrides the executor's hostname, unless it is empty.
     pub(crate) hostname: String,
 }
 
@@ -73,6 +75,7 @@ impl Context {
 
 /// The reason a session ended.
 pub(crate) enum SessionEnd {
+    /// The node description changed, and only a new registration can report that.
     NewDescription,
     Failed(String),
 }
@@ -126,12 +129,13 @@ impl Session {
         })
     }
 
+    /// Describes the manager for log messages.
     pub(crate) fn target(&self) -> &str {
         self.connection.target()
     }
 
     pub(crate) async fn run(self, context: &Context) -> SessionEnd {
-        let (failed_sender, mut reports_failed) = mpsc::channel(1);
+        let (errors, mut report_errors) = mpsc::channel(1);
         let statuses = match context.worker.statuses().await {
             Ok(statuses) => statuses,
             Err(error) => return failure(error),
@@ -139,7 +143,7 @@ impl Session {
         let channel = ReportChannel {
             client: self.client.clone(),
             session_id: self.id.clone(),
-            failed: failed_sender,
+            errors,
         };
         context.reporter.session_started(channel, statuses);
         let reason = tokio::select! {
@@ -148,7 +152,7 @@ impl Session {
             reason = receive_assignments(context, self.client.clone(), self.id.clone()) => reason,
             reason = serve_log_subscriptions(context, self.connection.channel.clone()) => reason,
             reason = watch_description(context, &self.description) => reason,
-            Some(status) = reports_failed.recv() => {
+            Some(status) = report_errors.recv() => {
                 rpc_failure("cannot report task statuses", &status)
             }
         };
@@ -233,7 +237,7 @@ async fn receive_assignments(
     mut client: DispatcherClient<Channel>,
     session_id: String,
 ) -> SessionEnd {
-    let mut gaps = 0;
+    let mut consecutive_gaps = 0;
     loop {
         let request = AssignmentsRequest {
             session_id: session_id.clone(),
@@ -257,23 +261,24 @@ async fn receive_assignments(
                 );
                 break;
             };
-            // A timeout means that the disk hangs. The next session then blocks on the worker
-            // before its first heartbeat, so the node is marked down and its tasks are rescheduled.
+            // A timeout means that the disk hangs, and with it the worker. The next session asks
+            // the worker for the task statuses before it sends any heartbeat, so it hangs too. The
+            // managers then mark the node as down and reschedule its tasks, as they should.
             let applying = context.worker.assign(kind, message.changes);
-            let Ok(applied) = tokio::time::timeout(ASSIGN_TIMEOUT, applying).await else {
+            let Ok(result) = tokio::time::timeout(ASSIGN_TIMEOUT, applying).await else {
                 return failure("timed out storing assignments");
             };
-            if let Err(error) = applied {
+            if let Err(error) = result {
                 tokio::time::sleep(REJECTION_GRACE).await;
                 return failure(error);
             }
-            gaps = 0;
+            consecutive_gaps = 0;
         }
-        gaps += 1;
-        if gaps > GAPS_MAX {
+        consecutive_gaps += 1;
+        if consecutive_gaps > GAPS_MAX {
             return failure("too many gaps in the assignment sequence");
         }
-        tokio::time::sleep(GAP_DELAY * 2u32.pow(gaps)).await;
+        tokio::time::sleep(GAP_DELAY * 2u32.pow(consecutive_gaps)).await;
     }
 }
 
@@ -284,7 +289,7 @@ async fn serve_log_subscriptions(context: &Context, channel: Channel) -> Session
     let mut subscriptions = match client.listen_subscriptions(request).await {
         Ok(stream) => stream.into_inner(),
         Err(status) if status.code() == Code::Unimplemented => return std::future::pending().await,
-        Err(status) => return rpc_failure("cannot listen for log requests", &status),
+        Err(status) => return rpc_failure("cannot listen for log subscriptions", &status),
     };
     let mut publishers = HashMap::new();
     loop {
@@ -299,17 +304,17 @@ async fn serve_log_subscriptions(context: &Context, channel: Channel) -> Session
                     super::logs::publish(client.clone(), worker, executor, subscription);
                 publishers.insert(id, AbortOnDropHandle::new(tokio::spawn(publishing)));
             }
-            Ok(None) => return failure("the manager ended the log requests"),
+            Ok(None) => return failure("manager closed the log subscription stream"),
             Err(status) if status.code() == Code::Unimplemented => {
                 return std::future::pending().await;
             }
-            Err(status) => return rpc_failure("log requests ended", &status),
+            Err(status) => return rpc_failure("log subscription stream failed", &status),
         }
     }
 }
 
-/// Ends the session when the node description changes.
-async fn watch_description(context: &Context, registered: &NodeDescription) -> SessionEnd {
+/// Ends the session when the node description no longer equals `initial`.
+async fn watch_description(context: &Context, initial: &NodeDescription) -> SessionEnd {
     let mut tls_info = context.tls_info.clone();
     tls_info.mark_unchanged();
     loop {
@@ -318,7 +323,7 @@ async fn watch_description(context: &Context, registered: &NodeDescription) -> S
             Ok(()) = tls_info.changed() => {}
         }
         match context.describe().await {
-            Ok(current) if current != *registered => return SessionEnd::NewDescription,
+            Ok(current) if current != *initial => return SessionEnd::NewDescription,
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to describe node; keeping the last description")
@@ -339,19 +344,19 @@ impl GapDetector {
     /// Returns the kind of the message, or `None` if it is out of sequence. Such a message must not
     /// be applied, and the stream must be reopened.
     fn check(&mut self, message: &AssignmentsMessage) -> Option<AssignmentKind> {
-        let complete = message.r#type == Type::Complete as i32;
+        let is_complete = message.r#type == Type::Complete as i32;
         let is_in_sequence = match &self.last_results_in {
-            None => complete,
+            None => is_complete,
             Some(last_results_in) => *last_results_in == message.applies_to,
         };
         // An out-of-sequence complete set is accepted only if its `applies_to` is empty.
-        let starts_new_sequence = complete && message.applies_to.is_empty();
+        let starts_new_sequence = is_complete && message.applies_to.is_empty();
         if !is_in_sequence && !starts_new_sequence {
             self.last_results_in = None;
             return None;
         }
         self.last_results_in = Some(message.results_in.clone());
-        if complete {
+        if is_complete {
             Some(AssignmentKind::Complete)
         } else {
             Some(AssignmentKind::Incremental)

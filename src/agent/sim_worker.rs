@@ -1,7 +1,7 @@
 //! The worker of a simulated node: one tokio task runs all its Swarm tasks, in memory only.
 //!
-//! It uses the same request type, task state machine and reporter as the real worker. After a run
-//! of steps that take no time, it reports only the last state, as a real worker does under load.
+//! It uses the same request type, task state machine and reporter as the real worker. If several
+//! steps in a row take no time, it reports only the last state, as a real worker does under load.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -40,7 +40,7 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
     loop {
         let request = tokio::select! {
             request = inbox.recv() => request,
-            () = sleep_until(tasks.next_due()) => {
+            () = sleep_until(tasks.next_deadline()) => {
                 tasks.tick(Instant::now(), &report);
                 continue;
             }
@@ -82,6 +82,7 @@ struct SimTask {
     desired_state: i32,
     status: TaskStatus,
     needs_report: bool,
+    /// The duration and outcome of each step.
     timeline: Timeline,
     /// The step in progress and its deadline.
     in_progress: Option<(Step, Instant)>,
@@ -89,17 +90,20 @@ struct SimTask {
 
 /// The tasks of a node, as a state machine without I/O.
 struct SimTasks {
+    /// The default behavior of tasks, which their labels can override.
     plan: Plan,
     tasks: HashMap<Arc<str>, SimTask>,
-    /// Step deadlines. A stale entry is harmless: `SimTask::in_progress` has the real deadline.
+    /// Step deadlines with their task IDs, earliest first. A stale entry is harmless:
+    /// `SimTask::in_progress` has the real deadline.
     timers: BinaryHeap<Reverse<(Instant, Arc<str>)>>,
 }
 
+/// A callback that receives a task's ID and its new status.
 type Report<'a> = &'a dyn Fn(&str, &TaskStatus);
 
 impl SimTasks {
-    fn next_due(&self) -> Option<Instant> {
-        self.timers.peek().map(|Reverse((due, _))| *due)
+    fn next_deadline(&self) -> Option<Instant> {
+        self.timers.peek().map(|Reverse((deadline, _))| *deadline)
     }
 
     /// Applies an assignment set and returns the IDs of the removed tasks.
@@ -129,24 +133,24 @@ impl SimTasks {
         removed
     }
 
-    /// Completes the steps that are due.
+    /// Completes the steps whose deadline has passed.
     fn tick(&mut self, now: Instant, report: Report<'_>) {
-        while let Some(Reverse((due, _))) = self.timers.peek()
-            && *due <= now
+        while let Some(Reverse((deadline, _))) = self.timers.peek()
+            && *deadline <= now
             && let Some(Reverse((_, id))) = self.timers.pop()
         {
             self.advance(&id, now, report);
         }
     }
 
-    /// Runs a task's due steps and reports the resulting state.
+    /// Runs a task's steps until one has to wait, and reports the resulting state.
     fn advance(&mut self, id: &Arc<str>, now: Instant, report: Report<'_>) {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        while let Some(due) = task.step(id, now) {
-            if due > now {
-                self.timers.push(Reverse((due, id.clone())));
+        while let Some(deadline) = task.step(id, now) {
+            if deadline > now {
+                self.timers.push(Reverse((deadline, id.clone())));
                 break;
             }
         }
@@ -167,14 +171,14 @@ impl SimTasks {
 impl SimTask {
     fn new(task: &Task, node_plan: &Plan) -> SimTask {
         let plan = plan_for_task(task, node_plan);
-        let rejected = match &plan {
+        let rejection = match &plan {
             Ok(_) => None,
             Err(error) => machine::controller_failed(task.status(), &error.to_string()),
         };
         SimTask {
             desired_state: task.desired_state,
-            needs_report: rejected.is_some(),
-            status: rejected.unwrap_or_else(|| task.status().clone()),
+            needs_report: rejection.is_some(),
+            status: rejection.unwrap_or_else(|| task.status().clone()),
             timeline: plan.unwrap_or_default().timeline(&task.id),
             in_progress: None,
         }
@@ -184,14 +188,14 @@ impl SimTask {
     /// if only a new desired state can advance the task.
     fn step(&mut self, id: &str, now: Instant) -> Option<Instant> {
         let step = machine::next_step(self.desired_state, self.status.state);
-        let due = match self.in_progress {
-            Some((in_progress, due)) if in_progress == step => due,
+        let deadline = match self.in_progress {
+            Some((in_progress, deadline)) if in_progress == step => deadline,
             _ => now + self.duration(step)?,
         };
-        if due > now {
+        if deadline > now {
             // The caller may add a duplicate timer for a running step, which is harmless.
-            self.in_progress = Some((step, due));
-            return Some(due);
+            self.in_progress = Some((step, deadline));
+            return Some(deadline);
         }
         self.in_progress = None;
         let result = self.result(step);
@@ -199,7 +203,8 @@ impl SimTask {
             Err(TaskError::Exit { code, .. }) => *code,
             _ => 0,
         };
-        self.status = machine::apply_result(step, &self.status, result, 0).status;
+        let prior_failures = 0;
+        self.status = machine::apply_result(step, &self.status, result, prior_failures).status;
         self.needs_report = true;
         let is_started = self.status.state >= TaskState::Starting as i32;
         if exit_code != 0 || (is_started && self.status.runtime_status.is_none()) {
@@ -342,7 +347,7 @@ mod tests {
         assert_eq!(node.set_desired("a", TaskState::Running), "");
         assert_eq!(node.advance_clock(3600 * SECOND), "");
         assert_eq!(node.set_desired("a", TaskState::Shutdown), "a SHUTDOWN");
-        assert_eq!(node.tasks.next_due(), None);
+        assert_eq!(node.tasks.next_deadline(), None);
     }
 
     #[test]

@@ -101,8 +101,8 @@ struct TestController {
 }
 
 impl TestController {
-    fn record_success(&self, what: &str) -> Result<(), TaskError> {
-        self.executor.record(format!("{what} {}", self.id));
+    fn record_success(&self, step: &str) -> Result<(), TaskError> {
+        self.executor.record(format!("{step} {}", self.id));
         Ok(())
     }
 }
@@ -144,8 +144,10 @@ pub(crate) enum Call {
         id: String,
         description: Box<NodeDescription>,
     },
+    /// Carries the session ID, as does `Assignments`.
     Heartbeat(String),
     Assignments(String),
+    /// Carries the task IDs and their statuses.
     Statuses(Vec<(String, TaskStatus)>),
     ListenSubscriptions,
 }
@@ -169,15 +171,15 @@ struct State {
     statuses: Behavior,
     /// The response to `ListenSubscriptions`. With `None`, it fails as `UNIMPLEMENTED`.
     logs: Option<Behavior>,
-    period: Option<prost_types::Duration>,
+    heartbeat_period: Option<prost_types::Duration>,
     /// The open streams, newest last.
     session_streams: Vec<StreamSender<SessionMessage>>,
     assignment_streams: Vec<StreamSender<AssignmentsMessage>>,
     log_streams: Vec<StreamSender<SubscriptionMessage>>,
     /// Template of the first session message.
-    message: SessionMessage,
+    first_session_message: SessionMessage,
     /// The first message of each assignment stream.
-    assignments: Option<AssignmentsMessage>,
+    first_assignments: Option<AssignmentsMessage>,
 }
 
 /// An in-memory dispatcher and log broker.
@@ -192,7 +194,7 @@ pub(crate) struct FakeManager {
 impl FakeManager {
     /// Starts a manager with no assignments and no log broker, and returns a receiver of its calls.
     pub(crate) fn start() -> (FakeManager, mpsc::UnboundedReceiver<Call>) {
-        let (calls, received) = mpsc::unbounded_channel();
+        let (calls, call_receiver) = mpsc::unbounded_channel();
         let (connections, incoming) = mpsc::channel(1);
         let manager = FakeManager {
             state: Arc::default(),
@@ -207,7 +209,7 @@ impl FakeManager {
                 .serve_with_incoming(ReceiverStream::new(incoming)),
         );
         manager.set_first_assignments(Some(complete(Vec::new())));
-        (manager, received)
+        (manager, call_receiver)
     }
 
     pub(crate) fn set_session_behavior(&self, behavior: Behavior) {
@@ -227,15 +229,15 @@ impl FakeManager {
     }
 
     pub(crate) fn set_heartbeat_period(&self, seconds: i64) {
-        self.state.lock().period = Some(prost_types::Duration { seconds, nanos: 0 });
+        self.state.lock().heartbeat_period = Some(prost_types::Duration { seconds, nanos: 0 });
     }
 
     pub(crate) fn set_first_session_message(&self, message: SessionMessage) {
-        self.state.lock().message = message;
+        self.state.lock().first_session_message = message;
     }
 
     pub(crate) fn set_first_assignments(&self, message: Option<AssignmentsMessage>) {
-        self.state.lock().assignments = message;
+        self.state.lock().first_assignments = message;
     }
 
     /// Makes dials fail with `error` until it is cleared.
@@ -341,7 +343,7 @@ impl Dispatcher for FakeManager {
         let (sender, receiver) = stream();
         let first = SessionMessage {
             session_id,
-            ..state.message.clone()
+            ..state.first_session_message.clone()
         };
         let _ = sender.send(Ok(first));
         state.session_streams.push(sender);
@@ -355,7 +357,7 @@ impl Dispatcher for FakeManager {
         self.record(Call::Heartbeat(request.into_inner().session_id));
         let (behavior, period) = {
             let state = self.state.lock();
-            (state.heartbeat.clone(), state.period)
+            (state.heartbeat.clone(), state.heartbeat_period)
         };
         Self::respond(behavior).await?;
         Ok(Response::new(HeartbeatResponse { period }))
@@ -398,7 +400,7 @@ impl Dispatcher for FakeManager {
         self.record(Call::Assignments(request.into_inner().session_id));
         let (sender, receiver) = stream();
         let mut state = self.state.lock();
-        if let Some(message) = state.assignments.clone() {
+        if let Some(message) = state.first_assignments.clone() {
             let _ = sender.send(Ok(message));
         }
         state.assignment_streams.push(sender);

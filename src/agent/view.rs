@@ -23,7 +23,8 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Applies the fields that `message` sets. The network keys are replaced only if one is new.
+    /// Applies the fields that `message` sets. The network keys are replaced only if the message
+    /// has a key that the view lacks.
     pub(crate) fn apply(&mut self, message: SessionMessage) {
         if let Some(node) = message.node {
             self.node = Some(Arc::new(node));
@@ -58,6 +59,7 @@ impl ClusterView {
         self.node.as_ref()?.certificate.as_ref()
     }
 
+    /// Returns the UDP port of overlay traffic, or 0 while it is unknown.
     fn vxlan_port(&self) -> u32 {
         self.node.as_ref().map_or(0, |node| node.vxlanudp_port)
     }
@@ -91,7 +93,7 @@ pub enum NodeChange {
     Role(NodeRole),
     /// The managers requested a certificate renewal.
     RenewalRequested,
-    /// The PEM root bundle changed.
+    /// The trusted root certificates changed to this PEM bundle.
     RootCa(Arc<Vec<u8>>),
     /// The overlay data path port changed.
     VxlanPort(u32),
@@ -114,8 +116,8 @@ fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     {
         changes.push(NodeChange::Role(role));
     }
-    // Compare the whole certificate, not just its state: the view may go from one renewal request
-    // straight to the next.
+    // Compare the whole certificate, not just its state. A subscriber may miss the issuance between
+    // two renewal requests, and then sees the state `ROTATE` both before and after.
     if after.renewal_requested() && after.certificate() != before.certificate() {
         changes.push(NodeChange::RenewalRequested);
     }
@@ -129,7 +131,7 @@ fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
 /// A stream of [`NodeChange`]s.
 pub struct NodeChanges {
     view: watch::Receiver<ClusterView>,
-    seen: ClusterView,
+    last_view: ClusterView,
     pending: VecDeque<NodeChange>,
 }
 
@@ -137,7 +139,7 @@ impl NodeChanges {
     pub(crate) fn new(view: watch::Receiver<ClusterView>) -> NodeChanges {
         NodeChanges {
             view,
-            seen: ClusterView::default(),
+            last_view: ClusterView::default(),
             pending: VecDeque::new(),
         }
     }
@@ -146,8 +148,8 @@ impl NodeChanges {
     pub async fn next(&mut self) -> Option<NodeChange> {
         loop {
             let current = self.view.borrow_and_update().clone();
-            self.pending.extend(changes(&self.seen, &current));
-            self.seen = current;
+            self.pending.extend(changes(&self.last_view, &current));
+            self.last_view = current;
             if let Some(change) = self.pending.pop_front() {
                 return Some(change);
             }
@@ -248,7 +250,7 @@ mod tests {
         let one = node(NodeRole::Worker, NodeRole::Worker);
         let mut other = one.clone();
         other.status = Some(NodeStatus {
-            state: 2,
+            state: crate::api::types::node_status::State::Ready as i32,
             ..Default::default()
         });
         other.meta = Some(Default::default());

@@ -1,9 +1,9 @@
 //! The actor that turns assignments into task drivers, the per-task loops of `task::driver`.
 //!
 //! An assignment message is applied to the dependencies (secrets, configs, volumes), then to the
-//! database in one synced write, and then to the drivers. If the write fails, no task starts, but
-//! tasks still stop, since they may be what fills the disk. Removals run concurrently. A task's
-//! rows are deleted last, so a restarted agent resumes an interrupted removal.
+//! database in one synced write, and then to the drivers. If the write fails, no task starts. Tasks
+//! that should stop still do, since they may be what fills the disk. Removals run concurrently. A
+//! task's database rows are deleted last, so a restarted agent resumes an interrupted removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +30,7 @@ const RESTARTS_MAX: u32 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AssignmentKind {
+    /// The message lists all of the node's assignments, so unlisted ones are removed.
     Complete,
     Incremental,
 }
@@ -42,7 +43,7 @@ pub enum WorkerError {
     Db(#[from] DbError),
 }
 
-/// A request to a real or simulated worker.
+/// A request to a real or simulated worker. See the [`Worker`] method of the same name.
 pub(crate) enum Request {
     Assign {
         kind: AssignmentKind,
@@ -112,6 +113,7 @@ impl Worker {
         self.call(request).await?
     }
 
+    /// Returns the ID and status of each task that is not being removed.
     pub async fn statuses(&self) -> Result<Vec<(String, TaskStatus)>, WorkerError> {
         self.call(Request::Statuses).await
     }
@@ -136,8 +138,8 @@ impl Worker {
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
     ) -> Result<T, WorkerError> {
         let (reply, response) = oneshot::channel();
-        let sent = self.requests.send(request(reply)).await;
-        sent.map_err(|_| WorkerError::Stopped)?;
+        let result = self.requests.send(request(reply)).await;
+        result.map_err(|_| WorkerError::Stopped)?;
         response.await.map_err(|_| WorkerError::Stopped)
     }
 }
@@ -146,10 +148,9 @@ impl Worker {
 struct TaskEntry {
     handle: TaskHandle,
     driver: AbortHandle,
-    /// Number of driver panics so far.
-    panics: u32,
+    panic_count: u32,
     /// Whether the driver has a newer version of the task than the database.
-    unstored: bool,
+    has_unstored_update: bool,
     removing: bool,
     /// The task, if it was assigned again during its removal. It starts once the removal completes.
     reassignment: Option<Arc<Task>>,
@@ -226,25 +227,26 @@ impl Actor {
             let unlisted = self.tasks.keys().filter(|id| !updates.contains_key(*id));
             removals.extend(unlisted.cloned());
         }
+        // Skip unknown tasks and removals in progress, unless there is a reassignment to cancel.
         removals.retain(|id| {
             self.tasks
                 .get(id)
                 .is_some_and(|entry| !entry.removing || entry.reassignment.is_some())
         });
-        let changed: Vec<Arc<Task>> = updates
+        let changed_tasks: Vec<Arc<Task>> = updates
             .into_values()
             .filter(|task| self.is_new_or_changed(task))
             .collect();
-        let stored = self.db.assign(Assignments {
-            put: changed.clone(),
+        let write = self.db.assign(Assignments {
+            put: changed_tasks.clone(),
             unassign: removals.iter().cloned().collect(),
         });
-        if let Err(error) = stored.await {
-            self.reject_new_tasks(&changed, &error);
-            self.stop_without_storing(&changed, &removals);
+        if let Err(error) = write.await {
+            self.reject_new_tasks(&changed_tasks, &error);
+            self.stop_without_storing(&changed_tasks, &removals);
             return Err(error.into());
         }
-        for task in changed {
+        for task in changed_tasks {
             self.start_or_update(task);
         }
         for id in &removals {
@@ -275,13 +277,14 @@ impl Actor {
         }
     }
 
-    /// After a failed database write, stops the tasks that the message stops or removes. Removal
-    /// waits for a successful write; an agent that restarts before then finds the tasks exited.
+    /// Stops the tasks that an assignment message stops or removes, after its database write has
+    /// failed. The tasks are removed only once a later write succeeds. If the agent restarts before
+    /// then, it loads them as still assigned and finds that they have exited.
     fn stop_without_storing(&mut self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
         let shutdown = TaskState::Shutdown as i32;
         for task in updates.iter().filter(|task| task.desired_state >= shutdown) {
             if let Some(entry) = self.tasks.get_mut(&task.id) {
-                entry.unstored |= entry.handle.update(task.clone());
+                entry.has_unstored_update |= entry.handle.update(task.clone());
             }
         }
         for entry in removals.iter().filter_map(|id| self.tasks.get(id)) {
@@ -295,7 +298,7 @@ impl Actor {
 
     fn is_new_or_changed(&self, task: &Task) -> bool {
         match self.tasks.get(&task.id) {
-            Some(entry) if !entry.removing && !entry.unstored => {
+            Some(entry) if !entry.removing && !entry.has_unstored_update => {
                 super::task::machine::should_apply(&entry.handle.task(), task)
             }
             _ => true,
@@ -307,7 +310,7 @@ impl Actor {
             Some(entry) if entry.removing => entry.reassignment = Some(task),
             Some(entry) => {
                 entry.handle.update(task);
-                entry.unstored = false;
+                entry.has_unstored_update = false;
             }
             None => {
                 // Drop any unsent rejection from an earlier attempt.
@@ -326,8 +329,8 @@ impl Actor {
         let entry = TaskEntry {
             handle,
             driver: join_handle.abort_handle(),
-            panics: 0,
-            unstored: false,
+            panic_count: 0,
+            has_unstored_update: false,
             removing: false,
             reassignment: None,
         };
@@ -391,7 +394,7 @@ impl Actor {
             self.db.put_status(id, status.clone());
         }
         task.status = Some(status);
-        if entry.panics >= RESTARTS_MAX {
+        if entry.panic_count >= RESTARTS_MAX {
             return;
         }
         self.spawn(Arc::new(task));
@@ -399,8 +402,8 @@ impl Actor {
             self.start_removal(id);
         }
         if let Some(restarted) = self.tasks.get_mut(id) {
-            restarted.panics = entry.panics + 1;
-            restarted.unstored = entry.unstored;
+            restarted.panic_count = entry.panic_count + 1;
+            restarted.has_unstored_update = entry.has_unstored_update;
             restarted.reassignment = entry.reassignment;
         }
     }
@@ -446,7 +449,8 @@ impl Actor {
     }
 }
 
-/// Splits task changes into updates and removals. The last change to a task wins.
+/// Returns the updated tasks by ID, and the IDs of the removed ones. The last change to a task
+/// wins. Changes to secrets, configs and volumes are ignored.
 pub(crate) fn split_changes(
     changes: Vec<AssignmentChange>,
 ) -> (BTreeMap<String, Arc<Task>>, BTreeSet<String>) {
@@ -531,16 +535,16 @@ mod tests {
             let deadline = std::time::Instant::now() + Duration::from_secs(30);
             loop {
                 let statuses = self.worker.statuses().await.unwrap();
-                let seen: Vec<String> = statuses
+                let actual: Vec<String> = statuses
                     .iter()
                     .map(|(id, status)| format!("{id} {:?}", status.state()))
                     .collect();
-                if seen == expected {
+                if actual == expected {
                     return;
                 }
                 assert!(
                     std::time::Instant::now() < deadline,
-                    "{seen:?}, not {expected:?}"
+                    "{actual:?}, not {expected:?}"
                 );
                 tokio::task::yield_now().await;
             }
@@ -728,6 +732,7 @@ mod tests {
         let path = fixture.stop().await;
         assert_eq!(on_disk(&path), ["a Running unassigned"]);
 
+        // A restarted agent resumes the removal. The task is assigned again before that ends.
         let executor = TestExecutor::new();
         executor.removals_hang.store(true, Ordering::Release);
         let fixture = Fixture::start_with(dir.path(), executor);
@@ -741,6 +746,7 @@ mod tests {
             "assigned again, not yet removed"
         );
 
+        // If removals complete, a reassigned task starts again.
         let fixture = Fixture::start(dir.path());
         fixture.assign_complete(vec![]).await;
         fixture.wait_for_states(&[]).await;

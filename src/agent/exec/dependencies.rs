@@ -73,11 +73,11 @@ impl Stores {
     /// arrive, so the error is temporary until the first complete assignment set.
     fn require<T>(
         &self,
-        found: Option<&Arc<T>>,
+        object: Option<&Arc<T>>,
         kind: &str,
         id: &str,
     ) -> Result<Arc<T>, TaskError> {
-        match found {
+        match object {
             Some(object) => Ok(object.clone()),
             None if self.initialized => Err(TaskError::Fatal(format!("{kind} {id} not found"))),
             None => Err(TaskError::Temporary(format!(
@@ -103,8 +103,8 @@ pub struct TaskDependencies {
 }
 
 impl TaskDependencies {
-    /// Returns a referenced secret, preferring a secret driver's task-specific value, which is
-    /// stored as `<id>.<task ID>`.
+    /// Returns a secret that the task references. A secret driver may produce a separate value for
+    /// each task. Such a value is stored as `<id>.<task ID>` and takes precedence.
     pub fn secret(&self, id: &str) -> Result<Arc<Secret>, TaskError> {
         let references = &self.task.spec().container().secrets;
         if !references.iter().any(|reference| reference.secret_id == id) {
@@ -120,7 +120,7 @@ impl TaskDependencies {
         stores.require(stores.secrets.get(id), "secret", id)
     }
 
-    /// Returns a referenced config.
+    /// Returns a config that the task references.
     pub fn config(&self, id: &str) -> Result<Arc<Config>, TaskError> {
         let references = &self.task.spec().container().configs;
         if !references.iter().any(|reference| reference.config_id == id) {

@@ -66,7 +66,7 @@ pub struct ExecutorError(String);
 /// A task runtime.
 #[tonic::async_trait]
 pub trait Executor: Send + Sync + 'static {
-    /// Returns the node's platform, resources and plugins. The agent adds hostname and TLS info.
+    /// Describes the node. The agent adds the TLS info and may override the hostname.
     async fn describe(&self) -> Result<NodeDescription, ExecutorError>;
 
     /// Handles a change to the node object, other than to its status or metadata.
@@ -98,6 +98,7 @@ pub trait Controller: Send + Sync + 'static {
     /// Replaces the task object for subsequent steps.
     async fn update(&self, task: Arc<Task>) -> Result<(), TaskError>;
 
+    /// Creates what the task needs to start, such as its files.
     async fn prepare(&self) -> Result<(), TaskError>;
 
     /// Starts the task and waits until it is running and, if it has a health check, healthy.

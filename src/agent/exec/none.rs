@@ -1,6 +1,6 @@
 //! The `none` executor, for nodes that run no tasks, such as dedicated managers.
 //!
-//! It advertises itself as an executor plugin so that the scheduler avoids the node.
+//! The node lists the plugin `none` of type `Executor`, which tells the scheduler to avoid it.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! The per-task loop that runs state machine steps on a controller and publishes the status.
 //!
-//! Each Swarm task has a driver: a tokio task that owns its controller. A task update or a stop
-//! request cancels the running step, and an update reaches the controller before the next step. A
-//! driver ends on `close`, which leaves the task's process running, or on `remove`, which stops it.
+//! Each Swarm task has a driver: a tokio task that owns the task's [`Controller`]. A task update or
+//! a stop request cancels the running step, and an update reaches the controller before the next
+//! step. A driver ends on [`TaskHandle::close`], which leaves the task's process running, or on
+//! [`TaskHandle::remove`], which stops that process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,6 +100,7 @@ impl TaskHandle {
 }
 
 struct Driver {
+    /// The version of the task that the controller has.
     current: Arc<Task>,
     updates: watch::Receiver<Arc<Task>>,
     stop: watch::Receiver<Option<StopMode>>,
@@ -236,8 +238,8 @@ impl Driver {
     }
 
     fn publish(&self, status: TaskStatus) {
-        let stamped = machine::timestamp_if_changed(&self.status.borrow(), status, time::now());
-        if let Some(status) = stamped {
+        let new_status = machine::timestamp_if_changed(&self.status.borrow(), status, time::now());
+        if let Some(status) = new_status {
             self.status.send_replace(status.clone());
             (self.sink)(&self.current.id, status);
         }
@@ -245,14 +247,15 @@ impl Driver {
 
     /// Closes or removes the task, as requested.
     async fn finish(self, controller: Option<Arc<dyn Controller>>) {
-        let remove = *self.stop.borrow() == Some(StopMode::Remove);
+        let should_remove = *self.stop.borrow() == Some(StopMode::Remove);
         let controller = match controller {
-            // A previous agent process may have left resources behind.
-            None if remove => self.executor.controller(self.current.clone()).await.ok(),
+            // This driver has no controller, but a previous agent process may have left resources
+            // behind. Removing them takes a controller.
+            None if should_remove => self.executor.controller(self.current.clone()).await.ok(),
             existing => existing,
         };
         let Some(controller) = controller else { return };
-        if remove {
+        if should_remove {
             self.remove(&*controller).await;
         }
         controller.close().await;
@@ -536,7 +539,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failures_end_the_task() {
+    async fn failed_prepare_rejects_task_and_nonzero_exit_fails_it() {
         let fatal = Behavior::Return(Err(TaskError::fatal("no such user")));
         let mut fixture = Fixture::new(
             Script::new(&[("prepare", fatal)]),

@@ -47,6 +47,7 @@ pub fn next_step(desired: i32, state: i32) -> Step {
     }
 }
 
+/// The effect of a step on its task.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
     /// The new status, without an updated timestamp.
@@ -58,7 +59,9 @@ pub struct Outcome {
 /// The reason for retrying a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
+    /// The step was interrupted, which does not count as a failure.
     Cancelled,
+    /// The step failed with [`TaskError::Temporary`].
     Temporary,
 }
 
@@ -76,7 +79,7 @@ pub fn apply_result(
     };
     let message = || strip_attempt_count(&before.message);
     let (status, retry) = match result {
-        Ok(()) => (succeeded(step, before), None),
+        Ok(()) => (status_after_success(step, before), None),
         Err(TaskError::Cancelled) => (before.clone(), Some(Retry::Cancelled)),
         Err(TaskError::Temporary(reason)) => {
             let mut status = before.clone();
@@ -84,7 +87,10 @@ pub fn apply_result(
             status.err = reason;
             (status, Some(Retry::Temporary))
         }
-        Err(error) => (failed(before, message(), &error.to_string()), None),
+        Err(error) => (
+            status_after_failure(before, message(), &error.to_string()),
+            None,
+        ),
     };
     Outcome { status, retry }
 }
@@ -98,7 +104,7 @@ fn strip_attempt_count(message: &str) -> &str {
         .map_or(message, |end| &message[..end])
 }
 
-fn succeeded(step: Step, before: &TaskStatus) -> TaskStatus {
+fn status_after_success(step: Step, before: &TaskStatus) -> TaskStatus {
     let (state, message) = match step {
         Step::Pause => return before.clone(),
         Step::Advance(state, message) => (state, message),
@@ -117,16 +123,16 @@ fn succeeded(step: Step, before: &TaskStatus) -> TaskStatus {
 /// Returns the `ACCEPTED` status, or `None` if the task is already in or past that state.
 pub fn accepted_status(before: &TaskStatus) -> Option<TaskStatus> {
     (before.state < TaskState::Accepted as i32)
-        .then(|| succeeded(Step::Advance(TaskState::Accepted, "accepted"), before))
+        .then(|| status_after_success(Step::Advance(TaskState::Accepted, "accepted"), before))
 }
 
 /// Returns the status after failing to create a controller, or `None` if the task is terminal.
 pub fn controller_failed(before: &TaskStatus, reason: &str) -> Option<TaskStatus> {
     (before.state <= TaskState::Running as i32)
-        .then(|| failed(before, "resolving controller failed", reason))
+        .then(|| status_after_failure(before, "resolving controller failed", reason))
 }
 
-fn failed(before: &TaskStatus, message: &str, reason: &str) -> TaskStatus {
+fn status_after_failure(before: &TaskStatus, message: &str, reason: &str) -> TaskStatus {
     let state = if before.state < TaskState::Starting as i32 {
         TaskState::Rejected
     } else {
@@ -183,7 +189,7 @@ mod tests {
 
     /// Rows are observed states and columns are desired states.
     #[test]
-    fn step_table() {
+    fn next_step_follows_from_observed_and_desired_state() {
         const DESIRED: [TaskState; 5] = [Ready, Running, Complete, Shutdown, Remove];
         let accept = Step::Advance(Accepted, "accepted");
         let preparing = Step::Advance(Preparing, "preparing");
@@ -212,7 +218,7 @@ mod tests {
                 assert_eq!(
                     next_step(desired as i32, state as i32),
                     step,
-                    "{state:?}, wanted {desired:?}"
+                    "{state:?}, desired {desired:?}"
                 );
             }
         }
@@ -339,8 +345,8 @@ mod tests {
         assert_eq!(timestamp_if_changed(&before, before.clone(), now(2)), None);
         let mut changed = before.clone();
         changed.err = "x".to_owned();
-        let stamped = timestamp_if_changed(&before, changed, now(2)).unwrap();
-        assert_eq!(stamped.timestamp, Some(now(2)));
+        let timestamped = timestamp_if_changed(&before, changed, now(2)).unwrap();
+        assert_eq!(timestamped.timestamp, Some(now(2)));
         assert_eq!(
             timestamp_if_changed(&before, status(Starting, "starting"), now(2)),
             None,

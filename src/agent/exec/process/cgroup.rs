@@ -1,8 +1,8 @@
 //! Memory, CPU and PID limits through cgroups.
 //!
-//! Each task with limits gets the cgroup `swarmd/<task ID>`, in the v2 hierarchy or else in each v1
-//! controller. Without permission or controllers, creation fails and the caller decides whether to
-//! run the task unconstrained.
+//! Each task with limits gets the cgroup `swarmd/<task ID>`: one with cgroup v2, and one for each
+//! resource controller (`memory`, `cpu`, `pids`) with v1. If the agent lacks permission or a
+//! controller is missing, creation fails and the caller decides whether to run the task unlimited.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -83,19 +83,19 @@ pub(crate) fn create(task_id: &str, limits: &Limits) -> io::Result<Vec<PathBuf>>
 fn create_in(root: &Path, task_id: &str, limits: &Limits) -> io::Result<Vec<PathBuf>> {
     let is_v2 = root.join("cgroup.controllers").exists();
     let version = if is_v2 { Version::V2 } else { Version::V1 };
-    let mut created = Vec::new();
+    let mut created_dirs = Vec::new();
     let settings = limits.settings(version);
     let result = settings.iter().try_for_each(|(file, value)| {
         let controller = file.split('.').next().unwrap_or_default();
         let dir = create_parent(root, version, controller)?.join(task_id);
-        if !created.contains(&dir) {
+        if !created_dirs.contains(&dir) {
             create_dir(&dir)?;
-            created.push(dir.clone());
+            created_dirs.push(dir.clone());
         }
         write(&dir.join(file), value)
     });
-    result.inspect_err(|_| created.iter().for_each(|dir| remove(dir)))?;
-    Ok(created)
+    result.inspect_err(|_| created_dirs.iter().for_each(|dir| remove(dir)))?;
+    Ok(created_dirs)
 }
 
 /// Creates and returns the parent of the task cgroups that use `controller`.
@@ -220,9 +220,9 @@ mod tests {
         ] {
             touch(&root.path().join(file));
         }
-        let created = create_in(root.path(), "t", &LIMITS).unwrap();
-        assert_eq!(created, [root.path().join("swarmd/t")]);
-        let read = |file: &str| fs::read_to_string(created[0].join(file)).unwrap();
+        let created_dirs = create_in(root.path(), "t", &LIMITS).unwrap();
+        assert_eq!(created_dirs, [root.path().join("swarmd/t")]);
+        let read = |file: &str| fs::read_to_string(created_dirs[0].join(file)).unwrap();
         assert_eq!(read("memory.max"), "67108864");
         assert_eq!(read("cpu.max"), "150000 100000");
         assert_eq!(read("pids.max"), "10");
@@ -242,9 +242,9 @@ mod tests {
         ] {
             touch(&root.path().join(file));
         }
-        let created = create_in(root.path(), "t", &LIMITS).unwrap();
+        let created_dirs = create_in(root.path(), "t", &LIMITS).unwrap();
         assert_eq!(
-            created,
+            created_dirs,
             ["memory", "cpu", "pids"].map(|name| root.path().join(name).join("swarmd/t"))
         );
         let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();

@@ -9,8 +9,9 @@ use rustix::process::{Pid, Signal, WaitOptions};
 use super::record::{ProcessHandle, is_resource_exhaustion};
 use super::spawn::Spawn;
 
-/// Returns whether the check exited with code 0 in time. An error means that the agent lacks the
-/// resources to run it, and says nothing about the task. Any other failure to run it is `false`.
+/// Runs a health check and returns whether it exited with code 0 in time. A check that cannot be
+/// started counts as failed, unless the agent is out of file descriptors or memory. That case is an
+/// error, because it says nothing about the task's health.
 pub(crate) async fn run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     match try_run(spawn, timeout).await {
         Err(error) if is_resource_exhaustion(&error) => Err(error),
@@ -21,7 +22,7 @@ pub(crate) async fn run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
 async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     let mut process = CheckProcess(spawn.start()?);
     match tokio::time::timeout(timeout, ProcessHandle::of_child(&process.0)?.exited()).await {
-        Ok(exited) => exited?,
+        Ok(result) => result?,
         Err(_) => return Ok(false),
     }
     Ok(process.0.wait()?.success())
@@ -106,13 +107,14 @@ mod tests {
             ..Spawn::new("/proc/self/exe")
         };
         let process = CheckProcess(spawn.start().unwrap());
+        // Wait until the check has left its process group.
         ours.read_exact(&mut [0]).unwrap();
-        let (done, dropped) = mpsc::channel();
+        let (done_sender, done) = mpsc::channel();
         std::thread::spawn(move || {
             drop(process);
-            let _ = done.send(());
+            let _ = done_sender.send(());
         });
-        let result = dropped.recv_timeout(Duration::from_secs(30));
+        let result = done.recv_timeout(Duration::from_secs(30));
         // Let the check exit.
         drop(ours);
         result.unwrap();

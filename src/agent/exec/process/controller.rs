@@ -1,4 +1,7 @@
-//! The controller of a task that runs as a host process, under a supervisor process (see `shim`).
+//! The controller of a task that runs as a host process.
+//!
+//! The controller starts and signals the task's *shim*, a supervisor process (see `shim`). It reads
+//! the task's state from the task's [`Workspace`] on disk, so it can take over after a restart.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -18,7 +21,7 @@ use super::health::{HealthCheck, HealthState, HealthTracker};
 use super::launch::resolve_user;
 use super::payload::{self, Kind, Payload};
 use super::plan::{Plan, Strictness};
-use super::record::{BoundPort, ExitRecord, FailedStep};
+use super::record::{ExitRecord, FailedStep, HostPort};
 use super::shim::LaunchResponse;
 use super::spawn::{Spawn, UserIds};
 use super::workspace::{Exit, Phase, Workspace};
@@ -36,11 +39,13 @@ pub(crate) struct ProcessController {
     executor: Arc<ExecutorState>,
     task: Arc<Task>,
     workspace: Workspace,
-    /// An error if the task cannot run here. Such a task may still need to be stopped and removed.
+    /// The launch parameters, or the reason why the task cannot run here. Such a task may still
+    /// need to be stopped and removed.
     plan: Result<Plan, TaskError>,
     /// The in-flight preparation, which yields warnings.
     preparation: Mutex<Option<InFlight<Vec<String>>>>,
     launch: Mutex<Option<InFlight<LaunchResponse>>>,
+    /// Set by `start`, so it stays unset for a task that was running before the agent restarted.
     started_at: OnceLock<Instant>,
     preparation_warnings: Mutex<Vec<String>>,
     /// Set when the process was stopped for failing its health check.
@@ -87,7 +92,7 @@ impl ProcessController {
         match response? {
             LaunchResponse::Started => Ok(()),
             LaunchResponse::AlreadyClaimed => match self.workspace.phase()? {
-                // For example, a shim spawned before the agent restarted.
+                // The other shim may have been spawned before the agent restarted.
                 Phase::NotStarted => Err(temporary("another shim is starting the task")),
                 _ => Err(TaskError::AlreadyStarted),
             },
@@ -161,8 +166,10 @@ impl ProcessController {
     ) -> Result<(), TaskError> {
         let mut tracker = HealthTracker::new(health);
         if initial == HealthState::Healthy {
+            // Replay the success that made the task healthy.
             tracker.observe(true, Duration::ZERO);
         }
+        // If the start time is unknown, the health check's start period counts as over.
         let started_at = self.started_at.get();
         let uptime = || started_at.map_or(Duration::MAX, Instant::elapsed);
         loop {
@@ -210,7 +217,7 @@ impl ProcessController {
         })
     }
 
-    fn ports(&self) -> Vec<BoundPort> {
+    fn ports(&self) -> Vec<HostPort> {
         match self.workspace.phase() {
             Ok(Phase::Running(shim, _) | Phase::Lost(shim)) => shim.ports,
             _ => Vec::new(),
@@ -342,7 +349,7 @@ impl Controller for ProcessController {
 
     async fn start(&self) -> Result<(), TaskError> {
         self.check_not_closed()?;
-        let launched = match self.workspace.phase()? {
+        let launch_result = match self.workspace.phase()? {
             Phase::NotStarted => {
                 wait_for_in_flight(&self.preparation).await;
                 if !is_prepared(&self.workspace, self.plan()?) {
@@ -353,8 +360,8 @@ impl Controller for ProcessController {
             Phase::Running(..) => Err(TaskError::AlreadyStarted),
             Phase::Exited(_) | Phase::Lost(_) => return Err(TaskError::AlreadyStarted),
         };
-        if !matches!(launched, Ok(()) | Err(TaskError::AlreadyStarted)) {
-            return launched;
+        if !matches!(launch_result, Ok(()) | Err(TaskError::AlreadyStarted)) {
+            return launch_result;
         }
         self.started_at.get_or_init(Instant::now);
         if let Some(health) = &self.plan()?.health {
@@ -364,7 +371,7 @@ impl Controller for ProcessController {
                 result = self.run_health_checks(health, HealthState::Starting) => result?,
             }
         }
-        launched
+        launch_result
     }
 
     async fn wait(&self) -> Result<(), TaskError> {

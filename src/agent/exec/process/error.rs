@@ -1,4 +1,4 @@
-//! Task errors that name this executor.
+//! Constructors for task errors whose text starts with `process executor:`.
 
 use std::fmt::Display;
 use std::io;
@@ -14,7 +14,8 @@ pub(super) fn temporary(reason: impl Display) -> TaskError {
     TaskError::Temporary(format!("process executor: {reason}"))
 }
 
-/// Returns a classifier of I/O errors. Resource exhaustion and interruptions are temporary.
+/// Returns a function that turns an I/O error during `action` into a task error. Resource
+/// exhaustion and interruptions are temporary, and all other errors are fatal.
 pub(super) fn io_error(action: &str) -> impl Fn(io::Error) -> TaskError {
     move |error| {
         let reason = format!("cannot {action}: {error}");

@@ -16,7 +16,7 @@ const DEFAULT_RETRIES: u32 = 3;
 /// A health check with defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HealthCheck {
-    /// Program and arguments.
+    /// Program and arguments. The name is Docker's.
     pub(crate) test: Vec<String>,
     pub(crate) interval: Duration,
     pub(crate) timeout: Duration,
@@ -92,12 +92,12 @@ impl<'a> HealthTracker<'a> {
         }
     }
 
-    /// Records the result of a check that began `age` after the task started.
-    pub(crate) fn observe(&mut self, success: bool, age: Duration) -> HealthState {
+    /// Records the result of a check. `uptime` is the task's uptime when the check began.
+    pub(crate) fn observe(&mut self, success: bool, uptime: Duration) -> HealthState {
         if success {
             self.failures = 0;
             self.state = HealthState::Healthy;
-        } else if self.state != HealthState::Starting || age >= self.check.start_period {
+        } else if self.state != HealthState::Starting || uptime >= self.check.start_period {
             self.failures += 1;
             if self.failures >= self.check.retries {
                 self.state = HealthState::Unhealthy;
@@ -111,9 +111,9 @@ impl<'a> HealthTracker<'a> {
         self.failures
     }
 
-    /// Returns the delay before the next check of a task that started `age` ago.
-    pub(crate) fn next_delay(&self, age: Duration) -> Duration {
-        if self.state == HealthState::Starting && age < self.check.start_period {
+    /// Returns the delay before the next check.
+    pub(crate) fn next_delay(&self, uptime: Duration) -> Duration {
+        if self.state == HealthState::Starting && uptime < self.check.start_period {
             self.check.start_interval
         } else {
             self.check.interval

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::error::{fatal, io_error, temporary};
 use super::plan::Plan;
-use super::record::{BoundPort, ProcessHandle};
+use super::record::{HostPort, ProcessHandle};
 use super::shim::{LaunchRequest, LaunchResponse, encode_request};
 use super::spawn::{DetachMode, Spawn, UserIds};
 use super::users::Users;
@@ -50,7 +50,7 @@ pub(crate) fn launch(
     };
     let request = encode_request(&request).map_err(fatal)?;
     spawn_shim(executor, &request).map_err(|error| match error.kind() {
-        // The shim may have started the task anyway. The retry will find out.
+        // The shim may have started the task anyway. The retry finds out from the shim's record.
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
             temporary(format!("no response from the shim: {error}"))
         }
@@ -100,7 +100,7 @@ pub(crate) fn environment(
     workspace: &Workspace,
     task: &Task,
     plan: &Plan,
-    ports: &[BoundPort],
+    ports: &[HostPort],
 ) -> Vec<(String, String)> {
     let path = std::env::var("PATH").unwrap_or_else(|_| DEFAULT_PATH.to_owned());
     let mut env = std::collections::BTreeMap::from([("PATH".to_owned(), path)]);
@@ -129,7 +129,7 @@ pub(crate) fn working_dir(workspace: &Workspace, plan: &Plan) -> PathBuf {
 }
 
 /// Chooses a free host port wherever the spec sets none. The task binds its ports itself.
-fn choose_ports(mut ports: Vec<BoundPort>) -> io::Result<Vec<BoundPort>> {
+fn choose_ports(mut ports: Vec<HostPort>) -> io::Result<Vec<HostPort>> {
     // The sockets stay open until the end, so that no port is chosen twice.
     let mut sockets: Vec<OwnedFd> = Vec::new();
     for port in ports.iter_mut().filter(|port| port.published == 0) {
@@ -160,7 +160,8 @@ pub(crate) fn resolve_user(plan: &Plan) -> Result<Option<UserIds>, TaskError> {
     let ids = users.ids(&user, &plan.groups).map_err(fatal)?;
     if agent_uid != 0 {
         let gid = rustix::process::getegid().as_raw();
-        // Without root, a task may name only the agent's own user and, as `user:group`, its group.
+        // Without root, the agent cannot switch IDs. The task may therefore name only the agent's
+        // own user and, if it uses the form `user:group`, the agent's own group.
         if ids.uid == agent_uid && (ids.gid == gid || !user.contains(':')) && plan.groups.is_empty()
         {
             return Ok(None);

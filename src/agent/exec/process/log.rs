@@ -29,7 +29,8 @@ use crate::storage::files;
 
 /// Maximum text per entry. Longer lines are split, with `partial` set on all but the last piece.
 const ENTRY_BYTES_MAX: usize = 16 << 10;
-/// Maximum sealed frame size: well above one pipe read plus its entry headers.
+/// Maximum sealed frame size. A frame holds what one 64 KiB read from the task's pipe returned,
+/// plus a header per line, so real frames stay well below this.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// A cursor ends a batch once it has read this many bytes.
 const BATCH_BYTES: u64 = 64 << 10;
@@ -222,13 +223,13 @@ impl FileCursor {
             && let Some(sealed) = next_frame(&mut file)?
         {
             let aad = frame_aad(self.file_number, self.frame_index);
-            let opened = self.sealer.open(&[&aad], 0, &sealed);
-            let mut body = &opened.map_err(io::Error::other)?.body[..];
+            let plaintext = self.sealer.open(&[&aad], 0, &sealed);
+            let mut body = &plaintext.map_err(io::Error::other)?.body[..];
             while !body.is_empty() {
                 entries.push(take_entry(&mut body).ok_or_else(|| corrupt("truncated entry"))?);
             }
             self.frame_index += 1;
-            self.offset += 4 + sealed.len() as u64;
+            self.offset += (size_of::<u32>() + sealed.len()) as u64;
         }
         // The entries of a frame share one time. Make the times unique, because clients resume by
         // timestamp.
@@ -242,8 +243,8 @@ impl FileCursor {
 
 impl LogCursor for FileCursor {
     fn read(&mut self) -> io::Result<Vec<LogEntry>> {
-        // List the files before reading. A file with a listed successor is complete, so moving on
-        // to that successor skips no entries.
+        // List the files before reading. The writer has finished every listed file but the last,
+        // so moving from the end of one to the next skips no entries.
         let mut numbers = files::if_exists(file_numbers(&self.dir))?.unwrap_or_default();
         numbers.retain(|file_number| *file_number >= self.file_number);
         for file_number in numbers {
@@ -387,6 +388,7 @@ mod tests {
     fn cursor_follows_the_writer_across_rotations() {
         let dir = tempfile::tempdir().unwrap();
         let config = LogConfig {
+            // Small enough to rotate every few lines.
             file_bytes_max: 300,
             ..config(dir.path())
         };

@@ -92,7 +92,8 @@ pub struct ProcessConfig {
     pub hostname: Option<String>,
     /// `<state directory>/worker`.
     pub worker_dir: PathBuf,
-    /// A tmpfs directory for task files. Default when running as root: `/run/swarmd`, if a tmpfs.
+    /// A tmpfs directory for task files. If unset, an agent that runs as root uses `/run/swarmd`,
+    /// provided that `/run` is a tmpfs. Otherwise task files go to disk and secrets are rejected.
     pub task_tmpfs: Option<PathBuf>,
     pub generic_resources: Vec<GenericResource>,
     pub strictness: Strictness,
@@ -114,7 +115,7 @@ impl ProcessConfig {
     }
 }
 
-/// The state shared by all controllers.
+/// The state shared by the controllers of all tasks.
 pub(crate) struct ExecutorState {
     config: ProcessConfig,
     roots: RootDirs,
@@ -229,8 +230,8 @@ impl Executor for ProcessExecutor {
         let node = describe(&self.shared.config)
             .map_err(|error| TaskError::Temporary(error.to_string()))?;
         let plan = plan::plan(&task, &node, self.shared.config.strictness);
-        // A rejected task still gets a controller if it has a control directory: an agent with
-        // another configuration may have started it, and it must be stopped and removed.
+        // A task that cannot run here still gets a controller if the disk has records of it. An
+        // agent with another configuration may have started it, and it must be stopped and removed.
         if let Err(error) = &plan
             && !workspace.control.0.exists()
         {
@@ -252,7 +253,7 @@ impl Executor for ProcessExecutor {
                 continue;
             }
             tracing::warn!(task = %workspace.id, "removing unassigned task");
-            // In the background, so that other tasks are not delayed.
+            // Stopping can take the task's whole grace period, which must not delay other tasks.
             tokio::spawn(remove_unassigned(workspace));
         }
     }
@@ -260,11 +261,11 @@ impl Executor for ProcessExecutor {
 
 async fn remove_unassigned(workspace: workspace::Workspace) {
     let task = workspace.id.clone();
-    let removed = match workspace.stop(rustix::process::Signal::TERM).await {
+    let result = match workspace.stop(rustix::process::Signal::TERM).await {
         Ok(_) => blocking(move || workspace.delete()).await,
         Err(error) => Err(error),
     };
-    if let Err(error) = removed {
+    if let Err(error) = result {
         tracing::warn!(
             %task, %error,
             "failed to remove unassigned task; will retry on the next complete assignment set"

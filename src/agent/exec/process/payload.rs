@@ -115,7 +115,7 @@ fn expand(
     plan: &Plan,
     dependencies: &TaskDependencies,
 ) -> Result<(String, bool), String> {
-    // Docker expands payloads without the node description.
+    // Docker leaves these fields empty when it expands a secret or config.
     let context = Context {
         node_hostname: String::new(),
         node_os: String::new(),
@@ -139,6 +139,7 @@ fn expand(
     }
 }
 
+/// A call of a template function that returned an error.
 struct FailedCall {
     function: String,
     argument: String,
@@ -173,7 +174,7 @@ struct PayloadFunctions<'a> {
 }
 
 impl PayloadFunctions<'_> {
-    /// Returns the unexpanded data of the task's secret or config with this target name.
+    /// Returns the unexpanded data of the secret or config that the task mounts as `target`.
     fn target_data(&self, kind: Kind, target: &str) -> Result<String, String> {
         let (_, file) = files(self.plan)
             .find(|(file_kind, file)| *file_kind == kind && file.target == target)
@@ -255,6 +256,7 @@ mod tests {
     /// Expands a config in a task that also has the secrets `word` and `bytes` (not UTF-8) and the
     /// config `raw`. An empty `driver` turns templating off.
     fn expand_config(template: &str, driver: &str) -> Result<Payload, TaskError> {
+        // Columns: ID, target, data and, for configs, the template driver.
         let secrets = [
             ("s", "word", &b"{{not expanded}}"[..]),
             ("b", "bytes", b"\xff"),
@@ -344,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn template_functions() {
+    fn templates_expand_and_reading_a_secret_makes_a_config_sensitive() {
         for (template, text, sensitive) in [
             ("plain", "plain", false),
             ("{{.Task.Name}} {{.Task.Slot}}", "web.1.t 1", false),
@@ -365,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn template_errors() {
+    fn template_errors_use_dockers_wording() {
         let error =
             |template: &str, driver: &str| expand_config(template, driver).unwrap_err().to_string();
         assert_eq!(error("x", "jinja"), "unrecognized template type");

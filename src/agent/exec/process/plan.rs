@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::cgroup::Limits;
 use super::error::fatal;
 use super::health::HealthCheck;
-use super::record::BoundPort;
+use super::record::HostPort;
 use super::spawn::ResourceLimit;
 use crate::agent::exec::TaskError;
 use crate::api::template::{self, Context, Expander};
@@ -27,7 +27,7 @@ pub(super) const HOST_IMAGE: &str = "host";
 /// Default time between the stop signal and `SIGKILL`.
 const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 
-/// The handling of features that the executor cannot provide.
+/// The handling of features that the executor cannot provide. `swarmd` uses the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Strictness {
     /// Reject a task whose limits cannot be enforced, instead of warning.
@@ -56,6 +56,7 @@ pub(crate) struct Plan {
     pub(crate) argv: Vec<String>,
     /// The spec's expanded environment, without the variables that the executor adds.
     pub(crate) env: Vec<(String, String)>,
+    /// The working directory, if the spec sets one.
     pub(crate) dir: Option<PathBuf>,
     /// The spec's environment as written, for templates in secrets and configs.
     pub(crate) unexpanded_env: Vec<String>,
@@ -70,8 +71,10 @@ pub(crate) struct Plan {
     pub(crate) health: Option<HealthCheck>,
     pub(crate) secrets: Vec<FilePlan>,
     pub(crate) configs: Vec<FilePlan>,
-    pub(crate) ports: Vec<BoundPort>,
+    pub(crate) ports: Vec<HostPort>,
+    /// Warnings about options that are ignored.
     pub(crate) warnings: Vec<String>,
+    /// The values that templates can refer to.
     pub(crate) context: Context,
 }
 
@@ -142,6 +145,7 @@ fn template_context(task: &Task, node: &NodeDescription) -> Context {
         node_architecture: platform.architecture,
         task_id: task.id.clone(),
         task_name: naming::task_name(task),
+        // A task of a global service has no slot. Docker uses the node ID in its place.
         task_slot: match task.slot {
             0 => task.node_id.clone(),
             slot => slot.to_string(),
@@ -204,8 +208,8 @@ fn check_ignored_options(
     use crate::api::types::mount::Type;
     let mut warnings = Vec::new();
     for mount in &container.mounts {
-        let tmpfs = mount.r#type == Type::Tmpfs as i32;
-        if !(tmpfs && strictness.lenient_mounts) {
+        let is_tmpfs = mount.r#type == Type::Tmpfs as i32;
+        if !(is_tmpfs && strictness.lenient_mounts) {
             return Err(fatal("mounts are not supported"));
         }
         warnings.push("a tmpfs mount is ignored".to_owned());
@@ -294,7 +298,7 @@ fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskErr
     files.collect()
 }
 
-/// Plans the config files, skipping configs with a runtime target.
+/// Plans the config files. Skips configs that are meant for the container runtime, not for a file.
 fn config_files(references: &[ConfigReference]) -> Result<Vec<FilePlan>, TaskError> {
     references
         .iter()
@@ -343,7 +347,8 @@ fn relative_path(target: &str) -> Result<PathBuf, TaskError> {
     Ok(path)
 }
 
-fn ports(task: &Task) -> Result<Vec<BoundPort>, TaskError> {
+/// Returns the task's published ports: the allocated ones, or else those in its spec.
+fn ports(task: &Task) -> Result<Vec<HostPort>, TaskError> {
     let ports = match task.endpoint().ports.as_slice() {
         [] => task.endpoint().spec().ports.as_slice(),
         allocated => allocated,
@@ -356,7 +361,7 @@ fn ports(task: &Task) -> Result<Vec<BoundPort>, TaskError> {
                     "ports published in ingress mode are not supported; use mode=host",
                 ));
             }
-            Ok(BoundPort {
+            Ok(HostPort {
                 target: port.target_port,
                 published: port.published_port,
                 protocol: port.protocol,
@@ -589,7 +594,7 @@ mod tests {
             });
             plan(&task, &node(), Strictness::default())
         };
-        let port = BoundPort {
+        let port = HostPort {
             target: 80,
             published: 8080,
             protocol: Protocol::Tcp as i32,

@@ -5,12 +5,12 @@
 //! | File | Writer | Meaning |
 //! |---|---|---|
 //! | `lock` | shim, held for its lifetime | at most one shim per task |
-//! | `shim.json` | shim, before and after starting the process | a `ProcessId` for each |
+//! | `shim.json` | shim, before and after starting the task | the shim's and the task's process |
 //! | `exit.json` | shim, once | exit status |
 //! | `void` | agent | the task must never be started |
 //!
-//! None contains user data. `exit.json` is preallocated as `exit.json.new` before the start, then
-//! overwritten and renamed, so a full disk cannot lose an exit code.
+//! None of them contains user data. `exit.json` is preallocated as `exit.json.new` before the task
+//! starts, then overwritten and renamed, so a full disk cannot lose an exit code.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
@@ -55,7 +55,7 @@ impl ProcessId {
     pub(crate) fn open(&self) -> io::Result<Option<ProcessHandle>> {
         match self.try_open() {
             Err(error) if is_resource_exhaustion(&error) => Err(error),
-            found => Ok(found.ok()),
+            result => Ok(result.ok()),
         }
     }
 
@@ -63,10 +63,11 @@ impl ProcessId {
         let exited = || io::Error::from(io::ErrorKind::NotFound);
         let pid = Pid::from_raw(self.pid).ok_or_else(exited)?;
         let descriptor = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
-        // Compare after opening, when the pidfd can no longer refer to another process.
+        // Check the identity after opening the pidfd. If it were checked first, the PID could be
+        // reused in between.
         let stat = Stat::read(self.pid)?;
-        let same = stat.start == self.start && boot_id()? == self.boot;
-        if same && stat.alive {
+        let is_same_process = stat.start == self.start && boot_id()? == self.boot;
+        if is_same_process && stat.alive {
             Ok(ProcessHandle(descriptor))
         } else {
             Err(exited())
@@ -146,11 +147,12 @@ fn boot_id() -> io::Result<String> {
 
 /// A host port of a task. The task's process binds it, not the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BoundPort {
+pub(crate) struct HostPort {
+    /// The target port in the spec. The task finds its host port in `SWARM_PORT_<target>`.
     pub(crate) target: u32,
-    /// In a plan, 0 selects a free port.
+    /// The port on the host. Before the launch, 0 means that a free port is to be chosen.
     pub(crate) published: u32,
-    /// The protobuf enum value.
+    /// A `port_config::Protocol` value.
     pub(crate) protocol: i32,
 }
 
@@ -160,7 +162,7 @@ pub(crate) struct ShimRecord {
     pub(crate) shim: ProcessId,
     /// The task's main process, once it is started.
     pub(crate) program: Option<ProcessId>,
-    pub(crate) ports: Vec<BoundPort>,
+    pub(crate) ports: Vec<HostPort>,
 }
 
 impl ShimRecord {
@@ -193,8 +195,11 @@ impl ShimRecord {
 /// The step at which a start failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FailedStep {
+    /// Opening the task's log.
     Log,
+    /// Joining the task's cgroups.
     Cgroup,
+    /// Executing the task's program.
     Program,
 }
 

@@ -5,13 +5,13 @@
 //! be upgraded without affecting the task or losing an exit code.
 //!
 //! - A task is started at most once, however many shims are launched for it.
-//! - The task's main process dies if the shim is killed. When that process exits, the shim kills
-//!   its descendants.
+//! - The task's main process dies if the shim is killed. When the main process exits, the shim
+//!   kills all processes that descend from it.
 //! - Writing the exit record is retried until it succeeds or the task is removed.
 //!
 //! The agent sends the launch request once, over a private socket on stdin. Afterwards it uses
 //! signals (`SIGTERM` to stop gracefully, `SIGUSR1` to kill) and the files in the task's control
-//! directory.
+//! directory (see `record`).
 
 use std::fs::File;
 use std::io::{self, Read, Write as _};
@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::cgroup;
 use super::log::{LogConfig, LogWriter};
 use super::record::{
-    BoundPort, ControlDir, ExitRecord, FailedStep, ProcessHandle, ProcessId, ShimRecord,
+    ControlDir, ExitRecord, FailedStep, HostPort, ProcessHandle, ProcessId, ShimRecord,
 };
 use super::spawn::{DetachMode, ResourceLimit, Spawn, UserIds};
 use crate::api::types::LogStream;
@@ -65,6 +65,7 @@ pub(crate) struct LaunchRequest {
     pub(crate) env: Vec<(String, String)>,
     /// The working directory.
     pub(crate) dir: PathBuf,
+    /// `None` keeps the shim's user and groups.
     pub(crate) ids: Option<UserIds>,
     pub(crate) limits: Vec<ResourceLimit>,
     /// Directories of the cgroups to join.
@@ -72,7 +73,7 @@ pub(crate) struct LaunchRequest {
     pub(crate) stop_signal: i32,
     /// Time between `stop_signal` and `SIGKILL`.
     pub(crate) grace: Duration,
-    pub(crate) ports: Vec<BoundPort>,
+    pub(crate) ports: Vec<HostPort>,
     pub(crate) log_key: Vec<u8>,
 }
 
@@ -170,6 +171,7 @@ struct Shim {
     child: Child,
     /// The PID of `child`, which is also the ID of the task's process group.
     program: Pid,
+    /// Disconnects once all output has been logged.
     output_done: mpsc::Receiver<()>,
     cgroups: Vec<PathBuf>,
     stop_signal: Signal,
@@ -204,7 +206,7 @@ fn setup_error(action: &str) -> impl Fn(io::Error) -> LaunchResponse {
 }
 
 impl Shim {
-    /// Claims the task and starts its process.
+    /// Claims the task, by taking its lock and writing the shim record, and starts its process.
     fn start(request: LaunchRequest) -> Result<Shim, LaunchResponse> {
         let signals = Signals::listen().map_err(setup_error("listen for signals"))?;
         let control = ControlDir(request.control.clone());
@@ -233,7 +235,7 @@ impl Shim {
             .map_err(setup_error("write the shim record"))?;
         // The task now counts as started, so an exit record must be written.
         let (child, output_done) = match start_program(&request) {
-            Ok(started) => started,
+            Ok(program) => program,
             Err((step, error)) => {
                 let errno = error.raw_os_error().unwrap_or(libc::EIO);
                 record_exit(&control, &ExitRecord::not_started(step, errno));
@@ -260,7 +262,7 @@ impl Shim {
     async fn supervise(mut self) -> io::Result<()> {
         let exited = ProcessHandle::of_child(&self.child)?.exited();
         tokio::pin!(exited);
-        let mut kill_at: Option<Instant> = None;
+        let mut kill_deadline: Option<Instant> = None;
         loop {
             tokio::select! {
                 biased;
@@ -269,15 +271,16 @@ impl Shim {
                 _ = self.signals.kill.recv() => self.signal(Signal::KILL),
                 _ = self.signals.stop.recv() => {
                     self.signal(self.stop_signal);
-                    kill_at.get_or_insert(Instant::now() + self.grace);
+                    kill_deadline.get_or_insert(Instant::now() + self.grace);
                 }
-                () = crate::runtime::sleep_until(kill_at) => {
+                () = crate::runtime::sleep_until(kill_deadline) => {
                     self.signal(Signal::KILL);
-                    kill_at = None;
+                    kill_deadline = None;
                 }
             }
         }
-        // Kill the rest of the process group first: after reaping, its ID could be reused.
+        // Kill the rest of the process group before reaping the main process. Once that is reaped,
+        // its PID, which is also the group's ID, could be reused.
         self.signal(Signal::KILL);
         let status = self.child.wait()?;
         self.kill_descendants();
@@ -334,9 +337,9 @@ fn children() -> Vec<Pid> {
 }
 
 /// A process, and a channel that disconnects once all of its output has been logged.
-type Started = (Child, mpsc::Receiver<()>);
+type RunningProgram = (Child, mpsc::Receiver<()>);
 
-fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Error)> {
+fn start_program(request: &LaunchRequest) -> Result<RunningProgram, (FailedStep, io::Error)> {
     let log = open_log(request).map_err(|error| (FailedStep::Log, error))?;
     let cgroups = request
         .cgroups

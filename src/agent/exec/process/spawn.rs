@@ -120,7 +120,7 @@ pub struct Spawn {
     pub limits: Vec<ResourceLimit>,
     /// `cgroup.procs` files, open for writing, of the control groups to join.
     pub cgroups: Vec<OwnedFd>,
-    /// Kill the child when the thread that started it ends.
+    /// Whether the child is killed when the thread that started it ends.
     pub die_with_parent: bool,
 }
 
@@ -268,6 +268,7 @@ fn close_on_exec_above_stdio() -> io::Result<()> {
     }
     // Kernels before 5.11 lack `CLOSE_RANGE_CLOEXEC`.
     let limit = rustix::process::getrlimit(Resource::Nofile).current;
+    // If the limit is unset or huge, stop at the kernel's default maximum (`fs.nr_open`).
     let fd_limit = libc::c_int::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(1 << 20);
     for descriptor in 3..fd_limit {
         // SAFETY: the call takes no pointers. Unused descriptors fail harmlessly with EBADF.

@@ -28,14 +28,15 @@ impl Users {
             Some((user, group)) => (user, Some(group)),
             None => (user, None),
         };
-        let entry = entries(&self.passwd)
-            .find(|fields| fields.len() >= 4 && (fields[0] == user || fields[2] == user));
         let number = |text: &str| text.parse::<u32>().ok();
-        let (uid, primary_gid, name) = match &entry {
-            Some(fields) => (number(fields[2]), number(fields[3]), fields[0]),
-            // A numeric user need not be listed. As in Docker, its group defaults to root.
-            None => (number(user), Some(0), ""),
-        };
+        let entry = entries(&self.passwd).find_map(|fields| match fields[..] {
+            [name, _, uid, gid, ..] if name == user || uid == user => {
+                Some((number(uid), number(gid), name))
+            }
+            _ => None,
+        });
+        // A numeric user need not be listed. As in Docker, its group defaults to root.
+        let (uid, primary_gid, name) = entry.unwrap_or((number(user), Some(0), ""));
         let uid = uid.ok_or_else(|| format!("unknown user {user}"))?;
         let gid = match group {
             Some(group) => self.gid(group)?,
@@ -62,6 +63,7 @@ impl Users {
         })
     }
 
+    /// Resolves a group name or number.
     fn gid(&self, group: &str) -> Result<u32, String> {
         entries(&self.group)
             .find(|fields| fields.len() >= 3 && fields[0] == group)
@@ -70,6 +72,7 @@ impl Users {
             .ok_or_else(|| format!("unknown group {group}"))
     }
 
+    /// Returns the IDs of the groups that list `user` as a member.
     fn groups_of(&self, user: &str) -> Vec<u32> {
         entries(&self.group)
             .filter(|fields| fields.len() >= 4 && fields[3].split(',').any(|member| member == user))
@@ -112,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_numbers() {
+    fn users_and_groups_resolve_by_name_or_number() {
         let users = users();
         assert_eq!(users.ids("web", &[]), Ok(ids(33, 34, &[4, 34])));
         assert_eq!(users.ids("33", &[]), Ok(ids(33, 34, &[4, 34])));

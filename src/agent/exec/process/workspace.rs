@@ -20,6 +20,7 @@ use crate::storage::files;
 const SHIM_START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum polls of such a shim: 10 s in total.
 const SHIM_START_POLLS_MAX: u32 = 500;
+const TASK_ID_BYTES_MAX: usize = 128;
 
 /// The parent directories of all tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +36,7 @@ pub(crate) struct RootDirs {
 /// The directories of one task.
 #[derive(Debug, Clone)]
 pub(crate) struct Workspace {
+    /// The task ID.
     pub(crate) id: String,
     pub(crate) control: ControlDir,
     /// The default working directory, which holds the secrets and configs.
@@ -45,6 +47,7 @@ pub(crate) struct Workspace {
 #[derive(Debug)]
 pub(crate) enum Phase {
     NotStarted,
+    /// The handle refers to the shim, not to the task's process.
     Running(ShimRecord, ProcessHandle),
     Exited(ExitRecord),
     /// The shim was killed, so the exit status is unknown.
@@ -56,6 +59,7 @@ pub(crate) enum Phase {
 pub(crate) enum Exit {
     NeverStarted,
     Recorded(ExitRecord),
+    /// The shim was killed, so the exit status is unknown.
     Lost,
 }
 
@@ -64,7 +68,7 @@ impl RootDirs {
     pub(crate) fn workspace(&self, id: &str) -> Option<Workspace> {
         let is_safe = !id.is_empty()
             && !id.starts_with('.')
-            && id.len() <= 128
+            && id.len() <= TASK_ID_BYTES_MAX
             && id
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
@@ -111,7 +115,8 @@ impl Workspace {
         }
     }
 
-    /// Waits for the process to exit, if it has started. If the shim was killed, kills its orphans.
+    /// Waits for the process to exit, if it has started. If the shim was killed, also kills the
+    /// task's remaining processes.
     pub(crate) async fn exited(&self) -> Result<Exit, TaskError> {
         loop {
             match self.phase()? {
@@ -223,8 +228,7 @@ mod tests {
             roots.workspace("abc123").unwrap().dir,
             Path::new("/t/abc123")
         );
-        // One byte over the length limit.
-        let long = "x".repeat(129);
+        let long = "x".repeat(TASK_ID_BYTES_MAX + 1);
         for id in ["", "..", ".", "a/b", "../x", "a\0b", long.as_str()] {
             assert!(roots.workspace(id).is_none(), "{id:?}");
         }
@@ -288,10 +292,10 @@ mod tests {
             maximum: limit.maximum,
         };
         setrlimit(Resource::Nofile, no_fds).unwrap();
-        let (phase, found) = (workspace.phase(), shim.open());
+        let (phase, handle) = (workspace.phase(), shim.open());
         setrlimit(Resource::Nofile, limit).unwrap();
         assert!(matches!(phase, Err(TaskError::Temporary(_))), "{phase:?}");
-        assert!(found.is_err(), "{found:?}");
+        assert!(handle.is_err(), "{handle:?}");
         assert!(matches!(workspace.phase(), Ok(Phase::Running(..))));
     }
 }

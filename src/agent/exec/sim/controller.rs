@@ -12,7 +12,7 @@ pub(crate) struct SimController {
     task_id: String,
     timeline: Timeline,
     /// The time of the first `wait`. Not persisted, so an agent restart resets the run time.
-    started: OnceLock<Instant>,
+    running_since: OnceLock<Instant>,
 }
 
 impl SimController {
@@ -20,12 +20,12 @@ impl SimController {
         SimController {
             task_id: task_id.to_owned(),
             timeline: plan.timeline(task_id),
-            started: OnceLock::new(),
+            running_since: OnceLock::new(),
         }
     }
 }
 
-/// Returns the result of a completed stage.
+/// Returns the result of preparing or starting a task. `action` names the step in the error.
 pub(crate) fn stage_result(stage: Stage, action: &str) -> Result<(), TaskError> {
     if stage.fails {
         Err(TaskError::fatal(format!("simulated failure to {action}")))
@@ -67,9 +67,9 @@ impl Controller for SimController {
     }
 
     async fn wait(&self) -> Result<(), TaskError> {
-        let started = *self.started.get_or_init(Instant::now);
+        let running_since = *self.running_since.get_or_init(Instant::now);
         match self.timeline.run {
-            Some(run) => tokio::time::sleep_until(started + run).await,
+            Some(run) => tokio::time::sleep_until(running_since + run).await,
             None => std::future::pending().await,
         }
         exit_result(self.timeline.exit)

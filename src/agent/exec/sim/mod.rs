@@ -25,7 +25,7 @@ use plan::PlanError;
 
 /// Prefix of the container labels that override a task's plan.
 const LABEL_PREFIX: &str = "sim.";
-/// Engine label that a load test increments to force a new session.
+/// The engine label whose value [`SimExecutor::change_description`] increments.
 const RECONNECTS_LABEL: &str = "sim.round";
 /// Advertised plugins, chosen so that any service can be scheduled.
 const PLUGINS: &[(&str, &str)] = &[

@@ -75,6 +75,7 @@ impl DurationDistribution {
             DurationDistribution::Fixed(time) => time,
             DurationDistribution::Uniform(from, to) => rng.random_range(from..=to),
             DurationDistribution::Exponential(mean) => {
+                // Inverse transform sampling: `-ln(u)` is exponential with mean 1 for uniform `u`.
                 let factor = -rng.random_range(f64::MIN_POSITIVE..1.0).ln();
                 Duration::try_from_secs_f64(mean.as_secs_f64() * factor).unwrap_or(DURATION_MAX)
             }
@@ -84,6 +85,7 @@ impl DurationDistribution {
 }
 
 /// The behavior of simulated tasks. By default they start instantly and run until stopped.
+/// `prepare`, `start` and `stop` are the durations of those steps.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     pub prepare: DurationDistribution,
@@ -176,7 +178,9 @@ pub(crate) struct Timeline {
     pub(crate) start: Stage,
     /// Time until the task exits by itself, or `None` if it runs until stopped.
     pub(crate) run: Option<Duration>,
+    /// Exit code at the end of `run`.
     pub(crate) exit: i32,
+    /// The time that a shutdown takes.
     pub(crate) stop: Duration,
 }
 

@@ -103,9 +103,9 @@ async fn subdirectories_are_traversable_under_strict_umask() {
     let controller = host.controller(task).await;
     // The umask of `swarmd`.
     let umask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let prepared = controller.prepare().await;
+    let result = controller.prepare().await;
     rustix::process::umask(umask);
-    prepared.unwrap();
+    result.unwrap();
     for dir in ["secrets", "secrets/db", "configs", "configs/etc"] {
         let metadata = std::fs::metadata(host.task_dir().join(dir)).unwrap();
         assert_eq!(metadata.permissions().mode() & 0o777, 0o755, "{dir}");
@@ -113,7 +113,8 @@ async fn subdirectories_are_traversable_under_strict_umask() {
     controller.remove().await.unwrap();
 }
 
-/// Only meaningful for non-root users, since root can overwrite read-only files.
+/// The second preparation must replace the read-only files of the first. This proves nothing when
+/// run as root, which can overwrite them anyway.
 #[tokio::test]
 async fn prepare_is_idempotent() {
     let host = Host::new();
@@ -180,8 +181,8 @@ async fn no_user_data_is_stored_in_plaintext() {
         let content = std::fs::read(&path).unwrap();
         // "web" is the service name and "hunter2" the secret.
         for word in ["canary", "web", "hunter2"] {
-            let found = content.windows(word.len()).any(|w| w == word.as_bytes());
-            assert!(!found, "{word} in {}", path.display());
+            let contains_word = content.windows(word.len()).any(|w| w == word.as_bytes());
+            assert!(!contains_word, "{word} in {}", path.display());
         }
     }
     assert!(file_count >= 3, "expected lock, shim.json and log");

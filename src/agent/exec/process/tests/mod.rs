@@ -1,4 +1,5 @@
-//! Tests with real processes and shims. The test binary acts as the shim through [`shim_entry`].
+//! Tests with real processes and shims (per-task supervisor processes). The test binary acts as the
+//! shim through [`shim_entry`].
 
 mod files;
 
@@ -101,10 +102,10 @@ impl Host {
 }
 
 /// Polls until the condition holds.
-async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while !condition() {
-        assert!(std::time::Instant::now() < deadline, "{what}");
+        assert!(std::time::Instant::now() < deadline, "{description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -150,7 +151,7 @@ async fn run(controller: &dyn Controller) -> Result<(), TaskError> {
 }
 
 #[tokio::test]
-async fn exit_codes_and_output() {
+async fn exit_code_and_output_are_recorded() {
     let host = Host::new();
     let controller = host
         .controller(task(shell("echo out; echo err >&2; exit 3")))
@@ -331,6 +332,7 @@ async fn start_in_progress_is_temporary_error() {
 
 #[tokio::test]
 async fn cancelled_start_is_stopped_reliably() {
+    // The timeouts cancel the start at different points of its progress.
     for timeout_us in [0, 100, 1000, 5000, 20_000] {
         let host = Host::new();
         let controller = host.controller(task(shell("exec sleep 300"))).await;
@@ -361,6 +363,7 @@ async fn cancelled_prepare_leaves_no_files() {
         let timeout = Duration::from_micros(timeout_us);
         let _ = tokio::time::timeout(timeout, controller.prepare()).await;
         controller.remove().await.unwrap();
+        // Give a preparation that is wrongly still running the time to create files.
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!host.control_dir().exists() && !host.task_dir().exists());
     }
@@ -527,6 +530,7 @@ async fn limits_are_applied() {
     }];
     let is_root = rustix::process::geteuid().is_root();
     if is_root {
+        // The user `nobody`.
         spec.user = "65534:65534".to_owned();
     }
     // Cgroups are host-wide, so the task ID must be unique.
