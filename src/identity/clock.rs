@@ -58,7 +58,8 @@ mod tests {
     pub(super) struct Source {
         /// The offset from the system time, shared by clones.
         offset_secs: Arc<AtomicI64>,
-        /// A fixed time and its instant on tokio's clock, which then replaces the system's.
+        /// If set, the clock follows tokio's instead of the system's. Holds its starting time, both
+        /// as wall-clock time and on tokio's clock.
         virtual_start: Option<(SystemTime, tokio::time::Instant)>,
     }
 
@@ -86,8 +87,8 @@ mod tests {
 
         /// Returns the current time, or 1970-01-01 if the offset overflows.
         pub fn now(&self) -> SystemTime {
-            if let Some((base, started)) = self.source.virtual_start {
-                return base + started.elapsed();
+            if let Some((base, started_at)) = self.source.virtual_start {
+                return base + started_at.elapsed();
             }
             let offset = self.source.offset_secs.load(Ordering::Relaxed);
             let distance = Duration::from_secs(offset.unsigned_abs());

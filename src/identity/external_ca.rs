@@ -33,6 +33,7 @@ use crate::identity::tls::{SecurityConfig, TlsError};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size. Real responses are a few KiB.
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
+/// Maximum length of the part of a response that an error quotes.
 const EXCERPT_CHARS_MAX: usize = 300;
 const DEFAULT_PORT: u16 = 443;
 /// The CFSSL profile for CA certificates.
@@ -78,7 +79,8 @@ pub enum ExternalErrorKind {
 }
 
 impl ExternalErrorKind {
-    /// Returns whether a retry may succeed. True unless the CA sent valid JSON with status 200.
+    /// Returns whether a retry may succeed. A failure is permanent only if the CA processed the
+    /// request, that is, responded with status 200 and valid JSON.
     pub fn is_retryable(&self) -> bool {
         use ExternalErrorKind::{Failed, InvalidCertificateType, InvalidResultType, Rejected};
         !matches!(
@@ -313,6 +315,7 @@ fn subject_json(root: &Certificate) -> Value {
         ("O", "2.5.4.10"),
         ("OU", "2.5.4.11"),
     ];
+    // An entry of `names` holds one value per attribute, so the nth value goes into the nth entry.
     let mut names: Vec<serde_json::Map<String, Value>> = Vec::new();
     if let Ok((_, parsed)) = X509Certificate::from_der(&root.der) {
         for (attribute_name, oid) in ATTRIBUTES {
@@ -449,7 +452,7 @@ mod tests {
         }
     }
 
-    // An unresponsive server costs one timeout.
+    // An unresponsive server delays the request by one timeout.
     #[tokio::test]
     async fn fails_over_to_next_url() {
         let fixture = Fixture::new().await;

@@ -11,7 +11,7 @@
 //! - [`pki`]: PEM, private keys, certificate issuance and verification, cross-signing.
 //! - [`keys`]: the node key file, the raft data key, the unlock key and the CA key passphrase.
 //! - [`tls`]: replaceable credentials, rustls configuration and dialing.
-//! - [`external_ca`]: the CFSSL client.
+//! - [`external_ca`]: the client for external CAs.
 //! - [`auth`]: per-RPC authorization, forwarded callers and the audit log.
 //! - [`enroll`]: creating or joining a cluster, and certificate renewal.
 //!

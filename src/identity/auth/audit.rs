@@ -22,6 +22,7 @@ const LINES_MAX: u32 = 200;
 /// Maximum number of tracked (caller, method) pairs.
 const CALLERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
+/// The logger of denied RPCs.
 pub struct Audit {
     hasher: RandomState,
     state: Mutex<AuditState>,
@@ -70,6 +71,7 @@ impl Audit {
 
 struct CallerState {
     suppress_until: Instant,
+    /// Denials that were not logged since the last line.
     suppressed: u64,
 }
 

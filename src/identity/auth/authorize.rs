@@ -9,6 +9,9 @@
 //! A manager may forward another node's request and describe the original caller in metadata. Only
 //! managers are trusted to do so. Removed nodes are denied whether they call directly or through a
 //! manager.
+//!
+//! A certificate's subject names the node: the common name (CN) is the node ID, the organization
+//! (O) is the cluster ID, and an organizational unit (OU) is the role.
 
 use std::future::{Ready, ready};
 use std::net::SocketAddr;
@@ -95,8 +98,8 @@ impl Authorizer {
         epoch::check(headers, self.epoch)?;
         let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
         match self.identify(method, connection, headers) {
-            // Open methods treat a caller that fails authentication as anonymous, unless a retry
-            // may succeed.
+            // Open methods treat a caller that fails authentication as anonymous. `UNAVAILABLE`
+            // means that the removal check could not run, so the caller should retry instead.
             Err(status) if method.insecure && status.code() != Code::Unavailable => {
                 Ok(self.anonymous(connection, headers))
             }
@@ -111,8 +114,12 @@ impl Authorizer {
         connection: &Connection,
         headers: &HeaderMap,
     ) -> Result<Caller, Status> {
-        const ANY: &[Role] = &[Role::Worker, Role::Manager];
-        let roles = if method.insecure { ANY } else { method.roles };
+        const ANY_ROLE: &[Role] = &[Role::Worker, Role::Manager];
+        let roles = if method.insecure {
+            ANY_ROLE
+        } else {
+            method.roles
+        };
         match forwarded::read(headers) {
             Some(origin) => self.check_forwarded(origin, roles, connection),
             None => self
@@ -121,6 +128,7 @@ impl Authorizer {
         }
     }
 
+    /// Checks that the peer is a manager, and that the original caller has one of `roles`.
     fn check_forwarded(
         &self,
         origin: Forwarded,
@@ -158,6 +166,7 @@ impl Authorizer {
         })
     }
 
+    /// Checks that the peer's certificate has one of `roles` and belongs to a node of this cluster.
     fn check_direct(&self, roles: &[Role], connection: &Connection) -> Result<Caller, Status> {
         if !connection.has_certificate() {
             return Err(Status::permission_denied(

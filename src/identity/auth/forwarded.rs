@@ -2,8 +2,8 @@
 //!
 //! The receiver parses it with [`read`] and must check that the direct caller is a manager. The
 //! sender calls [`set_origin`], which overwrites client-supplied values with the verified identity.
-//! Anonymous callers get blank values; with no metadata at all, their calls would appear to come
-//! from the forwarding manager.
+//! For an anonymous caller it sets blank values. It must not omit the metadata, because the call
+//! would then appear to come from the forwarding manager itself.
 
 use std::net::SocketAddr;
 
@@ -18,6 +18,7 @@ const CERT_CN: HeaderName = HeaderName::from_static("forwarded_cert_cn");
 const CERT_ORG: HeaderName = HeaderName::from_static("forwarded_cert_org");
 const CERT_OU: HeaderName = HeaderName::from_static("forwarded_cert_ou");
 const REMOTE_ADDR: HeaderName = HeaderName::from_static("remote_addr");
+/// SwarmKit's marker against forwarding twice. Its value is the original caller's address.
 const REDIRECT: HeaderName = HeaderName::from_static("redirect");
 
 const HEADERS: [HeaderName; 6] = [

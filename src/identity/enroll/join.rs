@@ -1,9 +1,9 @@
 //! The client side of the CA: downloading the root and requesting a node certificate.
 //!
 //! A new node downloads the root certificates over an unverified connection and checks them against
-//! the digest in its join token. It then sends the token and a CSR over a verified connection and
-//! polls until the certificate is issued. Renewal works the same way, with the current certificate
-//! in place of the token.
+//! the digest in its join token. It then sends the token and a certificate signing request (CSR)
+//! over a verified connection and polls until the certificate is issued. Renewal works the same
+//! way, with the current certificate in place of the token.
 //!
 //! Every RPC has a timeout. Polling continues until the CA signs or rejects the request, or the
 //! future is dropped.
@@ -66,9 +66,9 @@ pub enum JoinError {
     },
     #[error(
         "remote CA does not match fingerprint. Expected: {}, got: {}; the token belongs to \
-         another cluster or is outdated", HEXLOWER.encode(.expected), HEXLOWER.encode(.found)
+         another cluster or is outdated", HEXLOWER.encode(.expected), HEXLOWER.encode(.actual)
     )]
-    Fingerprint { expected: Digest, found: Digest },
+    Fingerprint { expected: Digest, actual: Digest },
     #[error("invalid downloaded root CA: {0}")]
     Root(#[from] RootCaError),
     #[error("no certificate in CertificateStatus response")]
@@ -154,13 +154,15 @@ impl JitteredBackoff {
         if failures == 0 {
             return Duration::ZERO;
         }
+        // The exponent is capped so that the shift cannot overflow.
         let doubled = self.base.saturating_mul(1 << (failures - 1).min(20));
         let ceiling = self.base.saturating_add(doubled).min(self.max);
         ceiling.mul_f64(rand::random())
     }
 }
 
-/// Downloads the root certificates from a manager. Without a digest, trusts the first response.
+/// Downloads the root certificates from a manager and checks them against `digest`, which comes
+/// from the join token. Without a digest, trusts the first response.
 pub async fn download_root(
     managers: &dyn Managers,
     digest: Option<&Digest>,
@@ -172,11 +174,11 @@ pub async fn download_root(
         .when(|error| !error.is_permanent())
         .notify(|error, _| tracing::warn!(%error, "failed to download root CA"))
         .await?;
-    let found = sha256(&roots);
+    let actual = sha256(&roots);
     if let Some(expected) = digest.copied()
-        && found != expected
+        && actual != expected
     {
-        return Err(JoinError::Fingerprint { expected, found });
+        return Err(JoinError::Fingerprint { expected, actual });
     }
     Ok(RootCa::from_roots(&roots, clock.now())?)
 }
@@ -195,6 +197,7 @@ pub enum JoinCredential {
 }
 
 impl JoinCredential {
+    /// Returns the recovery epoch that requests must name; see [`mod@epoch`].
     fn epoch(&self) -> Option<u64> {
         match self {
             JoinCredential::Token { .. } => None,
@@ -235,10 +238,10 @@ pub async fn obtain_certificate(
         assigned_node_id: None,
     };
     let certificate_pem = request.run().await?;
-    let verified = root
+    let chain = root
         .verify(&certificate_pem, clock.now())
         .map_err(|error| certificate_error(error, &certificate_pem))?;
-    let leaf = verified.leaf();
+    let leaf = chain.leaf();
     if !leaf.matches_key(&key.public_key_info()?) {
         return Err(JoinError::KeyMismatch);
     }
@@ -260,6 +263,8 @@ pub async fn obtain_certificate(
     })
 }
 
+/// Converts a verification error. For an unknown root, it adds the certificate's role, by which
+/// renewal decides whether to fetch the current roots.
 fn certificate_error(error: CertError, certificate_pem: &[u8]) -> JoinError {
     let bundle = Certificate::parse_bundle(certificate_pem).unwrap_or_default();
     let subject = bundle.first().and_then(|leaf| leaf.node_subject().ok());
@@ -334,7 +339,7 @@ impl CertificateRequest<'_> {
             if is_new_node {
                 tokio::time::sleep(JOIN_RETRY_DELAY).await;
             }
-            // Only the first attempt may go to the local manager.
+            // The first attempt may have failed on the local manager, so retry on the others.
             result = self.attempt(Scope::Remote).await;
         }
         result
@@ -390,11 +395,11 @@ impl CertificateRequest<'_> {
                 .await;
             match response {
                 Ok(response) => {
-                    if let Some(issued) = self.issued_certificate(response.into_inner())? {
-                        return Ok(issued);
+                    if let Some(pem) = self.issued_certificate(response.into_inner())? {
+                        return Ok(pem);
                     }
                 }
-                // The long poll reached its deadline.
+                // The CA holds the call open while the request is pending, so it may time out.
                 Err(status) if is_timeout(&status) => {}
                 // The node was removed.
                 Err(status) if status.code() == Code::NotFound => {
@@ -430,7 +435,7 @@ impl CertificateRequest<'_> {
     }
 }
 
-/// Fetches the manager KEK using the new certificate, so that an autolocked manager never writes
+/// Fetches the managers' KEK using the new certificate, so that an autolocked manager never writes
 /// its key file unencrypted.
 async fn fetch_kek(
     managers: &dyn Managers,
@@ -459,6 +464,7 @@ async fn fetch_kek(
         .await
 }
 
+/// Asks a manager for the cluster's unlock key. The result is empty if autolock is off.
 pub async fn request_kek(
     channel: Channel,
     epoch: Option<u64>,

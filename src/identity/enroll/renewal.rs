@@ -21,7 +21,7 @@ use crate::identity::tls::{SecurityConfig, SecurityError};
 
 /// Delay that coalesces simultaneous renewal requests.
 const COALESCE_DELAY: Duration = Duration::from_millis(500);
-/// Interval for rereading the wall clock, which jumps when it is set or the host resumes.
+/// Interval for rereading the wall clock, which jumps when it is set or the host wakes from sleep.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 const FAILURE_BACKOFF: JitteredBackoff = JitteredBackoff {
     base: Duration::from_secs(5),
@@ -49,7 +49,7 @@ pub enum RenewalError {
 
 #[derive(Debug, Clone, Default)]
 pub struct RenewalStatus {
-    /// Successful renewals since the start.
+    /// The number of successful renewals since the node started.
     pub renewed: u64,
     /// Consecutive failures.
     pub failures: u32,
@@ -69,7 +69,7 @@ pub struct Renewer {
 #[derive(Clone, Debug, Default)]
 pub struct RenewalTrigger {
     requested: Arc<Notify>,
-    expected: Arc<Mutex<Option<Role>>>,
+    expected_role: Arc<Mutex<Option<Role>>>,
 }
 
 impl RenewalTrigger {
@@ -79,22 +79,24 @@ impl RenewalTrigger {
 
     /// Requests renewals until the certificate has `role`. Idempotent.
     pub fn expect_role(&self, role: Role) {
-        if self.expected.lock().replace(role) != Some(role) {
+        if self.expected_role.lock().replace(role) != Some(role) {
             self.request();
         }
     }
 
     /// Cancels [`Self::expect_role`].
     pub fn clear_expected_role(&self) {
-        *self.expected.lock() = None;
+        *self.expected_role.lock() = None;
     }
 
     fn clear_expected_role_if(&self, role: Role) {
-        self.expected.lock().take_if(|expected| *expected == role);
+        self.expected_role
+            .lock()
+            .take_if(|expected| *expected == role);
     }
 
     pub fn expected_role(&self) -> Option<Role> {
-        *self.expected.lock()
+        *self.expected_role.lock()
     }
 }
 
@@ -119,17 +121,17 @@ impl Renewer {
 
     /// Runs until cancelled.
     pub async fn run(self, cancel: CancellationToken) {
-        let mut due = self.next_attempt_time();
+        let mut next_attempt_secs = self.next_attempt_time();
         loop {
             let now = self.security.clock().unix_secs();
-            let wait = Duration::from_secs(u64::try_from(due - now).unwrap_or(0));
+            let wait = Duration::from_secs(u64::try_from(next_attempt_secs - now).unwrap_or(0));
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = self.trigger.requested.notified() => tokio::time::sleep(COALESCE_DELAY).await,
                 () = tokio::time::sleep(wait.min(RECHECK_INTERVAL)) => {
                     if wait > RECHECK_INTERVAL {
                         if self.schedule_is_outdated(wait) {
-                            due = self.next_attempt_time();
+                            next_attempt_secs = self.next_attempt_time();
                         }
                         continue;
                     }
@@ -139,14 +141,15 @@ impl Renewer {
                 () = cancel.cancelled() => return,
                 result = self.renew() => result,
             };
-            self.record(result);
-            due = self.next_attempt_time();
+            self.record_result(result);
+            next_attempt_secs = self.next_attempt_time();
         }
     }
 
-    /// Returns whether a clock jump requires rescheduling the next attempt, due in `wait`.
-    /// Normally the sign of a jump is that the certificate is not valid now. After a failed
-    /// attempt, the sign is that `wait` exceeds the longest backoff.
+    /// Returns whether a clock jump requires rescheduling the next attempt, which is `wait` away.
+    ///
+    /// Normally a jump shows in that the certificate is not valid now. After a failed attempt, the
+    /// next one is at most the longest backoff away, so a longer `wait` means a backward jump.
     fn schedule_is_outdated(&self, wait: Duration) -> bool {
         match self.status.borrow().failures {
             0 => !self.certificate_is_valid(),
@@ -175,7 +178,7 @@ impl Renewer {
         renewal_time(not_before, not_after, rand::random())
     }
 
-    fn record(&self, result: Result<(), RenewalError>) {
+    fn record_result(&self, result: Result<(), RenewalError>) {
         self.status.send_modify(|status| match result {
             Ok(()) => {
                 status.renewed += 1;
@@ -198,17 +201,20 @@ impl Renewer {
     /// Obtains, saves and uses a new certificate.
     async fn renew(&self) -> Result<(), RenewalError> {
         let issued = match self.obtain().await {
-            // The root was rotated while this worker was offline. Managers get roots through raft.
+            // The root was rotated while this worker was offline, so fetch the new one. A manager
+            // does not need this, because it receives the new root through raft.
             Err(JoinError::UnknownAuthority { role: Role::Worker }) => {
                 let root = join::fetch_current_root(&*self.managers, &self.security).await?;
                 self.security.replace_root(root)?;
                 tracing::info!("updated trusted root certificates");
                 self.obtain().await?
             }
-            issued => issued?,
+            result => result?,
         };
-        let expected = self.trigger.expected_role();
-        let pending_role = expected.filter(|role| *role != issued.role);
+        // The role that is expected but was not issued. If the issued role is not the current one
+        // either, the certificate is discarded.
+        let expected_role = self.trigger.expected_role();
+        let pending_role = expected_role.filter(|role| *role != issued.role);
         if let Some(role) = pending_role
             && issued.role != self.security.current().role()
         {
@@ -252,8 +258,8 @@ fn renewal_time(not_before: i64, not_after: i64, jitter: f64) -> i64 {
     let earliest = minutes / 2;
     let latest = minutes.saturating_mul(4) / 5;
     let window = (latest - earliest).max(1);
-    let chosen = earliest + ((window as f64 * jitter) as i64).clamp(0, window - 1);
-    not_before.saturating_add(chosen.saturating_mul(60))
+    let minute = earliest + ((window as f64 * jitter) as i64).clamp(0, window - 1);
+    not_before.saturating_add(minute.saturating_mul(60))
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use crate::identity::tls::{self, SecurityConfig, SecurityError};
 const CERTIFICATES_DIR: &str = "certificates";
 /// A CA key left by an early SwarmKit release or supplied by an operator.
 const ROOT_KEY_NAME: &str = "swarm-root-ca.key";
-/// The sealed CA key of a cluster whose object is not yet stored.
+/// The sealed CA key of a new cluster, kept until the cluster object is stored.
 const PENDING_ROOT_KEY_NAME: &str = ".swarm-root-ca.pending";
 /// A file that exists once the manager has raft data.
 const RAFT_FORMAT_FILE: &str = "raft/FORMAT";
@@ -119,9 +119,9 @@ pub struct StartOptions {
     pub availability: i32,
     /// Key that decrypts the key file of a locked manager.
     pub unlock_key: Option<UnlockKey>,
-    /// Enables autolock on a new cluster, using `unlock_key` if set.
+    /// Whether a new cluster has autolock enabled, using `unlock_key` if set.
     pub autolock: bool,
-    /// Accepts an expired node certificate.
+    /// Whether `--force-new-cluster` is set, in which case an expired node certificate is accepted.
     pub force_new_cluster: bool,
     /// Passphrases for the CA key in the cluster object.
     pub ca_passphrases: Arc<CaPassphrases>,
@@ -129,6 +129,7 @@ pub struct StartOptions {
 }
 
 impl StartOptions {
+    /// Returns the unlock key as a key encryption key (KEK). Its version is not known yet, hence 0.
     fn kek(&self) -> Kek {
         let key = self.unlock_key.as_ref();
         Kek::new(key.map_or(&[], |key| key.as_bytes()), 0)
@@ -207,7 +208,8 @@ fn load_root(dir: &Path, clock: &Clock) -> Result<Option<RootCa>, StartError> {
     let key = files::read_if_present(&key_path)?.map(Zeroizing::new);
     let root = match key.map(|key| RootCa::with_key(&roots, &key, clock.now())) {
         None => RootCa::from_roots(&roots, clock.now()),
-        // The root may have been rotated since the key was written. Only bootstrap needs the key.
+        // The root may have been rotated since the key was written. That is no error, because the
+        // key is needed only to create the cluster object.
         Some(Err(RootCaError::KeyMismatch)) => {
             let path = key_path.display();
             tracing::warn!(%path, "ignoring CA key that does not match the root certificate");
@@ -252,12 +254,12 @@ fn with_pending_ca_key(
     let Some(sealed) = files::read_if_present(&path)? else {
         return Ok(root);
     };
-    let opened = dek::open(&sealed, Some(dek.as_bytes())).map_err(|error| error.to_string());
-    let with_key = opened.and_then(|key| {
+    let key = dek::open(&sealed, Some(dek.as_bytes())).map_err(|error| error.to_string());
+    let signing_root = key.and_then(|key| {
         RootCa::with_key(root.roots_pem(), &key, clock.now()).map_err(|error| error.to_string())
     });
-    Ok(with_key.unwrap_or_else(|error| {
-        tracing::warn!(path = %path.display(), error, "ignoring a sealed CA key");
+    Ok(signing_root.unwrap_or_else(|error| {
+        tracing::warn!(path = %path.display(), error, "ignoring unusable pending CA key");
         root
     }))
 }
@@ -274,8 +276,8 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     };
     let pair = CertAndKey::generate(&root, names, now).map_err(StartError::Create)?;
 
-    // An unlock key alone does not enable autolock. With autolock but no key, the manager generates
-    // one, and encrypts its key file once that key is committed.
+    // An unlock key alone does not enable autolock. With autolock but no unlock key, the manager
+    // later generates one, and encrypts its key file once the cluster object holds that key.
     let kek = if options.autolock {
         options.kek()
     } else {
@@ -350,7 +352,7 @@ async fn join_cluster(
     tracing::info!(
         cluster_id = credentials.cluster_id(),
         node_id = credentials.node_id(),
-        "joined"
+        "obtained node certificate"
     );
     Ok(security)
 }
@@ -450,7 +452,7 @@ mod tests {
             .current()
             .root()
             .signing_pem()
-            .map(|cert_and_key| cert_and_key.1.to_vec());
+            .map(|(_, key)| key.to_vec());
         // Before the cluster is stored, the CA key survives a crash.
         let second = start(&dir).await.unwrap();
         assert_eq!(second.current().node_id(), first.current().node_id());
@@ -461,7 +463,7 @@ mod tests {
                 .current()
                 .root()
                 .signing_pem()
-                .map(|cert_and_key| cert_and_key.1.to_vec()),
+                .map(|(_, key)| key.to_vec()),
             key
         );
         remove_pending_ca_key(dir.path()).unwrap();

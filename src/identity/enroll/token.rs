@@ -1,8 +1,9 @@
 //! Join tokens, which authenticate a new node and the cluster to each other.
 //!
 //! A token holds the digest of the root certificates, which the node checks after downloading them,
-//! and a secret, which the manager checks. The cluster's worker and manager tokens are compared as
-//! opaque strings.
+//! and a secret, which the manager checks. The two tokens in the cluster object, for workers and
+//! for managers, are compared as opaque strings. Further tokens from `swarmctl token create` are
+//! objects of their own, which store only a digest of the secret.
 
 use std::fmt;
 
@@ -93,7 +94,7 @@ impl JoinToken {
         &self.text
     }
 
-    /// Returns the SHA-256 of the secret. `swarmctl token create` stores this instead of the token.
+    /// Returns the SHA-256 of the secret.
     pub(crate) fn secret_digest(&self) -> Digest {
         let secret = self.text.rsplit('-').next().unwrap_or_default();
         sha256(secret.as_bytes())
@@ -102,8 +103,8 @@ impl JoinToken {
 
 /// Derives a stored token's object ID from its secret's digest, so that a lookup needs no scan.
 pub fn token_id(digest: &Digest) -> String {
-    let (first, _) = digest.split_at(SECRET_BYTES);
-    to_base36(first, SECRET_LEN)
+    // An object ID has the same size and encoding as a secret.
+    to_base36(&digest[..SECRET_BYTES], SECRET_LEN)
 }
 
 /// Compares two digests in constant time.

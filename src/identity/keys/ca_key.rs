@@ -7,7 +7,7 @@
 //!
 //! A manager has a current and a previous passphrase, which allows a rolling change without
 //! interrupting signing. Each comes from an environment variable or a file. Files are reread when
-//! decryption fails and at the start of a leadership term.
+//! decryption fails and whenever the leader starts its services.
 //!
 //! Passphrases and keys are zeroized on drop and never printed. Every CA key must pass through
 //! [`CaPassphrases::protect`] before it is stored.
@@ -84,9 +84,11 @@ struct LoadedPassphrases {
     previous: OptionalPassphrase,
 }
 
+/// The origin of a passphrase.
 enum Source {
     Fixed(OptionalPassphrase),
     File {
+        /// The environment variable, without [`FILE_SUFFIX`], for error messages.
         variable: &'static str,
         path: PathBuf,
     },
@@ -113,9 +115,9 @@ impl Source {
         match self {
             Source::Fixed(secret) => Ok(secret.clone()),
             Source::File { variable, path } => {
-                let read = files::read_secret(path)
+                let secret = files::read_secret(path)
                     .map_err(|error| PassphraseError::File { variable, error })?;
-                Ok(Some(read).filter(|secret| !secret.is_empty()))
+                Ok(Some(secret).filter(|secret| !secret.is_empty()))
             }
         }
     }
@@ -230,12 +232,12 @@ impl CaPassphrases {
             return unchanged();
         }
         let decrypted = loaded.decrypt(&key_block(key)?)?;
-        let (protection, opened) = decrypted.ok_or(CaKeyError::Locked)?;
+        let (protection, private_key) = decrypted.ok_or(CaKeyError::Locked)?;
         match (protection, &loaded.current) {
             (Protection::Current, _) | (Protection::Plain, None) => unchanged(),
-            (_, None) => Ok(plain_pem(&opened)),
+            (_, None) => Ok(plain_pem(&private_key)),
             (_, Some(passphrase)) => {
-                let block = key_cipher::encrypt(&opened.to_traditional()?, passphrase)?;
+                let block = key_cipher::encrypt(&private_key.to_traditional()?, passphrase)?;
                 Ok(Zeroizing::new(block.encode().as_bytes().to_vec()))
             }
         }
@@ -243,7 +245,7 @@ impl CaPassphrases {
 }
 
 impl LoadedPassphrases {
-    /// Tries both passphrases. Returns `None` if neither decrypts the key.
+    /// Returns the key and how it was encrypted, or `None` if neither passphrase decrypts it.
     fn decrypt(&self, block: &Block) -> Result<Option<(Protection, PrivateKey)>, CaKeyError> {
         if !key_cipher::is_encrypted(block) {
             let key = PrivateKey::from_der(&block.der)?;
@@ -401,19 +403,20 @@ mod tests {
                 format!("-----BEGIN {label}-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,");
             assert!(text.starts_with(&begin), "{text}");
             fs::write(dir.path().join("stored"), &stored).unwrap();
-            let read = |passphrase| {
+            let openssl_decrypts = |passphrase| {
                 let arguments = [
                     "pkey", "-in", "stored", "-passin", passphrase, "-pubout", "-outform", "DER",
                     "-out", "public",
                 ];
-                openssl(dir.path(), &arguments).1
+                let (_, succeeded) = openssl(dir.path(), &arguments);
+                succeeded
             };
-            assert!(read("pass:correct horse"));
+            assert!(openssl_decrypts("pass:correct horse"));
             assert_eq!(
                 fs::read(dir.path().join("public")).unwrap(),
                 public_key_of(&plain)
             );
-            assert!(!read("pass:another"));
+            assert!(!openssl_decrypts("pass:another"));
             // We can decrypt a key that OpenSSL encrypted.
             fs::write(dir.path().join("plain"), &plain).unwrap();
             let arguments = [
@@ -442,6 +445,7 @@ mod tests {
     fn accidentally_valid_padding_is_not_accepted() {
         let plain = pem_of(&key().to_traditional().unwrap());
         let mut false_positives = 0;
+        // Encrypt until the wrong passphrase yields valid padding, about once in 255 attempts.
         while false_positives < 3 {
             let stored = with_passphrases("right", "").protect(&plain).unwrap();
             let block = pem::first(&stored).unwrap();

@@ -80,7 +80,7 @@ pub struct DekHeaders {
     pub current: Option<Dek>,
     /// The next key, during a rotation.
     pub pending: Option<Dek>,
-    /// Whether another rotation has been requested.
+    /// Whether a rotation has been requested that has not begun yet.
     pub needs_rotation: bool,
 }
 
@@ -152,7 +152,7 @@ fn open_header(name: &'static str, value: &str, kek: Option<&[u8]>) -> Result<De
     Ok(Dek(key))
 }
 
-/// Length to which keys are padded or truncated.
+/// Length to which the key that seals a record is padded or truncated.
 const RECORD_KEY_BYTES: usize = 32;
 const NONCE_BYTES: usize = 24;
 
@@ -175,7 +175,7 @@ pub enum RecordError {
     Random,
 }
 
-/// Encodes a record, encrypted with secretbox if `key` is given.
+/// Encodes a `MaybeEncryptedRecord`, encrypted with secretbox if `key` is given.
 pub fn seal(plain: &[u8], key: Option<&[u8]>) -> Result<Vec<u8>, RecordError> {
     let record = match key.filter(|key| !key.is_empty()) {
         None => MaybeEncryptedRecord {
@@ -241,6 +241,7 @@ fn open_secretbox(
 /// first half of the key signs, the second encrypts. The token's age is not checked.
 fn open_fernet(token: &[u8], key: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     const VERSION: u8 = 0x80;
+    // The version and the time.
     const HEADER_BYTES: usize = 1 + 8;
     const IV_BYTES: usize = 16;
     const MAC_BYTES: usize = 32;
@@ -250,10 +251,10 @@ fn open_fernet(token: &[u8], key: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     }
     let key = padded(key);
     let (signed, mac) = token.split_at(token.len() - MAC_BYTES);
-    let signing = hmac::Key::new(hmac::HMAC_SHA256, &key[..16]);
-    hmac::verify(&signing, signed, mac).ok()?;
+    let (signing_key, encryption_key) = key.split_at(RECORD_KEY_BYTES / 2);
+    hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, signing_key), signed, mac).ok()?;
     let (iv, ciphertext) = signed[HEADER_BYTES..].split_at(IV_BYTES);
-    let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(&key[16..], iv).ok()?;
+    let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(encryption_key, iv).ok()?;
     let plain = cipher.decrypt_padded_vec_mut::<Pkcs7>(ciphertext).ok()?;
     Some(Zeroizing::new(plain))
 }
@@ -265,8 +266,8 @@ fn secretbox(key: &[u8]) -> XSalsa20Poly1305 {
 /// Zero-pads or truncates a key to 32 bytes.
 fn padded(key: &[u8]) -> Zeroizing<[u8; RECORD_KEY_BYTES]> {
     let mut out = Zeroizing::new([0u8; RECORD_KEY_BYTES]);
-    let used = key.len().min(RECORD_KEY_BYTES);
-    out[..used].copy_from_slice(&key[..used]);
+    let length = key.len().min(RECORD_KEY_BYTES);
+    out[..length].copy_from_slice(&key[..length]);
     out
 }
 

@@ -3,8 +3,8 @@
 //! Encryption uses the only parameters that SwarmKit reads: PBKDF2 with HMAC-SHA-1 and 2048 rounds,
 //! and OpenSSL's MD5-based derivation. Both are too weak for a human-chosen password, but the
 //! unlock key is 32 random bytes. Neither format is authenticated, so a password counts as correct
-//! if the result parses as a key. The node key file has a stronger check: its data encryption key
-//! is sealed with the same password.
+//! if the result parses as a key. A manager's key file has a stronger check: its headers hold a
+//! data encryption key under authenticated encryption with the same password (see `dek`).
 
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
@@ -29,11 +29,13 @@ const PBKDF2_SALT_BYTES: usize = 8;
 /// Maximum accepted iteration count, so that a corrupt file cannot stall startup.
 const PBKDF2_ROUNDS_MAX: u32 = 10_000_000;
 const IV_BYTES: usize = 16;
+const AES_256_KEY_BYTES: usize = 32;
 /// RFC 1423 derivation takes this much of the IV as its salt.
 const LEGACY_SALT_BYTES: usize = 8;
 
 const PROC_TYPE: &str = "Proc-Type";
 const PROC_TYPE_VALUE: &str = "4,ENCRYPTED";
+/// RFC 1423's header for the cipher and IV. It is unrelated to the raft data encryption key.
 const DEK_INFO: &str = "DEK-Info";
 
 /// Returns whether `name` is an RFC 1423 encryption header, ignoring case.
@@ -131,7 +133,7 @@ fn encrypt_legacy(
     password: &[u8],
     iv: &[u8; IV_BYTES],
 ) -> Result<Block, KeyError> {
-    let key = legacy_key(password, iv, 32);
+    let key = legacy_key(password, iv, AES_256_KEY_BYTES);
     let cipher =
         cbc::Encryptor::<aes::Aes256>::new_from_slices(&key, iv).map_err(|_| KeyError::Crypto)?;
     let mut block = Block::new(label, cipher.encrypt_padded_vec_mut::<Pkcs7>(der));
@@ -179,7 +181,8 @@ where
 /// Derives an RFC 1423 key: one round of chained MD5 over password and salt.
 fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>> {
     let salt = &iv[..LEGACY_SALT_BYTES.min(iv.len())];
-    let mut key = Zeroizing::new(Vec::with_capacity(48));
+    // Reserve enough up front: a reallocation would leave a copy that is not zeroized.
+    let mut key = Zeroizing::new(Vec::with_capacity(key_bytes + Md5::output_size()));
     while key.len() < key_bytes {
         let previous_digest = &key[key.len().saturating_sub(Md5::output_size())..];
         let hash = Md5::new_with_prefix(previous_digest).chain_update(password);
@@ -203,7 +206,10 @@ pub(crate) mod testutil {
     /// Returns the RFC 1423 derived key and ciphertext.
     pub fn legacy(plain: &[u8], password: &[u8], iv: &[u8; IV_BYTES]) -> (Vec<u8>, Vec<u8>) {
         let block = encrypt_legacy(plain, KeyForm::Sec1.label(), password, iv).unwrap();
-        (legacy_key(password, iv, 32).to_vec(), block.der.to_vec())
+        (
+            legacy_key(password, iv, AES_256_KEY_BYTES).to_vec(),
+            block.der.to_vec(),
+        )
     }
 
     /// Returns the PBES2 ciphertext.

@@ -9,8 +9,8 @@
 //! pair completes the rename.
 //!
 //! KEK rotation is a single write of the key file, and an older version never replaces a newer one
-//! ([`KeyFile::follow_kek`]). During the change, either KEK opens the other files that depend on it
-//! ([`KekListener`]), so a crash cannot make them unreadable.
+//! ([`KeyFile::follow_kek`]). Other files that the KEK encrypts ([`KekListener`]) are first made to
+//! open with both the old and the new KEK, so a crash cannot make them unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -94,10 +94,10 @@ impl std::fmt::Debug for Kek {
     }
 }
 
-/// Another local file whose key is wrapped by the KEK.
+/// Another local file that holds a key encrypted ("wrapped") with the KEK.
 pub trait KekListener: Send + Sync {
-    /// Durably rewraps the file for these KEKs: the old and the new one during a change, and
-    /// only the new one after it.
+    /// Durably rewrites the file so that each of `keks` opens it. A KEK change calls this with
+    /// `[old, new]` before it writes the node key file, and with `[new]` afterwards.
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError>;
 }
 
@@ -207,17 +207,17 @@ impl KeyFile {
     /// Installs a legacy temporary key if it matches the certificate, and removes it otherwise.
     pub fn migrate_legacy_key(&self) -> Result<(), KeyFileError> {
         let _state = self.state.lock();
-        let old = self.dir.join(LEGACY_KEY_NAME);
-        let Some(content) = files::read_if_present(&old)? else {
+        let legacy_path = self.dir.join(LEGACY_KEY_NAME);
+        let Some(content) = files::read_if_present(&legacy_path)? else {
             return Ok(());
         };
         let certificate = files::read_if_present(&self.certificate_path())?;
         if let (Ok(key), Some(certificate)) = (PrivateKey::from_pem(&content), certificate)
             && key_matches_certificate(&certificate, &key)
         {
-            files::rename(&old, &self.key_path())?;
+            files::rename(&legacy_path, &self.key_path())?;
         } else {
-            files::remove(&old)?;
+            files::remove(&legacy_path)?;
         }
         Ok(())
     }
@@ -251,7 +251,7 @@ impl KeyFile {
     }
 
     /// Replaces the certificate and key, and switches to `new_kek` unless it is older than the
-    /// current KEK. Version 0, which workers use, always applies.
+    /// current KEK. A KEK with version 0, such as a worker's empty one, always applies.
     pub fn write(
         &self,
         certificate_pem: &[u8],
@@ -262,11 +262,11 @@ impl KeyFile {
         let new_kek = new_kek.filter(|new| new.version == 0 || new.version >= state.kek.version);
         let kek = new_kek.unwrap_or_else(|| state.kek.clone());
         files::ensure_dir(&self.dir, files::PUBLIC_DIR_MODE)?;
-        let next = self.dir.join(PENDING_CERT_NAME);
+        let pending_path = self.dir.join(PENDING_CERT_NAME);
         let bundle = pem::normalize_bundle(certificate_pem);
-        files::write_atomic(&next, &bundle, files::PUBLIC_FILE_MODE)?;
+        files::write_atomic(&pending_path, &bundle, files::PUBLIC_FILE_MODE)?;
         self.write_with_kek(&mut state, key, kek)?;
-        files::rename(&next, &self.certificate_path())?;
+        files::rename(&pending_path, &self.certificate_path())?;
         Ok(())
     }
 
@@ -291,8 +291,8 @@ impl KeyFile {
         Ok(change)
     }
 
-    /// Switches to `new` regardless of its version. A rejoining manager needs this, because its
-    /// cluster may have been restored to an earlier state.
+    /// Switches to `new` regardless of its version. A rejoining manager needs this: its cluster may
+    /// have been restored from a backup, whose KEK has a lower version.
     pub(crate) fn adopt_kek(&self, new: Kek) -> Result<(), KeyFileError> {
         let mut state = self.state.lock();
         if new == state.kek {
@@ -312,7 +312,7 @@ impl KeyFile {
     }
 
     /// Writes the key, encrypted with `kek`. If that locks an unlocked file, marks the DEK for
-    /// rotation, because it has been on disk in plaintext.
+    /// rotation, because the DEK has been on disk in plaintext.
     fn write_with_kek(
         &self,
         state: &mut State,
@@ -376,8 +376,8 @@ impl KeyFile {
         if let Some(current) = self.dek() {
             return Ok(current);
         }
-        let fresh = Dek::generate().map_err(KeyFileError::Headers)?;
-        self.update_deks(|deks| Ok(deks.current.get_or_insert(fresh).clone()))
+        let new_dek = Dek::generate().map_err(KeyFileError::Headers)?;
+        self.update_deks(|deks| Ok(deks.current.get_or_insert(new_dek).clone()))
     }
 
     /// Returns the key ring for the storage layer, generating and persisting a DEK if needed.
@@ -415,6 +415,7 @@ impl KeyFile {
         Ok((block, key))
     }
 
+    /// Reads the certificate that matches `key`. If that is the pending one, renames it into place.
     fn read_certificate(&self, key: &PrivateKey) -> Result<Vec<u8>, KeyFileError> {
         let path = self.certificate_path();
         let error = match files::read(&path) {
@@ -424,14 +425,14 @@ impl KeyFile {
             Ok(_) => KeyFileError::Mismatch(path.clone()),
             Err(error) => KeyFileError::File(error),
         };
-        let next = self.dir.join(PENDING_CERT_NAME);
-        match files::read_if_present(&next)? {
+        let pending_path = self.dir.join(PENDING_CERT_NAME);
+        match files::read_if_present(&pending_path)? {
             Some(certificate) if key_matches_certificate(&certificate, key) => {
-                files::rename(&next, &path)?;
+                files::rename(&pending_path, &path)?;
                 Ok(certificate)
             }
             Some(_) => {
-                files::remove(&next)?;
+                files::remove(&pending_path)?;
                 Err(error)
             }
             None => Err(error),
@@ -441,9 +442,9 @@ impl KeyFile {
     /// Reads the key and certificate like [`KeyFile::read`], but changes no files or cached state.
     pub fn peek(&self) -> Result<CertAndKey, KeyFileError> {
         let (_, key) = self.read_key(&self.kek())?;
-        let next = files::read_if_present(&self.dir.join(PENDING_CERT_NAME))?;
-        let certificate_pem = match next.filter(|next| key_matches_certificate(next, &key)) {
-            Some(next) => next,
+        let pending = files::read_if_present(&self.dir.join(PENDING_CERT_NAME))?;
+        let certificate_pem = match pending.filter(|pem| key_matches_certificate(pem, &key)) {
+            Some(pem) => pem,
             None => files::read(&self.certificate_path())?,
         };
         if !key_matches_certificate(&certificate_pem, &key) {
@@ -639,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn unlocked_file_format() {
+    fn unlocked_file_holds_plaintext_key_and_dek() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
         let pair = fixture.new_cert_and_key();
@@ -678,7 +679,7 @@ mod tests {
     }
 
     #[test]
-    fn locked_file_format() {
+    fn locked_file_is_encrypted_and_opens_only_with_its_kek() {
         let fixture = Fixture::new();
         let kek = Kek::new(b"kek", 7);
         let file = fixture.file(Kek::default());
@@ -883,14 +884,14 @@ mod tests {
             ("", 7, Some(KekChange::Unlocked)),
             ("one", 6, Some(KekChange::Unchanged)),
         ] {
-            let (before, was_due) = (text(), file.deks().needs_rotation);
+            let (before, needed_rotation) = (text(), file.deks().needs_rotation);
             let change = file.follow_kek(Kek::new(key.as_bytes(), version)).ok();
             assert_eq!(change, expected, "{key:?} {version}");
-            let unchanged = matches!(change, None | Some(KekChange::Unchanged));
-            assert_eq!(text() == before, unchanged, "{key:?} {version}");
+            let is_unchanged = matches!(change, None | Some(KekChange::Unchanged));
+            assert_eq!(text() == before, is_unchanged, "{key:?} {version}");
             // Only a DEK that was stored in plaintext needs rotation.
-            let is_due = was_due || change == Some(KekChange::Locked);
-            assert_eq!(file.deks().needs_rotation, is_due);
+            let needs_rotation = needed_rotation || change == Some(KekChange::Locked);
+            assert_eq!(file.deks().needs_rotation, needs_rotation);
             let reopened = fixture.file(file.kek());
             assert_eq!(reopened.read().unwrap(), pair);
             assert_eq!((reopened.kek(), reopened.deks()), (file.kek(), file.deks()));

@@ -18,7 +18,8 @@ pub(crate) struct QuarantinedKeys {
 }
 
 impl QuarantinedKeys {
-    /// Keeps the quarantined keys in `dir` encrypted with the KEK of `key_file`.
+    /// Encrypts the plaintext quarantined keys in `dir` with the KEK of `key_file`, and registers a
+    /// listener that re-encrypts the quarantined keys whenever that KEK changes.
     pub(crate) fn keep_encrypted(dir: &StateDir, key_file: &KeyFile) {
         let keys = QuarantinedKeys {
             root: dir.quarantine(),
@@ -29,15 +30,16 @@ impl QuarantinedKeys {
 
     /// Re-encrypts each copy's key file. Failures are only logged, so as not to block a rotation.
     fn rewrap_all(&self, old: &Kek, new: &Kek) {
-        // A demotion resets the KEK to the default; the copies must stay locked on the worker.
-        // Disabling autolock does unlock them, because its empty KEK has a nonzero version.
+        // A demotion resets the KEK to the default: empty, with version 0. The copies must then
+        // stay locked, because a worker must not be able to read them. Disabling autolock also
+        // sets an empty KEK, but with a nonzero version, and so does unlock them.
         if *new == Kek::default() {
             return;
         }
         for kind in [Kind::Raft, Kind::Removed, Kind::Node] {
             for copy in quarantine::list_in(&self.root, kind).unwrap_or_default() {
                 if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
-                    tracing::warn!(%error, "quarantined copy keeps an earlier unlock key");
+                    tracing::warn!(%error, "failed to re-encrypt quarantined node key");
                 }
             }
         }
@@ -54,6 +56,7 @@ impl KekListener for QuarantinedKeys {
     }
 }
 
+/// Switches the key file in the directory `certificates` to `new`. It may already use that KEK.
 fn rewrap(certificates: &Path, old: &Kek, new: &Kek) -> Result<(), KeyFileError> {
     let open = |kek: &Kek| {
         let file = KeyFile::new(certificates, kek.clone());

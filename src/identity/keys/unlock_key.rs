@@ -1,4 +1,4 @@
-//! The unlock key: the managers' key encryption key, in the form that operators handle.
+//! The unlock key, with which autolock encrypts each manager's key file.
 //!
 //! Its text form is `SWMKEY-1-` followed by unpadded base64. An `--unlock-key-file` may list
 //! several keys. During a rotation each manager needs either the old or the new one, so listing

@@ -2,8 +2,8 @@
 //!
 //! [`Certificate`] keeps names and keys as raw DER because issuers are compared bytewise. webpki
 //! and x509-parser do path building and signature checks. This module adds two SwarmKit rules: each
-//! certificate in a bundle must be signed by the next, and an expired chain can be verified as of
-//! the last time it was valid.
+//! certificate in a *bundle* (a list of certificates, leaf first) must be signed by the next, and
+//! an expired chain can be verified as of the last time it was valid.
 
 use std::time::{Duration, SystemTime};
 
@@ -37,7 +37,8 @@ pub fn sha256(bytes: &[u8]) -> Digest {
     out
 }
 
-/// An invalid certificate, bundle or chain. Times are in Unix seconds.
+/// An invalid certificate, bundle or chain. Times are in Unix seconds. `index` and `name` are the
+/// position in the bundle and the common name of the certificate at fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertError {
     #[error("Failed to decode certificate")]
@@ -48,21 +49,22 @@ pub enum CertError {
     NoCertificates,
     #[error(
         "certificate ({index} - {name}) not valid before {} (local time is {}); check the \
-         clocks of both machines", rfc3339_secs(*.time), rfc3339_secs(*.now)
+         clocks of both machines", rfc3339_secs(*.not_before), rfc3339_secs(*.now)
     )]
     NotYetValid {
         index: usize,
         name: String,
-        time: i64,
+        not_before: i64,
         now: i64,
     },
     #[error(
-        "certificate ({index} - {name}) not valid after {}: expired (local time is {})", rfc3339_secs(*.time), rfc3339_secs(*.now)
+        "certificate ({index} - {name}) not valid after {}: expired (local time is {})",
+        rfc3339_secs(*.not_after), rfc3339_secs(*.now)
     )]
     Expired {
         index: usize,
         name: String,
-        time: i64,
+        not_after: i64,
         now: i64,
     },
     #[error("certificates do not form a chain: ({index} - {name})")]
@@ -240,7 +242,7 @@ impl Certificate {
             return Err(CertError::NotYetValid {
                 index,
                 name,
-                time: self.not_before,
+                not_before: self.not_before,
                 now,
             });
         }
@@ -248,7 +250,7 @@ impl Certificate {
             return Err(CertError::Expired {
                 index,
                 name,
-                time: self.not_after,
+                not_after: self.not_after,
                 now,
             });
         }
@@ -458,7 +460,8 @@ impl Roots {
         }
     }
 
-    /// Builds a path from the first certificate to a root, through the others. Returns its issuer.
+    /// Builds a path from the first certificate to a root, through the others. Returns the issuer
+    /// of the first certificate.
     fn verify_path(&self, bundle: &[Certificate], at_secs: i64) -> Result<Certificate, CertError> {
         let ders: Vec<CertificateDer<'_>> = bundle.iter().map(Certificate::to_rustls).collect();
         let (leaf, intermediates) = ders.split_first().ok_or(CertError::NoCertificates)?;
@@ -516,19 +519,20 @@ fn from_webpki(error: webpki::Error, bundle: &[Certificate]) -> CertError {
     let secs = |time: UnixTime| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let name = bundle.first().map_or("", |leaf| leaf.common_name.as_str());
     match error {
-        // Generated roots share one name, so a foreign root shows up as a bad signature.
+        // All generated roots are named `swarm-ca`. webpki therefore takes our root for the issuer
+        // of another cluster's certificate, and reports a bad signature.
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => CertError::UnknownAuthority,
         Error::CertExpired { not_after, time } => CertError::Expired {
             index: 0,
             name: name.to_owned(),
             now: secs(time),
-            time: secs(not_after),
+            not_after: secs(not_after),
         },
         Error::CertNotValidYet { not_before, time } => CertError::NotYetValid {
             index: 0,
             name: name.to_owned(),
             now: secs(time),
-            time: secs(not_before),
+            not_before: secs(not_before),
         },
         other => CertError::Verify(other.to_string()),
     }

@@ -4,8 +4,9 @@
 //! the old one. Sent as an intermediate, it lets nodes that trust only the old root accept
 //! certificates issued by the new key, so nodes can migrate one at a time.
 //!
-//! Generated roots share one subject, so OpenSSL (unlike Go and webpki) would take the certificate
-//! for self-signed. To prevent that, it names the old root's key identifier, if there is one.
+//! All generated roots have the same subject, so the cross-signed certificate's subject equals its
+//! issuer, and OpenSSL (unlike Go and webpki) would take it for self-signed. To prevent that, the
+//! certificate carries the old root's key identifier, if that root has one.
 
 use const_oid::{AssociatedOid, ObjectIdentifier};
 use der::asn1::SetOfVec;
@@ -29,7 +30,7 @@ pub fn cross_signed(
     old_root: &Certificate,
     old_key: &SigningKey,
 ) -> Result<Certificate, IssueError> {
-    let mut content = subject_content(new_root)?;
+    let mut content = tbs_without_authority_key_id(new_root)?;
     content.issuer = AnyRef::from_der(&old_root.subject)?;
     content.signature = old_key.algorithm_identifier();
     if let Some(id) = &old_root.subject_key_id {
@@ -50,7 +51,7 @@ pub struct CrossSignRequest {
 
 /// Builds a CSR with the subject, key and extensions of `root`.
 pub fn request(root: &Certificate, key: &SigningKey) -> Result<CrossSignRequest, IssueError> {
-    let content = subject_content(root)?;
+    let content = tbs_without_authority_key_id(root)?;
     let extensions = content.extensions;
     let constraints = extensions
         .iter()
@@ -76,7 +77,7 @@ pub fn request(root: &Certificate, key: &SigningKey) -> Result<CrossSignRequest,
 }
 
 /// Returns the to-be-signed part of a CA certificate, without the extension that names its issuer.
-fn subject_content(root: &Certificate) -> Result<TbsCertificate<'_>, IssueError> {
+fn tbs_without_authority_key_id(root: &Certificate) -> Result<TbsCertificate<'_>, IssueError> {
     if !root.is_ca {
         return Err(IssueError::NotCa);
     }
@@ -184,13 +185,11 @@ mod tests {
                 for verifier in [old, new] {
                     verifier.verify(&issued, SystemTime::now()).unwrap();
                 }
-                // The old root alone must not suffice. `.1` is whether `openssl` succeeded.
+                // The old root alone must not suffice.
                 let without_intermediate =
                     ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
-                assert!(
-                    !openssl(dir, &without_intermediate).1,
-                    "{old_name} {new_name}"
-                );
+                let (_, succeeded) = openssl(dir, &without_intermediate);
+                assert!(!succeeded, "{old_name} {new_name}");
             }
             let request = old.cross_sign_request().unwrap();
             write("ca-csr", &request.csr);

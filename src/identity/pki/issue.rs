@@ -1,8 +1,8 @@
 //! Construction of certificates and certificate signing requests (CSRs).
 //!
-//! The profiles match SwarmKit's exactly, because Docker Engines validate these certificates and
-//! may sign with the same root. Issuer names and keys are copied as raw bytes. Only the public key
-//! of a CSR is used, after its signature has been verified.
+//! Fields and extensions match SwarmKit's exactly, because Docker Engines validate these
+//! certificates and may sign with the same root. Issuer names and keys are copied as raw bytes.
+//! Only the public key of a CSR is used, after the CSR's signature has been verified.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -42,7 +42,7 @@ pub(super) const CSR_LABEL: &str = "CERTIFICATE REQUEST";
 const CSR_LABEL_LEGACY: &str = "NEW CERTIFICATE REQUEST";
 
 /// Lifetime of a generated root: 20 years of 365 days.
-const ROOT_LIFETIME: Duration = Duration::from_secs(630_720_000);
+const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// How long before its creation a root becomes valid, to tolerate clock skew.
 const ROOT_BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// How long before its creation a node certificate becomes valid.
@@ -75,7 +75,7 @@ impl From<der::Error> for IssueError {
     }
 }
 
-/// The signed part of a certificate, with names and keys as raw values.
+/// The to-be-signed (TBS) part of a certificate, with names and keys as raw values.
 #[derive(Sequence)]
 pub(super) struct TbsCertificate<'a> {
     #[asn1(context_specific = "0", tag_mode = "EXPLICIT")]
@@ -108,6 +108,7 @@ pub(super) struct RequestInfo<'a> {
     pub(super) attributes: SetOfVec<Any>,
 }
 
+/// An attribute of a distinguished name or of a CSR.
 #[derive(Sequence, ValueOrd, PartialEq, Eq, PartialOrd, Ord, Clone)]
 pub(super) struct Attribute {
     pub(super) kind: ObjectIdentifier,
@@ -172,6 +173,7 @@ pub(crate) fn node_certificate(
         (CN, names.node_id),
     ])?;
     let start = floor_to_minute(now);
+    // The fallback leaves room for the addition below.
     let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX / 4);
     let usage: FlagSet<KeyUsages> = KeyUsages::DigitalSignature | KeyUsages::KeyEncipherment;
     let constraints = BasicConstraints {
@@ -185,6 +187,7 @@ pub(crate) fn node_certificate(
         extension(&constraints, CRITICAL)?,
         extension(&key_id(public_key)?, NON_CRITICAL)?,
     ];
+    // Like Go, omit the authority key identifier if the subject equals the issuer.
     if let Some(id) = &ca.subject_key_id
         && ca.subject != subject
     {
@@ -263,6 +266,7 @@ fn sign_certificate(
     reparse(&sign(signer, &content.to_der()?)?)
 }
 
+/// Signs the DER `content` and returns the complete certificate or CSR as DER.
 pub(super) fn sign(signer: &SigningKey, content: &[u8]) -> Result<Vec<u8>, IssueError> {
     let signature = signer.sign(content)?;
     let signed = Signed {
@@ -273,6 +277,7 @@ pub(super) fn sign(signer: &SigningKey, content: &[u8]) -> Result<Vec<u8>, Issue
     Ok(signed.to_der()?)
 }
 
+/// Parses a certificate that was just built, so a failure is an encoding error.
 pub(super) fn reparse(der: &[u8]) -> Result<Certificate, IssueError> {
     Certificate::from_der(der).map_err(|error| IssueError::Encode(error.to_string()))
 }
@@ -283,6 +288,7 @@ fn random_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
     SystemRandom::new()
         .fill(&mut serial)
         .map_err(|_| KeyError::Crypto)?;
+    // Clear the sign bit, and set the lowest bit so that the number is not zero.
     serial[0] &= 0x7f;
     serial[SERIAL_BYTES - 1] |= 1;
     Ok(serial)

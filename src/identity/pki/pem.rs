@@ -47,9 +47,11 @@ impl Block {
 
     /// Encodes the block, with `Proc-Type` first and the other headers in byte order.
     pub fn encode(&self) -> Zeroizing<String> {
-        let mut text = Zeroizing::new(String::with_capacity(
-            self.der.len() / 3 * 4 + self.der.len() / 48 + 256,
-        ));
+        // Reserve room for the base64, its line breaks and the delimiters, because a reallocation
+        // would leave a copy that is not zeroized.
+        let body_len = BASE64.encode_len(self.der.len());
+        let capacity = body_len + body_len / BASE64_LINE_LEN + 256;
+        let mut text = Zeroizing::new(String::with_capacity(capacity));
         text.push_str(&format!("{BEGIN}{}{DASHES}\n", self.label));
         if !self.headers.is_empty() {
             let mut headers: Vec<&(String, String)> = self.headers.iter().collect();
@@ -129,7 +131,8 @@ impl Iterator for Blocks<'_> {
     }
 }
 
-/// Parses a block after its `BEGIN ` marker. Returns `None` if it is corrupt.
+/// Parses a block after its `BEGIN ` marker and returns it with the remaining input. Returns `None`
+/// if the block is corrupt.
 fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
     let (line, mut rest) = split_line(text);
     let label = std::str::from_utf8(line).ok()?.trim_end();
@@ -229,9 +232,9 @@ mod tests {
             good.as_str(),
             good.replace('\n', "\r\n"),
         );
-        let found: Vec<Block> = blocks(text.as_bytes()).collect();
-        assert_eq!(found.len(), 2);
-        assert!(found.iter().all(|block| block.der.as_slice() == [1, 2, 3]));
+        let parsed: Vec<Block> = blocks(text.as_bytes()).collect();
+        assert_eq!(parsed.len(), 2);
+        assert!(parsed.iter().all(|block| block.der.as_slice() == [1, 2, 3]));
         let twice = format!("{}{}", good.as_str(), good.as_str());
         assert_eq!(normalize_bundle(text.as_bytes()), twice.as_bytes());
         for input_without_blocks in [

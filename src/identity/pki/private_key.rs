@@ -277,7 +277,7 @@ fn encode(value: &impl Encode) -> Result<Zeroizing<Vec<u8>>, KeyError> {
     Ok(Zeroizing::new(der))
 }
 
-/// A key that signs certificates and CSRs, with a digest that matches its strength.
+/// A key that signs certificates and signing requests. Larger keys use a larger hash function.
 pub struct SigningKey {
     pair: SigningPair,
     algorithm: ObjectIdentifier,
@@ -483,8 +483,8 @@ mod tests {
                 "pkey", "-in", "key", "-passin", &pass, "-outform", "DER", "-out", "out",
             ];
             openssl_ok(dir.path(), &arguments);
-            let opened = PrivateKey::from_der(&read(dir.path(), "out")).unwrap();
-            assert_eq!(opened.public_key_info(), pkcs8.public_key_info());
+            let decrypted = PrivateKey::from_der(&read(dir.path(), "out")).unwrap();
+            assert_eq!(decrypted.public_key_info(), pkcs8.public_key_info());
             let (_, opens_with_wrong_password) =
                 openssl(dir.path(), &["pkey", "-in", "key", "-passin", "pass:other"]);
             assert!(!opens_with_wrong_password);
@@ -529,8 +529,12 @@ mod tests {
         for file in files {
             let block = pem::first(&read(path, &file)).unwrap();
             assert!(key_cipher::is_encrypted(&block), "{file}");
-            let opened = key_cipher::decrypt(&block, Some(KEK.as_bytes())).unwrap();
-            assert_eq!(opened.public_key_info(), plain.public_key_info(), "{file}");
+            let decrypted = key_cipher::decrypt(&block, Some(KEK.as_bytes())).unwrap();
+            assert_eq!(
+                decrypted.public_key_info(),
+                plain.public_key_info(),
+                "{file}"
+            );
             let wrong = key_cipher::decrypt(&block, Some(b"wrong"));
             assert_eq!(wrong, Err(KeyError::WrongPassword), "{file}");
             assert_eq!(
@@ -557,20 +561,20 @@ mod tests {
     #[test]
     fn legacy_padding_false_positive_is_rejected() {
         let key = PrivateKey::generate().unwrap().to_traditional().unwrap();
+        // Enough attempts for about 20 cases of valid padding.
         for _ in 0..5000 {
             let block = key_cipher::encrypt(&key, b"real").unwrap();
-            let opened = key_cipher::decrypt(&block, Some(b"wrong"));
-            assert_eq!(opened, Err(KeyError::WrongPassword));
+            let decrypted = key_cipher::decrypt(&block, Some(b"wrong"));
+            assert_eq!(decrypted, Err(KeyError::WrongPassword));
         }
     }
 
     #[test]
     fn key_derivation_test_vectors() {
         let iv: [u8; 16] = std::array::from_fn(|at| at as u8);
-        // The expected values are the derived key and the ciphertext.
-        let legacy = key_cipher::testutil::legacy(b"swarm", KEK.as_bytes(), &iv);
+        let (key, ciphertext) = key_cipher::testutil::legacy(b"swarm", KEK.as_bytes(), &iv);
         assert_eq!(
-            (HEXLOWER.encode(&legacy.0), HEXLOWER.encode(&legacy.1)),
+            (HEXLOWER.encode(&key), HEXLOWER.encode(&ciphertext)),
             (
                 "543c280a99162e6d356f7dfea5688a5ad05a1ea86b0f73098112cb66ed2b0151".into(),
                 "ca351dfedcb43edc19e069aa4a8fd2a2".into()

@@ -19,7 +19,7 @@ use super::pem;
 use super::private_key::{KeyError, PrivateKey, SigningKey};
 
 /// Default lifetime of a node certificate: 90 days.
-pub const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(2160 * 3600);
+pub const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Minimum lifetime of a node certificate. Shorter settings select the default.
 const MIN_NODE_LIFETIME: Duration = Duration::from_secs(3600);
 
@@ -194,7 +194,8 @@ impl RootCa {
         }
     }
 
-    /// Issues a node certificate for a PEM signing request. The result is PEM: leaf, intermediates.
+    /// Issues a node certificate for a PEM signing request. Returns it as PEM, followed by the
+    /// intermediates.
     pub fn issue(
         &self,
         csr: &[u8],
@@ -291,6 +292,7 @@ fn check_intermediates(
     Ok(intermediates)
 }
 
+/// Checks that the signing certificate is valid, chains to a root and matches the key.
 fn check_signer(
     roots: &Roots,
     intermediates: &[Certificate],
@@ -530,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn node_certificate_lifetime() {
+    fn node_certificate_has_requested_lifetime_unless_too_short() {
         let root = RootCa::generate(now()).unwrap();
         let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
         for (requested, expected) in [

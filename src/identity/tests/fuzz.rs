@@ -123,9 +123,9 @@ fn fuzz(name: &'static str, seeds: Vec<Vec<u8>>, parse: impl Fn(&[u8])) {
         let outcome = TestRunner::new(config.clone()).run(&inputs, |bytes| {
             let before = thread_allocated_bytes();
             parse(&bytes);
-            let used = thread_allocated_bytes().saturating_sub(before);
+            let allocated = thread_allocated_bytes().saturating_sub(before);
             let limit = ALLOC_LIMIT_BASE + ALLOC_LIMIT_PER_BYTE * bytes.len() as u64;
-            prop_assert!(used <= limit, "{used} bytes for {}", bytes.len());
+            prop_assert!(allocated <= limit, "{allocated} bytes for {}", bytes.len());
             Ok(())
         });
         if let Err(error) = outcome {

@@ -70,16 +70,17 @@ impl TestCluster {
     }
 
     /// Creates a node with the given credentials and clock. The certificate may have expired.
-    pub fn node_with(&self, issued: &CertAndKey, clock: Clock) -> TestNode {
+    pub fn node_with(&self, cert_and_key: &CertAndKey, clock: Clock) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let certificates = certificates_dir(dir.path());
         tls::save_root(&certificates, self.root.roots_pem()).unwrap();
         let key_file = Arc::new(KeyFile::new(&certificates, Kek::default()));
         key_file
-            .write(&issued.certificate_pem, &issued.key, None)
+            .write(&cert_and_key.certificate_pem, &cert_and_key.key, None)
             .unwrap();
         let root = self.root.clone();
-        let security = SecurityConfig::new(key_file, root, issued, clock, Expiry::Ignore).unwrap();
+        let security =
+            SecurityConfig::new(key_file, root, cert_and_key, clock, Expiry::Ignore).unwrap();
         TestNode {
             security: Arc::new(security),
             dir,

@@ -33,9 +33,10 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default port of a manager's remote API.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
 
-/// The response of a locked manager to every connection: a TLS record with the fatal alert
-/// `access_denied`. A stand-in certificate would look like another cluster's, which is fatal for a
-/// joining node.
+/// The response to every connection while a manager waits for its unlock key: a TLS record with the
+/// fatal alert `access_denied`. Such a manager cannot read its own TLS key. If it presented a
+/// temporary certificate instead, a joining node would take it for another cluster and give up.
+/// The bytes are: alert record (21), TLS 1.2 (3, 3), length (0, 2), fatal (2), the alert (49).
 pub(crate) const LOCKED_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
 
 /// The address of a manager.
@@ -98,7 +99,8 @@ impl TransportSecurity {
         TransportSecurity::Tls(security.client_config(), PeerName::Manager)
     }
 
-    /// Returns TLS without server verification, for root CA downloads and Engine control sockets.
+    /// Returns TLS without server verification, for downloading the root CA and for the local
+    /// control socket of a Docker Engine.
     pub fn unverified(clock: &Clock) -> Result<TransportSecurity, TlsError> {
         let config = tls::unverified_client_config(clock)?;
         Ok(TransportSecurity::Tls(Arc::new(config), PeerName::Manager))
@@ -137,7 +139,7 @@ impl ConnectError {
         self.refused
     }
 
-    /// Returns whether the manager claims to wait for its unlock key.
+    /// Returns whether the manager sent [`LOCKED_ALERT`], which is not authenticated.
     pub(crate) fn is_locked(&self) -> bool {
         self.locked
     }
@@ -184,7 +186,8 @@ pub(crate) async fn claimed_subject(address: &str) -> Result<Subject, ConnectErr
         let stream = TlsConnector::from(Arc::new(config))
             .connect(name, stream)
             .await?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let (_, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default();
         let leaf = chain.first().ok_or(CertError::NoCertificates)?;
         anyhow::Ok(Certificate::from_der(leaf)?.node_subject()?)
     };
@@ -212,6 +215,7 @@ fn endpoint(transport: &TransportSecurity) -> Endpoint {
     Endpoint::from_static(origin).initial_connection_window_size(CONNECTION_WINDOW_BYTES)
 }
 
+/// A byte stream of any kind: TCP or Unix, with or without TLS.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 

@@ -6,7 +6,8 @@
 //!
 //! Connections use TLS 1.2 or 1.3 with ALPN `h2`. Session resumption is disabled because it would
 //! skip verification against the current roots. Client certificates are optional but verified if
-//! present. The server sends no CA name hints, so that Go clients always send their certificate.
+//! present. The server does not list the CAs that it accepts, because a Go client withholds its
+//! certificate if the issuer is not on that list.
 
 pub mod connect;
 #[cfg(test)]
@@ -296,7 +297,8 @@ impl Credentials {
         Credentials::from_verified(root, node_chain, Arc::new(key))
     }
 
-    /// Trusts the roots and any intermediate in `node_chain` that they certify.
+    /// Builds credentials that trust the roots, and also any intermediate in `node_chain` that the
+    /// roots certify.
     ///
     /// Such an intermediate is the cross-signed new root during a rotation. Trusting it lets a node
     /// that missed the end of the rotation, and so has only the old root, verify peers that no
@@ -355,8 +357,9 @@ impl Credentials {
         }
     }
 
-    /// Appends the current intermediates to a renewed PEM certificate that has the same issuer but
-    /// lacks them. Nodes that missed the end of a root rotation can then still verify this node.
+    /// Appends the current certificate's intermediates to a renewed PEM certificate that has the
+    /// same issuer but no intermediates. A node that missed the end of a root rotation trusts only
+    /// the old root, and needs the cross-signed intermediate to verify this node.
     pub(crate) fn with_intermediates(&self, renewed_pem: &[u8]) -> Vec<u8> {
         let mut bundle = pem::normalize_bundle(renewed_pem);
         if let Ok([leaf]) = Certificate::parse_bundle(&bundle).as_deref()
@@ -398,7 +401,7 @@ fn to_rustls_key(key: &PrivateKey) -> PrivateKeyDer<'static> {
 /// The credentials of a running node, and the files they come from.
 pub struct SecurityConfig {
     current: Arc<CurrentCredentials>,
-    /// Serializes replacements.
+    /// Serializes replacements of `current`.
     replace_lock: Mutex<()>,
     changes: watch::Sender<Arc<Credentials>>,
     key_file: Arc<KeyFile>,
@@ -441,7 +444,8 @@ impl SecurityConfig {
         })
     }
 
-    /// Creates credentials without files, which therefore must not be replaced.
+    /// Creates a configuration that has no files. Its credentials must not be replaced, because a
+    /// replacement writes to disk.
     pub(crate) fn in_memory(root: RootCa, pair: &CertAndKey) -> Result<Self, SecurityError> {
         let key_file = Arc::new(KeyFile::new(Path::new(""), Kek::default()));
         SecurityConfig::new(key_file, root, pair, Clock::system(), Expiry::Enforce)
@@ -460,7 +464,8 @@ impl SecurityConfig {
         &self.ca_passphrases
     }
 
-    /// Returns the recovery epoch whose managers this node obeys, or `None` if it has no raft data.
+    /// Returns the recovery epoch of this node's raft data, or `None` if it has none. The node then
+    /// accepts managers of any epoch; see [`crate::identity::auth::epoch`].
     pub(crate) fn epoch(&self) -> Option<u64> {
         *self.epoch.lock()
     }

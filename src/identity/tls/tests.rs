@@ -47,18 +47,24 @@ fn root_or_certificate_of_another_cluster_is_rejected() {
     );
     assert!(Arc::ptr_eq(&before, &node.security.current()));
     drop(node.security.subscribe());
-    let issued = TestCluster::new().cert_and_key("node", Role::Worker);
-    assert!(node.security.replace_certificate(&issued).is_err());
+    let cert_and_key = TestCluster::new().cert_and_key("node", Role::Worker);
+    assert!(node.security.replace_certificate(&cert_and_key).is_err());
 }
 
 #[test]
 fn certificate_without_common_name_is_rejected() {
     let cluster = TestCluster::new();
-    let issued = cluster.cert_and_key_in_organization("", Role::Worker, &cluster.id);
+    let cert_and_key = cluster.cert_and_key_in_organization("", Role::Worker, &cluster.id);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), crate::identity::Kek::default()));
     let root = cluster.root.clone();
-    let result = SecurityConfig::new(key_file, root, &issued, Clock::system(), Expiry::Enforce);
+    let result = SecurityConfig::new(
+        key_file,
+        root,
+        &cert_and_key,
+        Clock::system(),
+        Expiry::Enforce,
+    );
     let error = result.unwrap_err().to_string();
     assert_eq!(error, "no valid subject names found for TLS configuration");
 }
