@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use super::error::{fatal, io_error, temporary};
 use super::health::{HealthCheck, HealthState, HealthTracker};
 use super::launch::resolve_user;
-use super::payload::{self, Kind, Payload};
-use super::plan::{Plan, Strictness};
+use super::payload::{self, Payload};
+use super::plan::{FileKind, Plan, Strictness};
 use super::record::{ExitRecord, FailedStep, HostPort};
 use super::shim::LaunchResponse;
 use super::spawn::{Spawn, UserIds};
@@ -239,7 +239,7 @@ fn prepare_workspace(
         .map_err(io_error("create the task's control directory"))?;
     make_task_dir(workspace, user_ids.as_ref()).map_err(io_error("create the task's directory"))?;
     for payload in payloads {
-        let action = format!("write {} {}", payload.kind.name(), payload.file.id);
+        let action = format!("write {} {}", payload.file.kind, payload.file.id);
         write_payload(workspace, payload).map_err(io_error(&action))?;
     }
     if !plan.cgroup_limits.any_set() {
@@ -256,19 +256,20 @@ fn prepare_workspace(
 
 /// Returns whether the task's files exist. On a tmpfs, they do not survive a reboot.
 fn is_prepared(workspace: &Workspace, plan: &Plan) -> bool {
+    let mut files = plan.files.iter();
     workspace.dir.exists()
-        && payload::files(plan)
-            .all(|(kind, file)| files_dir(workspace, kind).join(&file.path).exists())
+        && files.all(|file| files_dir(workspace, file.kind).join(&file.path).exists())
 }
 
-fn files_dir(workspace: &Workspace, kind: Kind) -> PathBuf {
-    workspace.dir.join(format!("{}s", kind.name()))
+/// Returns the task's `secrets` or `configs` directory.
+fn files_dir(workspace: &Workspace, kind: FileKind) -> PathBuf {
+    workspace.dir.join(format!("{kind}s"))
 }
 
 /// Creates the task directory, accessible only to the task's user.
 fn make_task_dir(workspace: &Workspace, user_ids: Option<&UserIds>) -> io::Result<()> {
     files::create_directory(&workspace.dir, 0o700)?;
-    for kind in [Kind::Secret, Kind::Config] {
+    for kind in [FileKind::Secret, FileKind::Config] {
         let files = files_dir(workspace, kind);
         files::create_directory(&files, 0o755)?;
         fs::set_permissions(&files, fs::Permissions::from_mode(0o755))?;
@@ -281,7 +282,7 @@ fn make_task_dir(workspace: &Workspace, user_ids: Option<&UserIds>) -> io::Resul
 
 fn write_payload(workspace: &Workspace, payload: &Payload) -> io::Result<()> {
     let file = &payload.file;
-    let mut dir = files_dir(workspace, payload.kind);
+    let mut dir = files_dir(workspace, file.kind);
     let path = dir.join(&file.path);
     // Create each level with an explicit mode, so the task's user can traverse it under any umask.
     for name in file.path.parent().into_iter().flatten() {

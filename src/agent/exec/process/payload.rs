@@ -4,7 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::plan::{FilePlan, Plan};
+use super::plan::{FileKind, FilePlan, Plan};
 use crate::agent::exec::TaskError;
 use crate::agent::exec::dependencies::TaskDependencies;
 use crate::api::template::{Context, Expander, Functions};
@@ -13,38 +13,13 @@ use crate::api::types::Driver;
 /// The only supported template driver.
 const GOLANG_DRIVER: &str = "golang";
 
-/// The kind of object that a file is made from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Secret,
-    Config,
-}
-
-impl Kind {
-    /// Returns the kind's name. Its plural names the directory that holds such files.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Kind::Secret => "secret",
-            Kind::Config => "config",
-        }
-    }
-}
-
 /// A file to be written.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Payload {
-    pub(crate) kind: Kind,
     pub(crate) file: FilePlan,
     pub(crate) data: Vec<u8>,
     /// Whether the file must stay off persistent storage.
     pub(crate) sensitive: bool,
-}
-
-/// Iterates over the planned files of a task.
-pub(crate) fn files(plan: &Plan) -> impl Iterator<Item = (Kind, &FilePlan)> {
-    let secrets = plan.secrets.iter().map(|file| (Kind::Secret, file));
-    let configs = plan.configs.iter().map(|file| (Kind::Config, file));
-    secrets.chain(configs)
 }
 
 /// Resolves the contents of all of a task's files.
@@ -52,23 +27,22 @@ pub(crate) fn payloads(
     plan: &Plan,
     dependencies: &TaskDependencies,
 ) -> Result<Vec<Payload>, TaskError> {
-    files(plan)
-        .map(|(kind, file)| payload(kind, file, plan, dependencies))
+    let files = plan.files.iter();
+    files
+        .map(|file| payload(file, plan, dependencies))
         .collect()
 }
 
 fn payload(
-    kind: Kind,
     file: &FilePlan,
     plan: &Plan,
     dependencies: &TaskDependencies,
 ) -> Result<Payload, TaskError> {
-    let (data, templating) = unexpanded(kind, &file.id, dependencies)?;
+    let (data, templating) = unexpanded(file, dependencies)?;
     let mut payload = Payload {
-        kind,
         file: file.clone(),
         data,
-        sensitive: kind == Kind::Secret,
+        sensitive: file.kind == FileKind::Secret,
     };
     let Some(templating) = templating else {
         return Ok(payload);
@@ -77,11 +51,8 @@ fn payload(
         return Err(TaskError::fatal("unrecognized template type"));
     }
     let expansion_error = |reason: String| {
-        let kind = kind.name();
-        TaskError::Fatal(format!(
-            "failed to expand templated {kind} {}: {reason}",
-            file.id
-        ))
+        let FilePlan { kind, id, .. } = file;
+        TaskError::Fatal(format!("failed to expand templated {kind} {id}: {reason}"))
     };
     let text = std::str::from_utf8(&payload.data)
         .map_err(|_| expansion_error("template: the payload is not text".to_owned()))?;
@@ -93,17 +64,16 @@ fn payload(
 
 /// Returns the unexpanded data and its template driver.
 fn unexpanded(
-    kind: Kind,
-    id: &str,
+    file: &FilePlan,
     dependencies: &TaskDependencies,
 ) -> Result<(Vec<u8>, Option<Driver>), TaskError> {
-    Ok(match kind {
-        Kind::Secret => {
-            let spec = dependencies.secret(id)?.spec().clone();
+    Ok(match file.kind {
+        FileKind::Secret => {
+            let spec = dependencies.secret(&file.id)?.spec().clone();
             (spec.data, spec.templating)
         }
-        Kind::Config => {
-            let spec = dependencies.config(id)?.spec().clone();
+        FileKind::Config => {
+            let spec = dependencies.config(&file.id)?.spec().clone();
             (spec.data, spec.templating)
         }
     })
@@ -175,16 +145,16 @@ struct PayloadFunctions<'a> {
 
 impl PayloadFunctions<'_> {
     /// Returns the unexpanded data of the secret or config that the task mounts as `target`.
-    fn target_data(&self, kind: Kind, target: &str) -> Result<String, String> {
-        let (_, file) = files(self.plan)
-            .find(|(file_kind, file)| *file_kind == kind && file.target == target)
-            .ok_or_else(|| format!("{} target {target} not found", kind.name()))?;
-        let (data, _) =
-            unexpanded(kind, &file.id, self.dependencies).map_err(|error| error.to_string())?;
-        if kind == Kind::Secret {
+    fn target_data(&self, kind: FileKind, target: &str) -> Result<String, String> {
+        let mut files = self.plan.files.iter();
+        let file = files
+            .find(|file| file.kind == kind && file.target == target)
+            .ok_or_else(|| format!("{kind} target {target} not found"))?;
+        let (data, _) = unexpanded(file, self.dependencies).map_err(|error| error.to_string())?;
+        if kind == FileKind::Secret {
             self.used_secret.set(true);
         }
-        String::from_utf8(data).map_err(|_| format!("{} target {target} is not text", kind.name()))
+        String::from_utf8(data).map_err(|_| format!("{kind} target {target} is not text"))
     }
 
     /// Returns the first value that the spec sets for a variable, unexpanded, or the empty string.
@@ -208,8 +178,8 @@ impl Functions for PayloadFunctions<'_> {
             return Err(format!("expected one argument, got {}", arguments.len()));
         };
         let result = match name {
-            "secret" => self.target_data(Kind::Secret, argument),
-            "config" => self.target_data(Kind::Config, argument),
+            "secret" => self.target_data(FileKind::Secret, argument),
+            "config" => self.target_data(FileKind::Config, argument),
             _ => return Ok(self.env(argument)),
         };
         if let Err(reason) = &result {

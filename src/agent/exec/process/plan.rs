@@ -17,8 +17,7 @@ use crate::api::types::container_spec::Ulimit;
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    ConfigReference, ContainerSpec, NodeDescription, SecretReference, Task, config_reference,
-    secret_reference,
+    ContainerSpec, FileTarget, NodeDescription, Task, config_reference, secret_reference,
 };
 use crate::api::{naming, time};
 
@@ -36,9 +35,18 @@ pub struct Strictness {
     pub lenient_mounts: bool,
 }
 
+/// The kind of object that a file is made from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum FileKind {
+    Secret,
+    Config,
+}
+
 /// A file made from a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FilePlan {
+    pub(crate) kind: FileKind,
     /// The ID of the secret or config.
     pub(crate) id: String,
     /// The name in the spec, by which templates refer to the file.
@@ -69,8 +77,7 @@ pub(crate) struct Plan {
     /// Time between the stop signal and `SIGKILL`.
     pub(crate) grace: Duration,
     pub(crate) health: Option<HealthCheck>,
-    pub(crate) secrets: Vec<FilePlan>,
-    pub(crate) configs: Vec<FilePlan>,
+    pub(crate) files: Vec<FilePlan>,
     pub(crate) ports: Vec<HostPort>,
     /// Warnings about options that are ignored.
     pub(crate) warnings: Vec<String>,
@@ -124,8 +131,7 @@ pub(crate) fn plan(
             grace => time::to_std_or_zero(grace.as_ref()),
         },
         health: HealthCheck::of(container.healthcheck.as_ref()).map_err(fatal)?,
-        secrets: secret_files(&container.secrets)?,
-        configs: config_files(&container.configs)?,
+        files: file_plans(&container)?,
         ports: ports(task)?,
         warnings,
         context,
@@ -290,26 +296,23 @@ fn stop_signal(text: &str) -> Result<i32, TaskError> {
         .ok_or_else(|| fatal(format!("unknown stop signal {text:?}")))
 }
 
-fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskError> {
-    let files = references.iter().filter_map(|reference| {
-        let secret_reference::Target::File(target) = reference.target.as_ref()?;
-        Some(file_plan(&reference.secret_id, target))
-    });
-    files.collect()
+/// Plans the secret and config files. Skips configs that are meant for the container runtime.
+fn file_plans(container: &ContainerSpec) -> Result<Vec<FilePlan>, TaskError> {
+    let mut files = Vec::new();
+    for secret in &container.secrets {
+        if let Some(secret_reference::Target::File(target)) = &secret.target {
+            files.push(file_plan(FileKind::Secret, &secret.secret_id, target)?);
+        }
+    }
+    for config in &container.configs {
+        if let Some(config_reference::Target::File(target)) = &config.target {
+            files.push(file_plan(FileKind::Config, &config.config_id, target)?);
+        }
+    }
+    Ok(files)
 }
 
-/// Plans the config files. Skips configs that are meant for the container runtime, not for a file.
-fn config_files(references: &[ConfigReference]) -> Result<Vec<FilePlan>, TaskError> {
-    references
-        .iter()
-        .filter_map(|reference| match reference.target.as_ref()? {
-            config_reference::Target::File(target) => Some(file_plan(&reference.config_id, target)),
-            _ => None,
-        })
-        .collect()
-}
-
-fn file_plan(id: &str, target: &crate::api::types::FileTarget) -> Result<FilePlan, TaskError> {
+fn file_plan(kind: FileKind, id: &str, target: &FileTarget) -> Result<FilePlan, TaskError> {
     let number = |field: &str, text: &str| match text {
         "" => Ok(None),
         text => text.parse::<u32>().map(Some).map_err(|_| {
@@ -320,6 +323,7 @@ fn file_plan(id: &str, target: &crate::api::types::FileTarget) -> Result<FilePla
         }),
     };
     Ok(FilePlan {
+        kind,
         id: id.to_owned(),
         target: target.name.clone(),
         path: relative_path(&target.name)?,
@@ -376,8 +380,8 @@ mod tests {
     use crate::api::types::mount::Type as MountType;
     use crate::api::types::port_config::Protocol;
     use crate::api::types::{
-        Annotations, Endpoint, FileTarget, Mount, Network, NetworkAttachment,
-        NetworkAttachmentSpec, NetworkSpec, Platform, PortConfig, TaskSpec,
+        Annotations, Endpoint, Mount, Network, NetworkAttachment, NetworkAttachmentSpec,
+        NetworkSpec, Platform, PortConfig, SecretReference, TaskSpec,
     };
 
     fn container() -> ContainerSpec {
