@@ -7,11 +7,11 @@
 
 use std::fmt;
 
-use ring::rand::{SecureRandom, SystemRandom};
 use subtle::ConstantTimeEq;
 
 use crate::api::ids::to_base36;
 use crate::identity::pki::cert::{Digest, sha256};
+use crate::identity::pki::private_key::fill_random;
 
 const PREFIX: &str = "SWMTKN";
 /// Digits of a 256-bit number in base 36.
@@ -54,9 +54,7 @@ impl JoinToken {
     /// Generates a token for the root certificates with this digest.
     pub fn generate(digest: &Digest, fips: bool) -> Result<JoinToken, TokenError> {
         let mut secret = [0u8; SECRET_BYTES];
-        SystemRandom::new()
-            .fill(&mut secret)
-            .map_err(|_| TokenError::Random)?;
+        fill_random(&mut secret).map_err(|_| TokenError::Random)?;
         Ok(JoinToken::from_secret(digest, fips, secret))
     }
 

@@ -16,11 +16,11 @@ use crypto_secretbox::{Key, Nonce, XSalsa20Poly1305};
 use data_encoding::{BASE64, BASE64URL};
 use prost::Message;
 use ring::hmac;
-use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
 use crate::api::types::MaybeEncryptedRecord;
 use crate::api::types::maybe_encrypted_record::Algorithm;
+use crate::identity::pki::private_key::fill_random;
 
 /// Length of a generated DEK.
 pub(crate) const DEK_BYTES: usize = 32;
@@ -51,9 +51,7 @@ impl Dek {
     /// Generates a random key of [`DEK_BYTES`].
     pub fn generate() -> Result<Dek, DekError> {
         let mut key = Zeroizing::new(vec![0u8; DEK_BYTES]);
-        SystemRandom::new()
-            .fill(&mut key)
-            .map_err(|_| DekError::Random)?;
+        fill_random(&mut key).map_err(|_| DekError::Random)?;
         Ok(Dek(key))
     }
 
@@ -185,9 +183,7 @@ pub fn seal(plain: &[u8], key: Option<&[u8]>) -> Result<Vec<u8>, RecordError> {
         },
         Some(key) => {
             let mut nonce = [0u8; NONCE_BYTES];
-            SystemRandom::new()
-                .fill(&mut nonce)
-                .map_err(|_| RecordError::Random)?;
+            fill_random(&mut nonce).map_err(|_| RecordError::Random)?;
             seal_secretbox(plain, key, nonce)?
         }
     };

@@ -14,11 +14,10 @@ use md5::{Digest as _, Md5};
 use pkcs8::EncryptedPrivateKeyInfo;
 use pkcs8::pkcs5::EncryptionScheme;
 use pkcs8::pkcs5::pbes2::{self, Kdf, Pbkdf2Params, Pbkdf2Prf};
-use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
 use crate::identity::pki::pem::Block;
-use crate::identity::pki::private_key::{KeyError, KeyForm, PrivateKey};
+use crate::identity::pki::private_key::{KeyError, KeyForm, PrivateKey, fill_random};
 
 /// PEM label of an encrypted PKCS#8 key.
 pub const ENCRYPTED_LABEL: &str = "ENCRYPTED PRIVATE KEY";
@@ -53,9 +52,8 @@ pub fn is_encrypted(block: &Block) -> bool {
 pub fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyError> {
     let mut iv = [0u8; IV_BYTES];
     let mut salt = [0u8; PBKDF2_SALT_BYTES];
-    let random = SystemRandom::new();
-    random.fill(&mut iv).map_err(|_| KeyError::Crypto)?;
-    random.fill(&mut salt).map_err(|_| KeyError::Crypto)?;
+    fill_random(&mut iv)?;
+    fill_random(&mut salt)?;
     match key.form() {
         KeyForm::Pkcs8 => encrypt_pbes2(key.der(), password, &salt, &iv),
         form @ (KeyForm::Sec1 | KeyForm::Pkcs1) => {

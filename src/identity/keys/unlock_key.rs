@@ -7,8 +7,9 @@
 use std::fmt;
 
 use data_encoding::BASE64_NOPAD;
-use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
+
+use crate::identity::pki::private_key::fill_random;
 
 const PREFIX: &str = "SWMKEY-1-";
 /// Length of a new key.
@@ -49,9 +50,7 @@ impl UnlockKey {
 
     pub fn generate() -> Result<UnlockKey, UnlockKeyError> {
         let mut key = Zeroizing::new(vec![0u8; KEY_BYTES]);
-        SystemRandom::new()
-            .fill(&mut key)
-            .map_err(|_| UnlockKeyError::Random)?;
+        fill_random(&mut key).map_err(|_| UnlockKeyError::Random)?;
         Ok(UnlockKey(key))
     }
 

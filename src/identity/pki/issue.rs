@@ -17,7 +17,6 @@ use der::asn1::{
 use der::flagset::FlagSet;
 use der::{Any, AnyRef, Decode, Encode, Sequence, ValueOrd};
 use pkcs8::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef};
-use ring::rand::{SecureRandom, SystemRandom};
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{
@@ -30,7 +29,7 @@ use x509_parser::prelude::FromDer;
 
 use super::cert::Certificate;
 use super::pem::{self, Block};
-use super::private_key::{KeyError, PrivateKey, SigningKey};
+use super::private_key::{KeyError, PrivateKey, SigningKey, fill_random};
 use crate::api::roles::Role;
 use crate::identity::clock::unix_secs;
 
@@ -285,9 +284,7 @@ pub(super) fn reparse(der: &[u8]) -> Result<Certificate, IssueError> {
 /// Returns a random positive serial number.
 fn random_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
     let mut serial = [0u8; SERIAL_BYTES];
-    SystemRandom::new()
-        .fill(&mut serial)
-        .map_err(|_| KeyError::Crypto)?;
+    fill_random(&mut serial)?;
     // Clear the sign bit, and set the lowest bit so that the number is not zero.
     serial[0] &= 0x7f;
     serial[SERIAL_BYTES - 1] |= 1;

@@ -10,7 +10,7 @@ use const_oid::db::rfc5912;
 use der::asn1::{BitStringRef, OctetStringRef};
 use der::{Decode, Encode, Sequence};
 use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfo, SubjectPublicKeyInfoRef};
-use ring::rand::SystemRandom;
+use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{
     self, EcdsaKeyPair, KeyPair, RSA_PKCS1_SHA256, RSA_PKCS1_SHA384, RSA_PKCS1_SHA512, RsaKeyPair,
 };
@@ -40,6 +40,19 @@ pub enum KeyError {
     WrongPassword,
     #[error("key generation or signing failed")]
     Crypto,
+}
+
+impl From<der::Error> for KeyError {
+    fn from(_: der::Error) -> KeyError {
+        KeyError::Malformed
+    }
+}
+
+/// Fills `bytes` from the operating system's secure random number generator.
+pub(crate) fn fill_random(bytes: &mut [u8]) -> Result<(), KeyError> {
+    SystemRandom::new()
+        .fill(bytes)
+        .map_err(|_| KeyError::Crypto)
 }
 
 /// The encoding of a private key.
@@ -160,13 +173,13 @@ impl PrivateKey {
         let inner = match material {
             _ if self.form == KeyForm::Pkcs8 => return Ok(self.clone()),
             Material::Ec { .. } => {
-                let mut key = parse_ec_key(&self.der)?;
+                let mut key = EcPrivateKey::from_der(&self.der)?;
                 key.curve = None;
-                encode(&key)?
+                Zeroizing::new(key.to_der()?)
             }
             Material::Rsa { pkcs1 } => Zeroizing::new(pkcs1.to_vec()),
         };
-        let der = encode(&PrivateKeyInfo::new(material.algorithm(), &inner))?;
+        let der = Zeroizing::new(PrivateKeyInfo::new(material.algorithm(), &inner).to_der()?);
         Ok(PrivateKey {
             form: KeyForm::Pkcs8,
             der,
@@ -178,13 +191,13 @@ impl PrivateKey {
         if self.form != KeyForm::Pkcs8 {
             return Ok(self.clone());
         }
-        let info = PrivateKeyInfo::from_der(&self.der).map_err(|_| KeyError::Malformed)?;
+        let info = PrivateKeyInfo::from_der(&self.der)?;
         let (form, der) = match self.material()? {
             Material::Rsa { pkcs1 } => (KeyForm::Pkcs1, Zeroizing::new(pkcs1.to_vec())),
             Material::Ec { curve, .. } => {
-                let mut key = parse_ec_key(info.private_key)?;
+                let mut key = EcPrivateKey::from_der(info.private_key)?;
                 key.curve = Some(curve);
-                (KeyForm::Sec1, encode(&key)?)
+                (KeyForm::Sec1, Zeroizing::new(key.to_der()?))
             }
         };
         Ok(PrivateKey { form, der })
@@ -202,10 +215,9 @@ impl PrivateKey {
         };
         let info = SubjectPublicKeyInfoRef {
             algorithm: material.algorithm(),
-            subject_public_key: BitStringRef::from_bytes(&public)
-                .map_err(|_| KeyError::Malformed)?,
+            subject_public_key: BitStringRef::from_bytes(&public)?,
         };
-        info.to_der().map_err(|_| KeyError::Malformed)
+        Ok(info.to_der()?)
     }
 
     /// Checks that the key can sign, which requires its private and public parts to match.
@@ -230,7 +242,7 @@ impl PrivateKey {
             KeyForm::Pkcs1 => return Ok(Material::Rsa { pkcs1: &self.der }),
             KeyForm::Sec1 => (self.der.as_slice(), None),
             KeyForm::Pkcs8 => {
-                let info = PrivateKeyInfo::from_der(&self.der).map_err(|_| KeyError::Malformed)?;
+                let info = PrivateKeyInfo::from_der(&self.der)?;
                 if info.algorithm.oid == rfc5912::RSA_ENCRYPTION {
                     return Ok(Material::Rsa {
                         pkcs1: info.private_key,
@@ -244,7 +256,7 @@ impl PrivateKey {
                 (info.private_key, curve.ok())
             }
         };
-        let key = parse_ec_key(ec)?;
+        let key = EcPrivateKey::from_der(ec)?;
         let curve = curve.or(key.curve).ok_or(KeyError::Malformed)?;
         let public = key
             .public_key
@@ -266,15 +278,6 @@ pub(super) fn curve_name(curve: ObjectIdentifier) -> String {
         rfc5912::SECP_521_R_1 => "P-521".into(),
         other => other.to_string(),
     }
-}
-
-fn parse_ec_key(der: &[u8]) -> Result<EcPrivateKey<'_>, KeyError> {
-    EcPrivateKey::from_der(der).map_err(|_| KeyError::Malformed)
-}
-
-fn encode(value: &impl Encode) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let der = value.to_der().map_err(|_| KeyError::Malformed)?;
-    Ok(Zeroizing::new(der))
 }
 
 /// A key that signs certificates and signing requests. Larger keys use a larger hash function.
