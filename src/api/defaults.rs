@@ -24,9 +24,6 @@ pub(crate) const RESTART_CONDITION: restart_policy::RestartCondition =
 /// How long a new task is watched for failure during an update.
 pub const UPDATE_MONITOR: Duration = seconds(5);
 
-/// Tasks replaced at a time during an update.
-pub(crate) const UPDATE_PARALLELISM: u64 = 1;
-
 const fn seconds(seconds: i64) -> Duration {
     Duration { seconds, nanos: 0 }
 }
@@ -34,7 +31,7 @@ const fn seconds(seconds: i64) -> Duration {
 /// Returns the default update and rollback configuration.
 pub fn update_config() -> UpdateConfig {
     UpdateConfig {
-        parallelism: UPDATE_PARALLELISM,
+        parallelism: 1,
         failure_action: FailureAction::Pause as i32,
         monitor: Some(UPDATE_MONITOR),
         order: UpdateOrder::StopFirst as i32,
@@ -66,7 +63,9 @@ impl TaskSpec {
 pub fn fill_service_spec(spec: &mut ServiceSpec) {
     let task = spec.task.get_or_insert_default();
     if let Some(task_spec::Runtime::Container(container)) = &mut task.runtime {
-        fill_container_spec(container);
+        container.stop_grace_period.get_or_insert(STOP_GRACE_PERIOD);
+        container.pull_options.get_or_insert_default();
+        container.dns_config.get_or_insert_default();
     }
     task.resources.get_or_insert_default();
     task.restart
@@ -80,12 +79,6 @@ pub fn fill_service_spec(spec: &mut ServiceSpec) {
             .monitor
             .get_or_insert(UPDATE_MONITOR);
     }
-}
-
-fn fill_container_spec(container: &mut ContainerSpec) {
-    container.stop_grace_period.get_or_insert(STOP_GRACE_PERIOD);
-    container.pull_options.get_or_insert_default();
-    container.dns_config.get_or_insert_default();
 }
 
 #[cfg(test)]

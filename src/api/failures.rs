@@ -5,7 +5,6 @@
 
 use std::fmt;
 
-use super::types::task_spec::Runtime;
 use super::types::task_status::RuntimeStatus;
 use super::types::{Task, TaskState};
 
@@ -68,9 +67,7 @@ impl fmt::Display for Failures {
 /// Returns a task's error with its exit code, or an empty string if it has none. Exit code 0 counts
 /// as an error too, unless the task belongs to a job.
 pub fn cause(task: &Task) -> String {
-    let Some(status) = &task.status else {
-        return String::new();
-    };
+    let status = task.status();
     let error: String = status.err.chars().take(ERROR_CHARS_MAX).collect();
     if error.is_empty() && status.state() == TaskState::Complete && task.job_iteration.is_none() {
         // An Engine stops an unhealthy container, but reports no error if the container then exits
@@ -95,11 +92,6 @@ pub fn cause(task: &Task) -> String {
 }
 
 fn has_health_check(task: &Task) -> bool {
-    let Some(Runtime::Container(container)) = task.spec().runtime.as_ref() else {
-        return false;
-    };
-    container
-        .healthcheck
-        .as_ref()
-        .is_some_and(|check| check.test != ["NONE"])
+    let check = task.spec().container().healthcheck.as_ref();
+    check.is_some_and(|check| check.test != ["NONE"])
 }

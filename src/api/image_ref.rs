@@ -7,7 +7,7 @@
 use std::fmt;
 
 /// The default registry.
-pub(crate) const DEFAULT_DOMAIN: &str = "docker.io";
+const DEFAULT_DOMAIN: &str = "docker.io";
 
 /// An older name of [`DEFAULT_DOMAIN`], still written by some tools.
 const LEGACY_DEFAULT_DOMAIN: &str = "index.docker.io";

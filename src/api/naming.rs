@@ -29,10 +29,8 @@ pub(crate) fn task_name(task: &Task) -> String {
 /// Returns the task's name without the ID suffix.
 pub fn short_task_name(task: &Task) -> String {
     let full = task_name(task);
-    match full.strip_suffix(&format!(".{}", task.id)) {
-        Some(short) => short.to_owned(),
-        None => full,
-    }
+    let short = full.strip_suffix(&format!(".{}", task.id));
+    short.unwrap_or(&full).to_owned()
 }
 
 /// Returns the lower-case name of a spec's runtime.

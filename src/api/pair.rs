@@ -73,12 +73,9 @@ pub fn join_addr(engine: &Node) -> Option<&str> {
 
 /// Sets or removes the [`join_addr`] of a paired Engine.
 pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
-    let others = entries(engine)
-        .filter(|entry| entry.key.starts_with(KEY_PREFIX) && entry.key != JOIN_ADDR_KEY);
-    let record: Vec<_> = others
-        .cloned()
-        .chain(addr.map(|addr| entry(JOIN_ADDR_KEY, addr)))
-        .collect();
+    let mut record: Vec<_> = record_entries(engine).cloned().collect();
+    record.retain(|entry| entry.key != JOIN_ADDR_KEY);
+    record.extend(addr.map(|addr| entry(JOIN_ADDR_KEY, addr)));
     set_record(engine.spec.get_or_insert_default(), record);
 }
 
@@ -110,23 +107,16 @@ pub fn unlink(node: &mut Node) {
 
 /// Replaces the pair record in a client-supplied spec with the stored one.
 pub(crate) fn preserve_record(stored: &Node, spec: &mut NodeSpec) {
-    set_record(
-        spec,
-        entries(stored)
-            .filter(|entry| entry.key.starts_with(KEY_PREFIX))
-            .cloned(),
-    );
+    set_record(spec, record_entries(stored).cloned());
 }
 
-fn entries(node: &Node) -> impl Iterator<Item = &IndexEntry> {
-    let annotations = node.spec.iter().flat_map(|spec| &spec.annotations);
-    annotations.flat_map(|annotations| &annotations.indices)
+fn record_entries(node: &Node) -> impl Iterator<Item = &IndexEntry> {
+    let entries = node.spec().annotations().indices.iter();
+    entries.filter(|entry| entry.key.starts_with(KEY_PREFIX))
 }
 
 fn entry_value<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
-    entries(node)
-        .find(|entry| entry.key == key)
-        .map(|entry| entry.val.as_str())
+    Some(&record_entries(node).find(|entry| entry.key == key)?.val)
 }
 
 fn set_record(spec: &mut NodeSpec, record: impl IntoIterator<Item = IndexEntry>) {

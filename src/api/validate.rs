@@ -17,10 +17,10 @@ impl Invalid {
 }
 
 /// Maximum DNS label length. Service and network names are resolved through DNS.
-pub const DNS_NAME_BYTES_MAX: usize = 63;
+const DNS_NAME_BYTES_MAX: usize = 63;
 
 /// Longest name of a secret or config, in bytes.
-pub const SECRET_NAME_BYTES_MAX: usize = 64;
+const SECRET_NAME_BYTES_MAX: usize = 64;
 
 const DURATION_NANOS_MAX: i32 = 999_999_999;
 

@@ -55,9 +55,6 @@ enum Key {
 const NODE_LABEL_PREFIX: &str = "node.labels.";
 const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 
-/// Operators in order of precedence, each with whether it negates.
-const OPERATORS: [(&str, bool); 2] = [("==", false), ("!=", true)];
-
 /// Parses a list of expressions, stopping at the first error.
 pub(crate) fn parse_all<S: AsRef<str>>(
     expressions: &[S],
@@ -71,9 +68,8 @@ pub(crate) fn parse_all<S: AsRef<str>>(
 /// Returns the constraints of a spec, or none if any fails to parse. The Control API has normally
 /// rejected such specs already.
 pub(crate) fn from_spec(spec: Option<&TaskSpec>) -> Vec<Constraint> {
-    let placement = spec.and_then(|spec| spec.placement.as_ref());
-    let constraints = placement.map(|placement| parse_all(&placement.constraints));
-    constraints.and_then(Result::ok).unwrap_or_default()
+    let constraints = spec.and_then(|spec| parse_all(&spec.placement().constraints).ok());
+    constraints.unwrap_or_default()
 }
 
 pub(crate) fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
@@ -113,13 +109,10 @@ impl Constraint {
     /// Parses an expression, splitting at the first `==` or, failing that, the first `!=`.
     /// Whitespace around the key and value is ignored.
     pub fn parse(expression: &str) -> Result<Constraint, ConstraintError> {
-        let (key, value, negated) = OPERATORS
-            .iter()
-            .find_map(|(operator, negated)| {
-                let (key, value) = expression.split_once(operator)?;
-                Some((key.trim(), value.trim(), *negated))
-            })
-            .ok_or(ConstraintError::Operator)?;
+        let negated = !expression.contains("==");
+        let operands = expression.split_once(if negated { "!=" } else { "==" });
+        let (key, value) = operands.ok_or(ConstraintError::Operator)?;
+        let (key, value) = (key.trim(), value.trim());
         if !is_well_formed_key(key) {
             return Err(ConstraintError::Key(key.to_owned()));
         }
@@ -217,17 +210,15 @@ pub(crate) fn label_after_prefix<'a>(key: &'a str, prefix: &str) -> Option<&'a s
 }
 
 fn is_well_formed_key(key: &str) -> bool {
-    let mut bytes = key.bytes();
-    bytes
-        .next()
-        .is_some_and(|first| first.is_ascii_alphabetic() || first == b'_')
-        && key.len() >= 2
-        && bytes.all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    key.len() >= 2
+        && key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        && key.chars().all(is_allowed)
 }
 
 fn is_value_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric()
-        || matches!(byte, b' ' | b'\t' | b'\n' | b'\x0c' | b'\r')
+        || byte.is_ascii_whitespace()
         || b":-_.*()?+[]\\^$|/".contains(&byte)
 }
 

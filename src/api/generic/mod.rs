@@ -87,32 +87,21 @@ pub(crate) fn has_enough(
 /// Returns the amount or member count of a kind, or `None` if it is absent.
 pub fn amount(available: &[GenericResource], kind: &str) -> Option<i64> {
     let first = of_kind(available, kind).next()?;
-    Some(as_discrete(first).map_or_else(
-        || {
-            let members = of_kind(available, kind).filter(|entry| as_named(entry).is_some());
-            i64::try_from(members.count()).unwrap_or(i64::MAX)
-        },
-        |supply| supply.value,
-    ))
+    if let Some(supply) = as_discrete(first) {
+        return Some(supply.value);
+    }
+    i64::try_from(of_kind(available, kind).filter_map(as_named).count()).ok()
 }
 
 /// Returns true if the node still advertises the `assigned` resource. The first entry of a kind
 /// determines whether it is discrete or named.
 pub(crate) fn has_resource(advertised: &[GenericResource], assigned: &GenericResource) -> bool {
-    let mut candidates = of_kind(advertised, kind(assigned));
-    match &assigned.resource {
-        Some(Resource::DiscreteResourceSpec(assigned)) => candidates
-            .next()
-            .and_then(as_discrete)
-            .is_some_and(|supply| assigned.value <= supply.value),
-        Some(Resource::NamedResourceSpec(_)) => {
-            let mut candidates = candidates.peekable();
-            candidates
-                .peek()
-                .is_some_and(|first| as_named(first).is_some())
-                && candidates.any(|supply| supply == assigned)
-        }
-        None => false,
+    let Some(first) = of_kind(advertised, kind(assigned)).next() else {
+        return false;
+    };
+    match as_discrete(assigned) {
+        Some(assigned) => as_discrete(first).is_some_and(|supply| assigned.value <= supply.value),
+        None => as_named(assigned).and(as_named(first)).is_some() && advertised.contains(assigned),
     }
 }
 
@@ -168,14 +157,12 @@ pub(crate) fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericRe
     for entry in claimed {
         match &entry.resource {
             Some(Resource::DiscreteResourceSpec(claimed)) => {
-                for supply in available.iter_mut().filter_map(as_discrete_mut) {
-                    if supply.kind == claimed.kind {
+                available.retain_mut(|supply| match &mut supply.resource {
+                    Some(Resource::DiscreteResourceSpec(supply)) if supply.kind == claimed.kind => {
                         supply.value = supply.value.saturating_sub(claimed.value);
+                        supply.value > 0
                     }
-                }
-                available.retain(|supply| {
-                    as_discrete(supply)
-                        .is_none_or(|supply| supply.kind != claimed.kind || supply.value > 0)
+                    _ => true,
                 });
             }
             Some(Resource::NamedResourceSpec(_)) => available.retain(|supply| supply != entry),
@@ -254,13 +241,6 @@ fn of_kind<'a>(
 
 fn as_discrete(entry: &GenericResource) -> Option<&DiscreteGenericResource> {
     match &entry.resource {
-        Some(Resource::DiscreteResourceSpec(discrete)) => Some(discrete),
-        _ => None,
-    }
-}
-
-fn as_discrete_mut(entry: &mut GenericResource) -> Option<&mut DiscreteGenericResource> {
-    match &mut entry.resource {
         Some(Resource::DiscreteResourceSpec(discrete)) => Some(discrete),
         _ => None,
     }

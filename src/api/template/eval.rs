@@ -73,6 +73,14 @@ fn invalid<T>(reason: impl Into<String>) -> EvalResult<T> {
     Err(EvalError::Invalid(reason.into()))
 }
 
+/// Rejects an output or intermediate string of more than [`EXPANDED_BYTES_MAX`] bytes.
+fn check_size(bytes: usize) -> EvalResult<()> {
+    if bytes > EXPANDED_BYTES_MAX {
+        return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
 struct Evaluation<'e, 'c> {
     expander: &'e mut Expander<'c>,
     /// Variables in scope, innermost last; the root variable `$` has an empty name.
@@ -103,24 +111,18 @@ impl Evaluation<'_, '_> {
 
     /// Deducts `bytes` from the expander's work budget.
     fn charge(&mut self, bytes: usize) -> EvalResult<()> {
-        match self.expander.work_left.checked_sub(bytes) {
-            Some(left) => {
-                self.expander.work_left = left;
-                Ok(())
-            }
-            None => {
-                self.expander.work_left = 0;
-                invalid(format!(
-                    "the templates of one spec need more than {WORK_MAX} bytes of work"
-                ))
-            }
-        }
+        let Some(work_left) = self.expander.work_left.checked_sub(bytes) else {
+            self.expander.work_left = 0;
+            return invalid(format!(
+                "the templates of one spec need more than {WORK_MAX} bytes of work"
+            ));
+        };
+        self.expander.work_left = work_left;
+        Ok(())
     }
 
     fn write(&mut self, text: &str) -> EvalResult<()> {
-        if self.output.len() + text.len() > EXPANDED_BYTES_MAX {
-            return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
-        }
+        check_size(self.output.len() + text.len())?;
         self.output.push_str(text);
         self.charge(text.len())
     }
@@ -163,15 +165,11 @@ impl Evaluation<'_, '_> {
         }
         for (key, value) in entries {
             // `range $v := ...` binds the value, and `range $k, $v := ...` also the key.
-            let assigned = match &branch.pipeline.variables[..] {
-                [] => vec![],
-                [one] => vec![(one, value.clone())],
-                [first, second, ..] => {
-                    vec![(first, key), (second, value.clone())]
-                }
-            };
-            for (name, value) in assigned {
-                self.set_variable(name, value);
+            if let [key_name, _] = &branch.pipeline.variables[..] {
+                self.set_variable(key_name, key);
+            }
+            if let Some(value_name) = branch.pipeline.variables.last() {
+                self.set_variable(value_name, value.clone());
             }
             let len_before_body = self.variables.len();
             self.eval_nodes(&branch.then, &value)?;
@@ -344,19 +342,14 @@ impl Evaluation<'_, '_> {
 
 /// Returns the arguments of the function `name`, which must all be strings.
 fn string_arguments<'a>(name: &str, values: &'a [Value]) -> EvalResult<Vec<&'a str>> {
-    let mut arguments = Vec::with_capacity(values.len());
-    for value in values {
-        match value {
-            Value::Str(text) => arguments.push(text.as_str()),
-            other => {
-                return invalid(format!(
-                    "{name} expected a string, got a {}",
-                    type_name(other)
-                ));
-            }
-        }
-    }
-    Ok(arguments)
+    let as_str = |value: &'a Value| match value {
+        Value::Str(text) => Ok(text.as_str()),
+        other => invalid(format!(
+            "{name} expected a string, got a {}",
+            type_name(other)
+        )),
+    };
+    values.iter().map(as_str).collect()
 }
 
 fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResult<String> {
@@ -433,10 +426,7 @@ fn join(values: &[Value]) -> EvalResult<Value> {
     let Some((separator, parts)) = texts.split_first() else {
         return invalid("join needs a separator");
     };
-    let bytes: usize = parts.iter().map(|part| part.len() + separator.len()).sum();
-    if bytes > EXPANDED_BYTES_MAX {
-        return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
-    }
+    check_size(parts.iter().map(|part| part.len() + separator.len()).sum())?;
     Ok(Value::Str(parts.join(separator)))
 }
 
@@ -444,15 +434,12 @@ fn join(values: &[Value]) -> EvalResult<Value> {
 fn print(values: &[Value], is_println: bool) -> EvalResult<Value> {
     let mut text = String::new();
     for (index, value) in values.iter().enumerate() {
-        let is_str = |value: Option<&Value>| matches!(value, Some(Value::Str(_)));
-        let before = index.checked_sub(1).and_then(|before| values.get(before));
-        if index > 0 && (is_println || !(is_str(before) || is_str(Some(value)))) {
+        let is_str = |value: &Value| matches!(value, Value::Str(_));
+        if index > 0 && (is_println || !(is_str(&values[index - 1]) || is_str(value))) {
             text.push(' ');
         }
         text.push_str(&format_value(value)?);
-        if text.len() > EXPANDED_BYTES_MAX {
-            return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
-        }
+        check_size(text.len())?;
     }
     if is_println {
         text.push('\n');

@@ -143,10 +143,8 @@ pub fn map_fields<E>(
 ) -> Result<(), E> {
     for entry in &mut spec.env {
         if let Some((name, value)) = entry.split_once('=') {
-            *entry = format!(
-                "{name}={}",
-                f(&format!("environment variable {name}"), value)?
-            );
+            let value = f(&format!("environment variable {name}"), value)?;
+            *entry = format!("{name}={value}");
         }
     }
     for mount in &mut spec.mounts {
@@ -156,11 +154,8 @@ pub fn map_fields<E>(
             for value in options.labels.values_mut() {
                 *value = f("a volume label", value)?;
             }
-            let driver_options = options
-                .driver_config
-                .iter_mut()
-                .flat_map(|d| &mut d.options);
-            for (_, value) in driver_options {
+            let driver = options.driver_config.iter_mut();
+            for value in driver.flat_map(|driver| driver.options.values_mut()) {
                 *value = f("a volume option", value)?;
             }
         }
