@@ -5,16 +5,17 @@
 //! missing objects in one transaction, and a failure ends the term.
 
 use std::sync::Arc;
-
-use prost_types::Duration;
+use std::time::Duration;
 
 use crate::api::ids::new_id;
 use crate::api::network::{INGRESS_NAME, NetworkConfig, PREDEFINED_LABEL};
+use crate::api::time;
 use crate::api::types::issuance_status::State as IssuanceState;
 use crate::api::types::node_spec::{Availability, Membership};
 use crate::api::types::*;
 use crate::identity::enroll::token::TokenError;
 use crate::identity::keys::ca_key::CaKeyError;
+use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{CaPassphrases, Credentials, JoinToken, UnlockKey};
 use crate::services::keys::{kek_rotation, network};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
@@ -24,10 +25,8 @@ pub const DEFAULT_CLUSTER: &str = "default";
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
-/// Heartbeat period of nodes.
-const HEARTBEAT_PERIOD_SECONDS: i64 = 5;
-/// Lifetime of node certificates: 90 days.
-const CERTIFICATE_EXPIRY_SECONDS: i64 = 90 * 24 * 3600;
+/// Interval between the heartbeats that a node sends to the dispatcher.
+const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 /// Raft log entries between compactions.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
@@ -95,23 +94,15 @@ impl BootstrapConfig {
             }
             return Ok(false);
         }
+        let (pools, unlock_key) = (self.network.pools().iter(), self.unlock_key.as_ref());
         let mut cluster = Cluster {
             id: self.credentials.cluster_id().to_owned(),
             spec: Some(self.cluster_spec()),
             root_ca: Some(self.root_ca()?),
-            default_address_pool: self
-                .network
-                .pools()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            default_address_pool: pools.map(ToString::to_string).collect(),
             subnet_size: self.network.prefix_len(),
             vxlanudp_port: self.network.data_path_port,
-            unlock_keys: self
-                .unlock_key
-                .iter()
-                .map(kek_rotation::unlock_key_entry)
-                .collect(),
+            unlock_keys: Vec::from_iter(unlock_key.map(kek_rotation::unlock_key_entry)),
             ..Default::default()
         };
         network::ensure_network_keys(&mut cluster);
@@ -136,10 +127,10 @@ impl BootstrapConfig {
                 election_tick: self.election_ticks,
             }),
             dispatcher: Some(DispatcherConfig {
-                heartbeat_period: Some(seconds(HEARTBEAT_PERIOD_SECONDS)),
+                heartbeat_period: Some(time::from_std(HEARTBEAT_PERIOD)),
             }),
             ca_config: Some(CaConfig {
-                node_cert_expiry: Some(seconds(CERTIFICATE_EXPIRY_SECONDS)),
+                node_cert_expiry: Some(time::from_std(DEFAULT_NODE_LIFETIME)),
                 ..Default::default()
             }),
             encryption_config: Some(EncryptionConfig {
@@ -250,10 +241,6 @@ fn ingress_network(config: &NetworkConfig) -> Network {
         }),
         ..Default::default()
     }
-}
-
-fn seconds(seconds: i64) -> Duration {
-    Duration { seconds, nanos: 0 }
 }
 
 #[cfg(test)]

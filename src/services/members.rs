@@ -77,10 +77,8 @@ pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), QuorumShort
 /// Returns the ID of a Docker Engine among the `managers`. Features that an Engine leader would
 /// break stay off while there is one.
 pub(super) fn find_engine_manager(managers: &[Arc<Node>]) -> Option<String> {
-    managers
-        .iter()
-        .find(|node| is_docker_engine(node))
-        .map(|node| node.id.clone())
+    let engine = managers.iter().find(|node| is_docker_engine(node))?;
+    Some(engine.id.clone())
 }
 
 pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Member> {

@@ -169,15 +169,9 @@ fn admit_in_tx(
 /// Returns the role that a cluster token grants. Compares both tokens to avoid a timing leak.
 fn role_of_token(cluster: &Cluster, token: &str) -> Option<NodeRole> {
     let tokens = cluster.root_ca().join_tokens.as_ref()?;
-    let manager = same_token(token, &tokens.manager);
-    let worker = same_token(token, &tokens.worker);
-    if manager {
-        Some(NodeRole::Manager)
-    } else if worker {
-        Some(NodeRole::Worker)
-    } else {
-        None
-    }
+    let manager = same_token(token, &tokens.manager).then_some(NodeRole::Manager);
+    let worker = same_token(token, &tokens.worker).then_some(NodeRole::Worker);
+    manager.or(worker)
 }
 
 /// Replaces the node's certificate with a request for a new one.

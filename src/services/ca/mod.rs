@@ -110,10 +110,8 @@ impl CaService {
     }
 
     fn cluster(&self) -> Result<Option<Arc<Cluster>>, Status> {
-        let id = self.cluster_id();
-        self.store
-            .view(|view| view.get::<Cluster>(&id))
-            .map_err(store_status)
+        let cluster = self.store.view(|view| view.get(&self.cluster_id()));
+        cluster.map_err(store_status)
     }
 
     fn signing_term(&self) -> Result<Arc<SigningTerm>, Status> {

@@ -9,8 +9,6 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::api::time::to_std_or_zero;
 use crate::api::types::external_ca::CaProtocol;
 use crate::api::types::{Certificate, Cluster, ExternalCa as ExternalCaSpec, RootCa as StoredRoot};
-use crate::identity::CaPassphrases;
-use crate::identity::SecurityConfig;
 use crate::identity::external_ca::{ExternalCa, is_usable_url};
 use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::cert::{Certificate as X509, Roots};
@@ -18,6 +16,7 @@ use crate::identity::pki::issue::{self, NodeNames};
 use crate::identity::pki::pem::normalize_bundle;
 use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
 use crate::identity::tls::TlsError;
+use crate::identity::{CaPassphrases, SecurityConfig};
 
 /// An error building a signer from the cluster object.
 #[derive(Debug, thiserror::Error)]
@@ -211,13 +210,9 @@ pub fn load_local_signer(
     node_lifetime: Duration,
     now: SystemTime,
 ) -> Result<RootCa, LoadError> {
-    let (certificate, key, intermediates) = match &root.root_rotation {
-        Some(next) => (
-            next.cross_signed_ca_cert.as_slice(),
-            next.ca_key.as_slice(),
-            next.cross_signed_ca_cert.as_slice(),
-        ),
-        None => (root.ca_cert.as_slice(), root.ca_key.as_slice(), &[][..]),
+    let (certificate, key) = match &root.root_rotation {
+        Some(next) => (&next.cross_signed_ca_cert[..], &next.ca_key[..]),
+        None => (&root.ca_cert[..], &root.ca_key[..]),
     };
     let key = match key {
         [] => None,
@@ -226,7 +221,7 @@ pub fn load_local_signer(
     let parts = RootCaParts {
         roots: &root.ca_cert,
         signing: key.as_ref().map(|key| (certificate, key.as_slice())),
-        intermediates,
+        intermediates: &root.root_rotation().cross_signed_ca_cert,
         node_lifetime,
     };
     Ok(RootCa::new(parts, now)?)

@@ -203,10 +203,7 @@ impl Reconciler for SigningLoop {
         } else {
             LOCAL_BATCH_MAX
         });
-        if nodes.is_empty() {
-            return None;
-        }
-        Some(Work {
+        (!nodes.is_empty()).then(|| Work {
             nodes,
             signer,
             clock: self.service.security.clock().clone(),

@@ -12,7 +12,7 @@ use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::lookup::load_root_ca;
 use super::node::gc::DOWN_NODE_RETENTION_LABEL;
-use super::node::purge_expired_revocations;
+use super::node::removed::purge_expired_revocations;
 use super::validate::cluster::check_spec;
 use super::{
     ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_for_update, present, required,
@@ -42,7 +42,7 @@ impl ControlService {
     ) -> ControlResult<Response<GetClusterResponse>> {
         let id = required(&request.cluster_id)?;
         self.read(|tx| {
-            let cluster = Some(redacted(&super::fetch(tx, "cluster", id)?));
+            let cluster = Some(redacted(&super::fetch(tx, id)?));
             Ok(GetClusterResponse { cluster })
         })
         .await

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tonic::{Request, Response};
 
-use super::create_named;
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, labels_match};
 use super::list::{Emit, Scan};
+use super::lookup::services_using;
 use super::secret::{check_immutable, reject_in_use};
-use super::{ControlService, fetch, fetch_for_update, present, required, set_version};
+use super::{ControlService, create_named, fetch_for_update, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::storage::{By, ReadTx, Tx};
@@ -39,12 +39,8 @@ impl ControlService {
         &self,
         request: GetConfigRequest,
     ) -> ControlResult<Response<GetConfigResponse>> {
-        let id = required(&request.config_id)?;
-        self.read(|tx| {
-            let config = Some(fetch::<Config>(tx, "config", id)?);
-            Ok(GetConfigResponse { config })
-        })
-        .await
+        let respond = |config| GetConfigResponse { config };
+        self.read_object(&request.config_id, respond).await
     }
 
     pub(super) async fn update_config(
@@ -75,15 +71,11 @@ impl ControlService {
         &self,
         request: RemoveConfigRequest,
     ) -> ControlResult<Response<RemoveConfigResponse>> {
-        required(&request.config_id)?;
-        let remove = move |tx: &mut Tx| -> ControlResult<()> {
-            let id = request.config_id.as_str();
-            let config = fetch_for_update::<Config>(tx, id)?;
-            let services = super::lookup::services_using(tx, By::ReferencedConfig, id)?;
-            reject_in_use("config", &config.spec().annotations().name, &services)?;
-            Ok(tx.delete::<Config>(id)?)
+        let check_unused = |tx: &mut Tx, config: &Config| {
+            let services = services_using(tx, By::ReferencedConfig, &config.id)?;
+            reject_in_use("config", &config.spec().annotations().name, &services)
         };
-        self.update(remove).await?;
+        self.remove_object(request.config_id, check_unused).await?;
         Ok(Response::new(RemoveConfigResponse {}))
     }
 }

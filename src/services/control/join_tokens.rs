@@ -55,11 +55,9 @@ impl JoinTokens for ControlService {
         let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
             let root_hash = &cluster.root_ca().ca_cert_hash;
-            let mut tokens = Vec::new();
-            for resource in tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))? {
-                tokens
-                    .extend(tokens::read(&resource).map(|token| describe(&token, root_hash, now)));
-            }
+            let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
+            let stored = resources.iter().filter_map(|each| tokens::read(each));
+            let mut tokens = Vec::from_iter(stored.map(|token| describe(&token, root_hash, now)));
             tokens.sort_by_cached_key(|token| (token.created_unix_seconds, token.id.clone()));
             Ok(ListJoinTokensResponse { tokens })
         });
@@ -80,9 +78,8 @@ impl JoinTokens for ControlService {
         let revoke = move |tx: &mut Tx| revoke(tx, &cluster_id, &id, now);
         let token = self.update(revoke).await?;
         tracing::info!(token = token.id, "revoked join token");
-        Ok(Response::new(RevokeJoinTokenResponse {
-            token: Some(token),
-        }))
+        let token = Some(token);
+        Ok(Response::new(RevokeJoinTokenResponse { token }))
     }
 }
 

@@ -6,9 +6,23 @@ use super::error::{ControlError, ControlResult};
 use crate::api::time;
 use crate::api::types::{Cluster, Service, ServiceSpec};
 use crate::identity::pki::root_ca::RootCa;
+use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::orchestrator::updater;
 use crate::storage::{By, Tx};
 
+/// Returns a copy of the only cluster object.
+pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
+    let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.into()))?;
+    match clusters.as_slice() {
+        [only] => Ok(Cluster::clone(only)),
+        _ => Err(ControlError::Internal(format!(
+            "expected exactly one cluster object named default, found {}",
+            clusters.len()
+        ))),
+    }
+}
+
+/// Parses the cluster's root certificates, without the signing key.
 pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
     let stored = cluster.root_ca().ca_cert.as_slice();
     RootCa::from_roots(stored, time::system_now()).map_err(|error| {

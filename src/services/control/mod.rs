@@ -157,6 +157,16 @@ impl ControlService {
         Ok(with_read_metadata(result?, applied, from))
     }
 
+    /// Serves a Get RPC that returns an object unchanged. `respond` wraps it in the response.
+    async fn read_object<T: StoreObject, R>(
+        &self,
+        id: &str,
+        respond: impl FnOnce(Option<T>) -> R,
+    ) -> ControlResult<Response<R>> {
+        required(id)?;
+        self.read(|tx| Ok(respond(Some(fetch(tx, id)?)))).await
+    }
+
     /// Serves a read on the blocking pool, with bounded concurrency.
     async fn list<R: Send + 'static>(
         &self,
@@ -204,6 +214,21 @@ impl ControlService {
         let store = self.store.clone();
         self.write(async move { store.update(f).await }).await
     }
+
+    /// Deletes an object, unless `before_delete`, which runs in the same transaction, fails.
+    async fn remove_object<T: StoreObject>(
+        &self,
+        id: String,
+        before_delete: impl FnOnce(&mut Tx, &T) -> ControlResult<()> + Send + 'static,
+    ) -> ControlResult<()> {
+        required(&id)?;
+        let remove = move |tx: &mut Tx| {
+            let object = fetch_for_update(tx, &id)?;
+            before_delete(tx, &object)?;
+            Ok(tx.delete::<T>(&id)?)
+        };
+        self.update(remove).await
+    }
 }
 
 fn with_read_metadata<R>(message: R, applied: u64, from: ReadFrom) -> Response<R> {
@@ -215,7 +240,7 @@ fn with_read_metadata<R>(message: R, applied: u64, from: ReadFrom) -> Response<R
 }
 
 /// Rejects an empty request field.
-pub(in crate::services) fn required(id: &str) -> ControlResult<&str> {
+pub(super) fn required(id: &str) -> ControlResult<&str> {
     if id.is_empty() {
         return Err(ControlError::Incomplete);
     }
@@ -228,13 +253,9 @@ fn present<T>(field: Option<T>) -> ControlResult<T> {
 }
 
 /// Returns a copy of an object, or `NotFound`.
-pub(in crate::services) fn fetch<T: StoreObject>(
-    tx: &ReadTx,
-    kind: &'static str,
-    id: &str,
-) -> ControlResult<T> {
+pub(super) fn fetch<T: StoreObject>(tx: &ReadTx, id: &str) -> ControlResult<T> {
     let object = tx.get::<T>(id)?;
-    let object = object.ok_or_else(|| ControlError::not_found(kind, id))?;
+    let object = object.ok_or_else(|| ControlError::not_found(T::TABLE.name(), id))?;
     Ok(Arc::unwrap_or_clone(object))
 }
 

@@ -10,9 +10,7 @@ use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{
-    ControlError, ControlResult, ControlService, fetch, fetch_for_update, present, required,
-};
+use super::{ControlError, ControlResult, ControlService, fetch, present, required};
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{
     self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
@@ -52,7 +50,7 @@ impl ControlService {
     ) -> ControlResult<Response<GetNetworkResponse>> {
         let id = required(&request.network_id)?;
         self.read(|tx| {
-            let mut network = fetch::<Network>(tx, "network", id)?;
+            let mut network = fetch::<Network>(tx, id)?;
             network.extra = ipam_status(&self.allocator, id, request.appdata.as_ref());
             Ok(GetNetworkResponse {
                 network: Some(network),
@@ -65,13 +63,8 @@ impl ControlService {
         &self,
         request: RemoveNetworkRequest,
     ) -> ControlResult<Response<RemoveNetworkResponse>> {
-        required(&request.network_id)?;
-        self.update(move |tx| {
-            let network = fetch_for_update::<Network>(tx, &request.network_id)?;
-            check_removable(tx, &network)?;
-            Ok(tx.delete::<Network>(&network.id)?)
-        })
-        .await?;
+        let check = |tx: &mut Tx, network: &Network| check_removable(tx, network);
+        self.remove_object(request.network_id, check).await?;
         Ok(Response::new(RemoveNetworkResponse {}))
     }
 }

@@ -10,8 +10,8 @@ use tonic::{Request, Response};
 use super::list::filter::{NameFilters, labels_match};
 use super::list::{Emit, Scan};
 use super::{
-    ControlError, ControlResult, ControlService, create_named, fetch, fetch_for_update, present,
-    required, set_version,
+    ControlError, ControlResult, ControlService, create_named, fetch_for_update, present, required,
+    set_version,
 };
 use crate::api::types::*;
 use crate::api::{ids, naming};
@@ -39,22 +39,16 @@ impl ControlService {
         &self,
         request: GetExtensionRequest,
     ) -> ControlResult<Response<GetExtensionResponse>> {
-        let id = required(&request.extension_id)?;
-        self.read(|tx| {
-            let extension = Some(fetch(tx, "extension", id)?);
-            Ok(GetExtensionResponse { extension })
-        })
-        .await
+        let respond = |extension| GetExtensionResponse { extension };
+        self.read_object(&request.extension_id, respond).await
     }
 
     pub(super) async fn remove_extension(
         &self,
         request: RemoveExtensionRequest,
     ) -> ControlResult<Response<RemoveExtensionResponse>> {
-        required(&request.extension_id)?;
-        self.update(move |tx| {
-            let extension = fetch_for_update::<Extension>(tx, &request.extension_id)?;
-            let kind = name_of(&extension);
+        let check = |tx: &mut Tx, extension: &Extension| {
+            let kind = name_of(extension);
             reject_reserved(&kind)?;
             let resources = tx.find::<Resource>(By::Kind(kind.clone()))?;
             if !resources.is_empty() {
@@ -66,9 +60,9 @@ impl ControlService {
                     names.join(", ")
                 )));
             }
-            Ok(tx.delete::<Extension>(&extension.id)?)
-        })
-        .await?;
+            Ok(())
+        };
+        self.remove_object(request.extension_id, check).await?;
         Ok(Response::new(RemoveExtensionResponse {}))
     }
 
@@ -92,12 +86,8 @@ impl ControlService {
         &self,
         request: GetResourceRequest,
     ) -> ControlResult<Response<GetResourceResponse>> {
-        let id = required(&request.resource_id)?;
-        self.read(|tx| {
-            let resource = Some(fetch(tx, "resource", id)?);
-            Ok(GetResourceResponse { resource })
-        })
-        .await
+        let respond = |resource| GetResourceResponse { resource };
+        self.read_object(&request.resource_id, respond).await
     }
 
     pub(super) async fn update_resource(
@@ -131,13 +121,8 @@ impl ControlService {
         &self,
         request: RemoveResourceRequest,
     ) -> ControlResult<Response<RemoveResourceResponse>> {
-        required(&request.resource_id)?;
-        self.update(move |tx| {
-            let resource = fetch_for_update::<Resource>(tx, &request.resource_id)?;
-            reject_reserved(&resource.kind)?;
-            Ok(tx.delete::<Resource>(&resource.id)?)
-        })
-        .await?;
+        let check = |_: &mut Tx, resource: &Resource| reject_reserved(&resource.kind);
+        self.remove_object(request.resource_id, check).await?;
         Ok(Response::new(RemoveResourceResponse {}))
     }
 }

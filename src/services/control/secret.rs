@@ -7,11 +7,11 @@ use subtle::ConstantTimeEq;
 use tonic::{Request, Response};
 use zeroize::Zeroize;
 
-use super::create_named;
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlService, fetch_for_update, present, required, set_version};
+use super::lookup::services_using;
+use super::{ControlService, create_named, fetch_for_update, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::secret_driver::{SECRET_BYTES_LIMIT, SecretDrivers};
@@ -36,9 +36,8 @@ impl ControlService {
             ..Default::default()
         };
         let secret = self.update(|tx| create_named(tx, secret)).await?;
-        Ok(Response::new(CreateSecretResponse {
-            secret: Some(without_data(&secret)),
-        }))
+        let secret = Some(without_data(&secret));
+        Ok(Response::new(CreateSecretResponse { secret }))
     }
 
     pub(super) async fn get_secret(
@@ -49,9 +48,8 @@ impl ControlService {
         self.read(|tx| {
             let secret = tx.get::<Secret>(id)?;
             let secret = secret.ok_or_else(|| ControlError::not_found("secret", id))?;
-            Ok(GetSecretResponse {
-                secret: Some(without_data(&secret)),
-            })
+            let secret = Some(without_data(&secret));
+            Ok(GetSecretResponse { secret })
         })
         .await
     }
@@ -77,26 +75,21 @@ impl ControlService {
             Ok(tx.update(secret)?)
         };
         let secret = self.update(update).await?;
-        Ok(Response::new(UpdateSecretResponse {
-            secret: Some(without_data(&secret)),
-        }))
+        let secret = Some(without_data(&secret));
+        Ok(Response::new(UpdateSecretResponse { secret }))
     }
 
     pub(super) async fn remove_secret(
         &self,
         request: RemoveSecretRequest,
     ) -> ControlResult<Response<RemoveSecretResponse>> {
-        required(&request.secret_id)?;
-        let remove = move |tx: &mut Tx| -> ControlResult<()> {
-            let id = request.secret_id.as_str();
-            let secret = fetch_for_update::<Secret>(tx, id)?;
+        let check_unused = |tx: &mut Tx, secret: &Secret| {
             let name = &secret.spec().annotations().name;
-            let services = super::lookup::services_using(tx, By::ReferencedSecret, id)?;
+            let services = services_using(tx, By::ReferencedSecret, &secret.id)?;
             reject_in_use("secret", name, &services)?;
-            reject_used_by_volume(tx, id, name)?;
-            Ok(tx.delete::<Secret>(id)?)
+            reject_used_by_volume(tx, &secret.id, name)
         };
-        self.update(remove).await?;
+        self.remove_object(request.secret_id, check_unused).await?;
         Ok(Response::new(RemoveSecretResponse {}))
     }
 }

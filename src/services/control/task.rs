@@ -8,10 +8,10 @@ use tonic::{Request, Response};
 use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlService, fetch, fetch_for_update, required};
+use super::{ControlService, fetch_for_update, required};
 use crate::api::naming::{runtime_name, task_name};
 use crate::api::types::*;
-use crate::services::orchestrator::updater::is_dirty;
+use crate::services::orchestrator::updater::is_outdated;
 use crate::storage::{By, ReadTx, Tx};
 
 /// The service label by which the Docker CLI groups a stack.
@@ -22,12 +22,8 @@ impl ControlService {
         &self,
         request: GetTaskRequest,
     ) -> ControlResult<Response<GetTaskResponse>> {
-        let id = required(&request.task_id)?;
-        self.read(|tx| {
-            let task = Some(fetch::<Task>(tx, "task", id)?);
-            Ok(GetTaskResponse { task })
-        })
-        .await
+        let respond = |task| GetTaskResponse { task };
+        self.read_object(&request.task_id, respond).await
     }
 
     pub(super) async fn remove_task(
@@ -137,5 +133,5 @@ fn is_up_to_date(
         "" => None,
         id => tx.get::<Node>(id)?,
     };
-    Ok(!is_dirty(service, task, node.as_deref()))
+    Ok(!is_outdated(service, task, node.as_deref()))
 }

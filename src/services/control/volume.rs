@@ -6,7 +6,7 @@ use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlResult, ControlService, fetch, required};
+use super::{ControlResult, ControlService};
 use crate::api::types::*;
 use crate::storage::{By, ReadTx};
 
@@ -15,12 +15,8 @@ impl ControlService {
         &self,
         request: GetVolumeRequest,
     ) -> ControlResult<Response<GetVolumeResponse>> {
-        let id = required(&request.volume_id)?;
-        self.read(|tx| {
-            let volume = Some(fetch::<Volume>(tx, "volume", id)?);
-            Ok(GetVolumeResponse { volume })
-        })
-        .await
+        let respond = |volume| GetVolumeResponse { volume };
+        self.read_object(&request.volume_id, respond).await
     }
 }
 

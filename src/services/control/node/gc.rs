@@ -18,10 +18,11 @@ use prost_types::Timestamp;
 use super::orphans::{self, OrphanOutcome};
 use super::remove;
 use super::removed::{Removal, purge_expired_overflowed};
-use crate::api::time;
+use crate::api::naming::is_desired_manager;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
 use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
+use crate::api::{pair, time};
 use crate::services::bootstrap::default_cluster;
 use crate::services::control::error::ControlResult;
 use crate::services::leader::{LeaderService, Ready, Term};
@@ -71,9 +72,8 @@ pub(crate) async fn sweep(
     let Some(members) = membership.members() else {
         return Ok(());
     };
-    let found = store
-        .view(|tx| -> ControlResult<_> { Ok((tx.find::<Node>(By::All)?, default_cluster(tx)?)) });
-    let (mut nodes, cluster) = found?;
+    let mut nodes = store.view(|tx| tx.find::<Node>(By::All))?;
+    let cluster = store.view(default_cluster)?;
     let down_retention = cluster.as_deref().and_then(down_retention);
     let is_stale = |node: &Node| {
         registration_timed_out(node, now)
@@ -113,9 +113,9 @@ fn down_retention(cluster: &Cluster) -> Option<Duration> {
 
 /// Returns whether the node is a worker that is down and was last updated at least `limit` ago.
 fn is_expired_worker(node: &Node, limit: Duration, now: Timestamp) -> bool {
-    let spec = node.spec.as_ref();
-    let is_worker = crate::api::pair::effective_role(node) == NodeRole::Worker as i32
-        && spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker);
+    let is_worker = pair::effective_role(node) == NodeRole::Worker as i32
+        && node.spec.is_some()
+        && !is_desired_manager(node);
     let is_down = node.status().state() == State::Down;
     let since = node.meta().updated_at;
     let down_for = since.and_then(|since| u64::try_from(now.seconds - since.seconds).ok());

@@ -16,30 +16,21 @@ use tonic::{Request, Response};
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, any_of, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
+use super::lookup::default_cluster;
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
     set_version,
 };
-use crate::api::admin::StoredRemovedNode;
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::types::*;
-use crate::api::{pair, time, validate};
+use crate::api::{pair, validate};
 use crate::identity::Caller;
 use crate::identity::keys::ca_key;
-use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
-use crate::services::bootstrap::DEFAULT_CLUSTER;
-use crate::services::ca::history::{History, certificate_not_after};
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
 use crate::services::members::{self, Member};
-use crate::services::records;
 use crate::storage::{By, ReadTx, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
-
-/// Time for which a certificate stays revoked after it expires, to tolerate clock skew.
-const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
-/// Maximum number of revocations to purge per transaction.
-const PURGED_REVOCATIONS_MAX: usize = 50;
 
 impl ControlService {
     pub(super) async fn get_node(
@@ -50,7 +41,7 @@ impl ControlService {
         let id = required(&request.get_ref().node_id)?;
         let members = self.members.members().unwrap_or_default();
         self.read(|tx| {
-            let mut node = fetch::<Node>(tx, "node", id)?;
+            let mut node = fetch::<Node>(tx, id)?;
             members::fill_manager_status(&members, &mut node);
             if merge_pairs {
                 node = pairs::merged_view(tx, &members, node)?
@@ -237,13 +228,10 @@ fn check_demotion(
         ));
     }
     let members = members.ok_or_else(membership_unknown)?;
-    let Some(member) = members::of_node(members, &node.id) else {
-        // The node never joined raft, so the quorum is unaffected.
+    // The demotion of a node that never joined raft does not affect the quorum.
+    let Some(member) = members::of_node(members, &node.id).filter(|_| !force) else {
         return Ok(());
     };
-    if force {
-        return Ok(());
-    }
     members::check_removal(members, member.raft_id).map_err(|shortage| {
         ControlError::FailedPrecondition(format!(
             "can't remove member from the raft: this would result in a loss of quorum \
@@ -289,66 +277,15 @@ pub(super) fn remove(
     let mut cluster = default_cluster(tx)?;
     // Purge first, so that this node's revocation and removal record are both kept even if its
     // certificate expired long ago.
-    purge_expired_revocations(tx, &mut cluster)?;
+    removed::purge_expired_revocations(tx, &mut cluster)?;
     // A node that has never had a certificate needs no revocation.
     if node.certificate().status().state() != issuance_status::State::Pending {
-        let expiry = revocation_expiry(tx, &cluster, certificate_not_after(&node))?;
-        removed::revoke(tx, &mut cluster, &node, expiry, removal)?;
+        removed::revoke(tx, &mut cluster, &node, removal)?;
     }
     tx.update(cluster)?;
     let orphaned = orphans::orphan_in_tx(tx, id)?;
     tx.delete::<Node>(id)?;
     Ok(orphaned)
-}
-
-pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
-    let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.into()))?;
-    match <[Arc<Cluster>; 1]>::try_from(clusters) {
-        Ok([only]) => Ok(Arc::unwrap_or_clone(only)),
-        Err(found) => Err(ControlError::Internal(format!(
-            "expected exactly one cluster object named default, found {}",
-            found.len()
-        ))),
-    }
-}
-
-/// Returns the time by which all certificates of a node have expired, including replaced ones.
-/// `current` is the expiry of the current certificate in Unix seconds; if it is `None`, the
-/// certificate is assumed to have been issued just now.
-fn revocation_expiry(
-    tx: &Tx,
-    cluster: &Cluster,
-    current: Option<i64>,
-) -> ControlResult<prost_types::Timestamp> {
-    let current = current.unwrap_or_else(|| {
-        let lifetime = time::to_std_or_zero(cluster.spec().ca_config().node_cert_expiry.as_ref());
-        time::now()
-            .seconds
-            .saturating_add_unsigned(lifetime.max(DEFAULT_NODE_LIFETIME).as_secs())
-    });
-    Ok(prost_types::Timestamp {
-        seconds: current.max(History::load(tx)?.latest_replaced_expiry),
-        nanos: 0,
-    })
-}
-
-/// Deletes up to [`PURGED_REVOCATIONS_MAX`] revocations that are past their grace period, with
-/// their removal records. Revocations without an expiry are given one.
-pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
-    // A revocation written by an older `swarmd` has no expiry if the certificate was unknown.
-    let fallback_expiry = revocation_expiry(tx, cluster, None)?;
-    for revoked in cluster.blacklisted_certificates.values_mut() {
-        revoked.expiry.get_or_insert(fallback_expiry);
-    }
-    let expiry_cutoff = time::now().seconds - REVOCATION_GRACE_SECONDS;
-    let revocations = &mut cluster.blacklisted_certificates;
-    let expired = revocations.extract_if(.., |_, revoked| {
-        revoked.expiry.is_some_and(|at| at.seconds <= expiry_cutoff)
-    });
-    for (id, _) in expired.take(PURGED_REVOCATIONS_MAX) {
-        records::delete::<StoredRemovedNode>(tx, &id)?;
-    }
-    Ok(())
 }
 
 fn matches(names: &NameFilters<'_>, filters: &list_nodes_request::Filters, node: &Node) -> bool {

@@ -49,11 +49,11 @@ pub(super) fn create(
     }
     // An Engine that joins again has a new ID, so it inherits the labels and availability of its
     // previous node (or else of `swarmd`) to keep satisfying placement constraints.
-    let previous = pair::engine_id(&swarmd)
-        .map(|id| tx.get::<Node>(id))
-        .transpose()?
-        .flatten();
     if request.activate {
+        let previous = match pair::engine_id(&swarmd) {
+            Some(id) => tx.get::<Node>(id)?,
+            None => None,
+        };
         let availability = request.initial_availability;
         pair::inherit_placement(&mut engine, previous.as_deref(), &swarmd, availability);
     }
@@ -116,7 +116,7 @@ pub(super) fn merged_view(
         return Ok(None);
     }
     if let Some(id) = hidden_swarmd_id(&node) {
-        let mut swarmd = fetch::<Node>(tx, "node", id)?;
+        let mut swarmd = fetch::<Node>(tx, id)?;
         members::fill_manager_status(members, &mut swarmd);
         node.role = swarmd.role;
         node.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;

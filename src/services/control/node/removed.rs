@@ -12,10 +12,10 @@ use prost::Message as _;
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
-use super::{REVOCATION_GRACE_SECONDS, default_cluster};
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::*;
 use crate::api::naming::node_name;
+use crate::api::time;
 use crate::api::types::issuance_status::State as Issuance;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
@@ -23,19 +23,24 @@ use crate::api::types::{
     BlacklistedCertificate, Certificate, Cluster, IssuanceStatus, Node, NodeDescription, NodeRole,
     NodeSpec, NodeStatus, Resource,
 };
+use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
 use crate::services::bootstrap;
-use crate::services::ca::history::certificate_not_after;
+use crate::services::ca::history::{History, certificate_not_after};
 use crate::services::ca::rotation::request_renewal;
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::lookup::load_root_ca;
+use crate::services::control::lookup::{default_cluster, load_root_ca};
 use crate::services::control::{ControlService, fetch_for_update, required};
 use crate::services::records::{self, Record};
 use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
+/// Time for which a certificate stays revoked after it expires, to tolerate clock skew.
+const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
+/// Maximum number of revocations to purge per transaction.
+const PURGED_REVOCATIONS_MAX: usize = 50;
 
 impl Record for StoredRemovedNode {
     const KIND: &'static str = "swarmmanager.removed-node";
@@ -53,14 +58,14 @@ pub(crate) struct Removal {
     pub force: bool,
 }
 
-/// Revokes a node's certificate, which expires at `expiry`, and records the removal.
+/// Revokes a node's certificates and records the removal. The caller stores `cluster`.
 pub(super) fn revoke(
     tx: &mut Tx,
     cluster: &mut Cluster,
     node: &Node,
-    expiry: Timestamp,
     removal: &Removal,
 ) -> ControlResult<()> {
+    let expiry = revocation_expiry(tx, cluster, certificate_not_after(node))?;
     let list = &mut cluster.blacklisted_certificates;
     let overflows = list.len() >= LISTED_REVOCATIONS_MAX;
     if !overflows {
@@ -81,6 +86,38 @@ pub(super) fn revoke(
     Ok(records::put(tx, &node.id, &stored)?)
 }
 
+/// Returns the time by which all certificates of a node have expired, including replaced ones.
+/// `current` is the expiry of the current certificate in Unix seconds; if it is `None`, the
+/// certificate is assumed to have been issued just now.
+fn revocation_expiry(tx: &Tx, cluster: &Cluster, current: Option<i64>) -> ControlResult<Timestamp> {
+    let current = current.unwrap_or_else(|| {
+        let lifetime = time::to_std_or_zero(cluster.spec().ca_config().node_cert_expiry.as_ref());
+        let lifetime_secs = lifetime.max(DEFAULT_NODE_LIFETIME).as_secs();
+        time::now().seconds.saturating_add_unsigned(lifetime_secs)
+    });
+    let seconds = current.max(History::load(tx)?.latest_replaced_expiry);
+    Ok(Timestamp { seconds, nanos: 0 })
+}
+
+/// Deletes up to [`PURGED_REVOCATIONS_MAX`] revocations that are past their grace period from the
+/// cluster's list, with their removal records. Revocations without an expiry are given one.
+pub(crate) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
+    // A revocation written by an older `swarmd` has no expiry if the certificate was unknown.
+    let fallback_expiry = revocation_expiry(tx, cluster, None)?;
+    let expiry_cutoff = time::now().seconds - REVOCATION_GRACE_SECONDS;
+    let revocations = &mut cluster.blacklisted_certificates;
+    for revocation in revocations.values_mut() {
+        revocation.expiry.get_or_insert(fallback_expiry);
+    }
+    let expired = revocations.extract_if(.., |_, entry| {
+        entry.expiry.is_some_and(|at| at.seconds <= expiry_cutoff)
+    });
+    for (id, _) in expired.take(PURGED_REVOCATIONS_MAX) {
+        records::delete::<StoredRemovedNode>(tx, &id)?;
+    }
+    Ok(())
+}
+
 /// Returns the removed node in `resource`, if its revocation overflowed.
 fn read_if_overflowed(resource: &Resource) -> Option<RemovedNode> {
     let info = records::read::<StoredRemovedNode>(resource)?.info?;
@@ -95,12 +132,8 @@ pub(crate) fn removed_node_predicate(
     store: &Store,
 ) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {
     let store = store.clone();
-    let load = |store: &Store| {
-        store.view_and_watch(
-            &[Interest::Table(Table::Cluster)],
-            bootstrap::default_cluster,
-        )
-    };
+    let interests = [Interest::Table(Table::Cluster)];
+    let load = move |store: &Store| store.view_and_watch(&interests, bootstrap::default_cluster);
     let loaded = Mutex::new(load(&store));
     let unavailable = |error: &StoreError| {
         Status::unavailable(format!("cannot check certificate revocation: {error}"))

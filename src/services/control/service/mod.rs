@@ -13,13 +13,13 @@ use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::network::has_ingress;
 use super::validate::{limits, service};
-use super::{ControlService, fetch, fetch_for_update, present, required};
+use super::{ControlService, fetch, present, required};
 use crate::api::naming::runtime_name;
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
 use crate::runtime::blocking;
-use crate::services::orchestrator::updater::records;
+use crate::services::orchestrator::updater::records::delete_history;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
 
@@ -54,7 +54,7 @@ impl ControlService {
     ) -> ControlResult<Response<GetServiceResponse>> {
         let id = required(&request.service_id)?;
         self.read(|tx| {
-            let mut service = fetch::<Service>(tx, "service", id)?;
+            let mut service = fetch::<Service>(tx, id)?;
             if request.insert_defaults {
                 defaults::fill_service_spec(service.spec.get_or_insert_default());
             }
@@ -69,14 +69,8 @@ impl ControlService {
         &self,
         request: RemoveServiceRequest,
     ) -> ControlResult<Response<RemoveServiceResponse>> {
-        required(&request.service_id)?;
-        let remove = move |tx: &mut Tx| -> ControlResult<()> {
-            let id = request.service_id.as_str();
-            fetch_for_update::<Service>(tx, id)?;
-            records::delete_history(tx, id)?;
-            Ok(tx.delete::<Service>(id)?)
-        };
-        self.update(remove).await?;
+        let cleanup = |tx: &mut Tx, service: &Service| Ok(delete_history(tx, &service.id)?);
+        self.remove_object(request.service_id, cleanup).await?;
         self.ports.catch_up();
         Ok(Response::new(RemoveServiceResponse {}))
     }
@@ -131,13 +125,13 @@ pub(super) async fn claim_ports(
 }
 
 fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc<Service>> {
-    let spec = service.spec.clone().unwrap_or_default();
-    limits::check(tx, &spec, None)?;
-    check_no_ingress_attachment(tx, &spec)?;
+    let spec = service.spec();
+    limits::check(tx, spec, None)?;
+    check_no_ingress_attachment(tx, spec)?;
     ports.check(tx)?;
-    check_ingress_available(tx, &spec)?;
-    check_secrets_and_configs(tx, &spec)?;
-    let name = spec.annotations.unwrap_or_default().name;
+    check_ingress_available(tx, spec)?;
+    check_secrets_and_configs(tx, spec)?;
+    let name = spec.annotations().name.clone();
     match tx.create(service) {
         Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
             "{}: service {name} already exists",
@@ -148,8 +142,7 @@ fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc
 }
 
 pub(super) fn check_no_ingress_attachment(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
-    let attachments = spec.task.iter().flat_map(|task| &task.networks);
-    for attachment in attachments.chain(&spec.networks) {
+    for attachment in spec.task().networks.iter().chain(&spec.networks) {
         if let Some(network) = tx.get::<Network>(&attachment.target)?
             && is_ingress(&network)
         {

@@ -138,9 +138,8 @@ impl StoredPorts {
     }
 
     fn insert(&mut self, service: &Service) {
-        let mut owner: Option<Arc<str>> = None;
+        let owner: Arc<str> = service.id.as_str().into();
         for key in published_ports(service).map(key) {
-            let owner = owner.get_or_insert_with(|| service.id.as_str().into());
             self.owners.entry(key).or_default().insert(owner.clone());
         }
     }

@@ -49,19 +49,17 @@ impl ControlService {
         };
         let store = self.store.clone();
         let ports = self.ports.clone();
-        let service = self
-            .write(async move {
-                // If the service changes after this read, the transaction's version check fails.
-                let stored = store.view(|tx| tx.get::<Service>(&change.id))?;
-                let new = match &stored {
-                    Some(stored) if change.rollback => stored.previous_spec(),
-                    _ => &change.spec,
-                };
-                let claim = claim_ports(ports, &change.id, new.endpoint.as_ref()).await?;
-                store.update(|tx: &mut Tx| update(tx, change, &claim)).await
-            })
-            .await?;
-        let service = Some(Arc::unwrap_or_clone(service));
+        let write = async move {
+            // If the service changes after this read, the transaction's version check fails.
+            let stored = store.view(|tx| tx.get::<Service>(&change.id))?;
+            let new = match &stored {
+                Some(stored) if change.rollback => stored.previous_spec(),
+                _ => &change.spec,
+            };
+            let claim = claim_ports(ports, &change.id, new.endpoint.as_ref()).await?;
+            store.update(|tx: &mut Tx| update(tx, change, &claim)).await
+        };
+        let service = Some(Arc::unwrap_or_clone(self.write(write).await?));
         Ok(Response::new(UpdateServiceResponse { service }))
     }
 }
@@ -85,9 +83,8 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
     if change.rollback {
         roll_back(&mut service)?;
         // Objects that the previous spec references may have been removed.
-        let previous = service.spec.clone().unwrap_or_default();
-        check_secrets_and_configs(tx, &previous)?;
-        for network in previous.task.iter().flat_map(|task| &task.networks) {
+        check_secrets_and_configs(tx, service.spec())?;
+        for network in &service.spec().task().networks {
             if tx.get::<Network>(&network.target)?.is_none() {
                 return Err(ControlError::invalid(format!(
                     "cannot roll back: network {} no longer exists",
@@ -98,9 +95,8 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
     } else {
         replace_spec(&mut service, change.spec, change.version);
     }
-    let new = service.spec.clone().unwrap_or_default();
-    limits::check(tx, &new, Some(&old))?;
-    check_ingress_available(tx, &new)?;
+    limits::check(tx, service.spec(), Some(&old))?;
+    check_ingress_available(tx, service.spec())?;
     set_version(&mut service, change.version);
     Ok(tx.update(service)?)
 }

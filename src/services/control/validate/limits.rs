@@ -64,7 +64,7 @@ pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> C
     let replicas_max = tx
         .find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?
         .first()
-        .and_then(|cluster| max_replicas(cluster.spec.as_ref()?).ok())
+        .and_then(|cluster| max_replicas(cluster.spec()).ok())
         .unwrap_or(DEFAULT_MAX_REPLICAS);
     // A replica limit below the default does not lower the completion and size limits.
     let base = replicas_max.max(DEFAULT_MAX_REPLICAS);
