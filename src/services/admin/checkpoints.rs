@@ -59,10 +59,7 @@ fn next_step(
         return Step::KeepNewest(policy.keep);
     }
     if !has_disk_space {
-        return match count {
-            0 => Step::Nothing,
-            _ => Step::KeepNewest(count - 1),
-        };
+        return count.checked_sub(1).map_or(Step::Nothing, Step::KeepNewest);
     }
     let entries_since = applied.saturating_sub(newest.unwrap_or(0));
     if policy.keep > 0 && policy.interval > 0 && entries_since >= policy.interval {
@@ -106,11 +103,7 @@ async fn run(
     stop: CancellationToken,
 ) {
     let mut delay = POLL_INTERVAL;
-    while stop
-        .run_until_cancelled(tokio::time::sleep(delay))
-        .await
-        .is_some()
-    {
+    while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(delay)).await {
         delay = POLL_INTERVAL;
         let Ok(Some(cluster)) = store.view(default_cluster) else {
             continue;

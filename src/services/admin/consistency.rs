@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use tokio::sync::watch;
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
 use crate::api::admin::consistency_client::ConsistencyClient;
@@ -113,7 +113,7 @@ impl Comparison {
 pub struct ConsistencyCheck {
     peers: Arc<dyn Peers>,
     local_hashes: StateHashes,
-    report: Arc<watch::Sender<Option<ConsistencyReport>>>,
+    report: Arc<Mutex<Option<ConsistencyReport>>>,
 }
 
 impl ConsistencyCheck {
@@ -121,7 +121,7 @@ impl ConsistencyCheck {
         ConsistencyCheck {
             peers,
             local_hashes,
-            report: Arc::new(watch::Sender::new(None)),
+            report: Arc::default(),
         }
     }
 
@@ -131,7 +131,7 @@ impl ConsistencyCheck {
 
     /// Returns the last report of this process.
     pub fn report(&self) -> Option<ConsistencyReport> {
-        self.report.borrow().clone()
+        self.report.lock().clone()
     }
 
     /// Runs one check. Returns the delay until the next one.
@@ -161,7 +161,7 @@ impl ConsistencyCheck {
         let by_member: Vec<_> = members.iter().zip(&states).collect();
         let report = report(local.index, comparison, &by_member);
         log_report(comparison, &report);
-        self.report.send_replace(Some(report));
+        *self.report.lock() = Some(report);
         let has_diverged = by_member.iter().any(|(member, state)| {
             member.raft_id == self.peers.raft_id() && comparison.contradicts(state)
         });
@@ -273,16 +273,11 @@ impl Consistency for ConsistencyCheck {
         let found = self.local_hashes.at(index, LOCAL_HASH_TIMEOUT).await;
         let found =
             found.ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
-        Ok(Response::new(match found.hash {
-            Ok(hash) => StateHashResponse {
-                fingerprint: hash.0.to_vec(),
-                error: String::new(),
-            },
-            Err(error) => StateHashResponse {
-                fingerprint: Vec::new(),
-                error,
-            },
-        }))
+        let (fingerprint, error) = match found.hash {
+            Ok(hash) => (hash.0.to_vec(), String::new()),
+            Err(error) => (Vec::new(), error),
+        };
+        Ok(Response::new(StateHashResponse { fingerprint, error }))
     }
 }
 
@@ -316,8 +311,6 @@ fn member_state(result: Result<StateHashResponse, String>) -> MemberState {
 
 #[cfg(test)]
 mod tests {
-
-    use parking_lot::Mutex;
     use tokio_util::sync::CancellationToken;
     use tonic::service::Routes;
 

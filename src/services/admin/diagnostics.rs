@@ -9,6 +9,7 @@ use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Leadership, QuorumStatus};
 use crate::services::bootstrap::default_cluster;
+use crate::services::keys::kek_rotation::autolock_enabled;
 use crate::services::members::{Member, check_removal};
 use crate::services::server::proxy::Group;
 use crate::storage::Store;
@@ -39,9 +40,8 @@ pub struct Diagnostics {
 }
 
 impl Diagnostics {
-    fn autolock_enabled(&self) -> Option<bool> {
-        let cluster = self.store.view(default_cluster).ok()??;
-        Some(cluster.spec().encryption_config().auto_lock_managers)
+    fn autolock_enabled(&self) -> bool {
+        matches!(self.store.view(default_cluster), Ok(Some(cluster)) if autolock_enabled(&cluster))
     }
 }
 
@@ -80,12 +80,8 @@ impl Group for Diagnostics {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let other_side: Vec<_> = self
-            .directory
-            .split_brain()
-            .into_iter()
-            .map(|peer| peer.addr)
-            .collect();
+        let split_peers = self.directory.split_brain().into_iter();
+        let other_side: Vec<_> = split_peers.map(|peer| peer.addr).collect();
         if let Some(other) = other_side.first() {
             warnings.push(format!(
                 "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at \
@@ -107,7 +103,7 @@ impl Group for Diagnostics {
                 Some(LOCKED_SUFFIX)
             } else if probed == Some(OpaquePeer::Untrusted) {
                 Some(UNTRUSTED_SUFFIX)
-            } else if !other_side.contains(&member.addr) && self.autolock_enabled() == Some(true) {
+            } else if !other_side.contains(&member.addr) && self.autolock_enabled() {
                 Some(UNREACHABLE_SUFFIX)
             } else {
                 None

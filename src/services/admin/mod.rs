@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use zeroize::Zeroizing;
 
 use super::keys::dek_rotation::DekRotator;
@@ -59,7 +59,7 @@ pub struct AdminParts {
     pub state_dir: PathBuf,
     pub member: Handle,
     pub store: Store,
-    pub rekey: DekRotator,
+    pub dek_rotator: DekRotator,
     pub backups: Backups,
     pub root_key: RootKeyService,
     pub consistency: ConsistencyCheck,
@@ -110,8 +110,8 @@ impl Admin for AdminService {
         request: Request<RotateDataKeyRequest>,
     ) -> Result<Response<RotateDataKeyResponse>, Status> {
         require_control_socket(&request)?;
-        let rekey = self.parts.rekey.clone();
-        let result = blocking(move || rekey.request()).await;
+        let dek_rotator = self.parts.dek_rotator.clone();
+        let result = blocking(move || dek_rotator.request()).await;
         result.map_err(|error| {
             Status::internal(format!("cannot request data key rotation: {error}"))
         })?;
@@ -136,19 +136,13 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
         require_control_socket(&request)?;
         let request = request.into_inner();
-        let passphrase = match request.passphrase.as_slice() {
-            [] => None,
-            bytes => Some(
-                Passphrase::new(bytes)
-                    .map_err(|error| Status::invalid_argument(format!("passphrase: {error}")))?,
-            ),
-        };
+        let passphrase = Some(&request.passphrase).filter(|bytes| !bytes.is_empty());
+        let passphrase = passphrase.map(|bytes| Passphrase::new(bytes)).transpose();
+        let passphrase =
+            passphrase.map_err(|error| Status::invalid_argument(format!("passphrase: {error}")))?;
         let directory = requested_directory(request.directory);
         // Reject an invalid request before opening the stream.
-        self.parts
-            .backups
-            .directory(directory.clone())
-            .map_err(backup_error_status)?;
+        self.parts.backups.directory(directory.clone())?;
         let (sender, receiver) = mpsc::channel(BACKUP_EVENTS_MAX);
         let backups = self.parts.backups.clone();
         tokio::spawn(async move {
@@ -176,7 +170,7 @@ impl Admin for AdminService {
                 }
                 Err(error) => {
                     tracing::error!(%error, "requested backup failed");
-                    Err(backup_error_status(error))
+                    Err(error.into())
                 }
             };
             let _ = sender.send(final_event).await;
@@ -191,11 +185,8 @@ impl Admin for AdminService {
         require_control_socket(&request)?;
         let backups = &self.parts.backups;
         let requested = requested_directory(request.into_inner().directory);
-        let directory = backups.directory(requested).map_err(backup_error_status)?;
-        let listed = backups
-            .list(directory.clone())
-            .await
-            .map_err(backup_error_status)?;
+        let directory = backups.directory(requested)?;
+        let listed = backups::list(directory.clone()).await?;
         Ok(Response::new(ListBackupsResponse {
             directory: directory.display().to_string(),
             backups: listed.iter().map(to_backup_info).collect(),
@@ -208,19 +199,17 @@ fn requested_directory(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-fn backup_error_status(error: BackupFailure) -> Status {
-    let text = error.to_string();
-    match &error {
-        BackupFailure::Relative(_) | BackupFailure::InStateDir(_) => Status::invalid_argument(text),
-        BackupFailure::Busy | BackupFailure::NoDirectory | BackupFailure::NoState => {
-            Status::failed_precondition(text)
-        }
-        BackupFailure::Backup(BackupError::Cancelled) => Status::cancelled(text),
-        BackupFailure::Backup(error) if error.is_disk_full() => Status::resource_exhausted(text),
-        BackupFailure::Passphrase { .. }
-        | BackupFailure::Thread(_)
-        | BackupFailure::Unusable(_)
-        | BackupFailure::Backup(_) => Status::internal(text),
+impl From<BackupFailure> for Status {
+    fn from(error: BackupFailure) -> Status {
+        use BackupFailure::{Backup, Busy, InStateDir, NoDirectory, NoState, Relative};
+        let code = match &error {
+            Relative(_) | InStateDir(_) => Code::InvalidArgument,
+            Busy | NoDirectory | NoState => Code::FailedPrecondition,
+            Backup(BackupError::Cancelled) => Code::Cancelled,
+            Backup(error) if error.is_disk_full() => Code::ResourceExhausted,
+            _ => Code::Internal,
+        };
+        Status::new(code, error.to_string())
     }
 }
 
@@ -302,11 +291,8 @@ impl AdminParts {
     pub(super) fn status(&self) -> StatusResponse {
         let raft = self.member.status();
         let leader = raft.members.iter().find(|member| member.leader);
-        let members: Vec<_> = raft
-            .members
-            .iter()
-            .map(|member| self.member_status(member))
-            .collect();
+        let members = Vec::from_iter(raft.members.iter().map(|member| self.member_status(member)));
+        let unhealthy = self.liveness.unhealthy().into_iter();
         StatusResponse {
             node_id: self.node_id.clone(),
             cluster_id: self.cluster_id.clone(),
@@ -336,16 +322,11 @@ impl AdminParts {
             data_dir_bytes: 0,
             feature_level: feature_level(&members),
             members,
-            data_key_rotation: Some(data_key_rotation(&self.rekey.progress().borrow())),
+            data_key_rotation: Some(data_key_rotation(&self.dek_rotator.progress().borrow())),
             backups: Some(backup_schedule(&self.backups)),
             root_key: Some(self.root_key.state()),
             consistency: self.consistency.report(),
-            unhealthy: self
-                .liveness
-                .unhealthy()
-                .into_iter()
-                .map(unhealthy_part)
-                .collect(),
+            unhealthy: unhealthy.map(unhealthy_part).collect(),
         }
     }
 
@@ -403,9 +384,6 @@ fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
 /// Returns the feature level that all members support. A member that has not been heard from since
 /// startup counts as the oldest release.
 fn feature_level(members: &[MemberStatus]) -> u32 {
-    let levels = members.iter().map(|member| member.feature_level);
-    levels
-        .min()
-        .unwrap_or_default()
-        .max(handshake::FEATURE_LEVEL_MIN)
+    let lowest = members.iter().map(|member| member.feature_level).min();
+    lowest.unwrap_or(0).max(handshake::FEATURE_LEVEL_MIN)
 }

@@ -23,11 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 pub async fn run(store: Store, stop: CancellationToken) {
     let (mut applied, mut last_pass_index) = (store.applied(), 0);
     let mut not_before = Instant::now();
-    while stop
-        .run_until_cancelled(tokio::time::sleep(INTERVAL))
-        .await
-        .is_some()
-    {
+    while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await {
         let previous = std::mem::replace(&mut applied, store.applied());
         let start = Instant::now();
         if applied == last_pass_index

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::dek_rotation::DekRotator;
@@ -20,7 +21,7 @@ use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::identity::keys::key_file::{KekChange, KeyFileError};
 use crate::identity::keys::unlock_key::UnlockKeyError;
 use crate::identity::{Kek, SecurityConfig, UnlockKey};
-use crate::runtime::blocking;
+use crate::runtime::{blocking, sleep_until};
 use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -29,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub struct Autolock {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
-    pub rekey: DekRotator,
+    pub dek_rotator: DekRotator,
     pub renew: RenewalTrigger,
 }
 
@@ -54,16 +55,11 @@ impl Autolock {
                     false
                 }
             };
-            let retry_after = if up_to_date {
-                Duration::MAX
-            } else {
-                RETRY_DELAY
-            };
+            let retry_at = (!up_to_date).then(|| Instant::now() + RETRY_DELAY);
             // The event's content is irrelevant: the next iteration rereads the cluster.
-            if let Ok(Err(RecvError::Closed)) =
-                tokio::time::timeout(retry_after, changes.recv()).await
-            {
-                return;
+            tokio::select! {
+                event = changes.recv() => if let Err(RecvError::Closed) = event { return },
+                () = sleep_until(retry_at) => {}
             }
         }
     }
@@ -84,7 +80,7 @@ impl Autolock {
             Ok(KekChange::Unchanged) => {}
             Ok(KekChange::Locked) => {
                 tracing::info!("autolock enabled; restarting this manager requires the unlock key");
-                self.rekey.wake();
+                self.dek_rotator.wake();
                 self.renew.request();
             }
             Ok(KekChange::Replaced) => {

@@ -22,9 +22,9 @@ use crate::storage::{StoreError, Tx};
 /// Subsystem of the keys that encrypt gossip.
 pub const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
 /// Subsystem of the keys that encrypt overlay traffic.
-pub const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
+const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 /// Keys per subsystem. The second newest encrypts and all decrypt, so a node can lag by a rotation.
-pub const KEYS_PER_SUBSYSTEM: usize = 3;
+const KEYS_PER_SUBSYSTEM: usize = 3;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between two rotations by the same leader, even if its clock jumps.
@@ -109,15 +109,7 @@ fn rotate_if_due(
     if Duration::from_secs(age).max(waited) < ROTATION_PERIOD {
         return Ok(None);
     }
-    let record = records::resource(RECORD_ID, &Rotation { unix_seconds: now });
-    records::ensure_kind::<Rotation>(tx)?;
-    match stored {
-        Some(stored) => tx.update(Resource {
-            meta: stored.meta,
-            ..record
-        })?,
-        None => tx.create(record)?,
-    };
+    records::put(tx, RECORD_ID, &Rotation { unix_seconds: now })?;
     let mut cluster = Cluster::clone(&cluster);
     rotate(&mut cluster);
     Ok(Some(tx.update(cluster)?.encryption_key_lamport_clock))
@@ -147,11 +139,9 @@ async fn rotate_periodically(term: &Term) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let now = time::now().seconds;
-        match term
-            .store
-            .update(|tx| rotate_if_due(tx, &term.cluster_id, now, last_rotation.elapsed()))
-            .await
-        {
+        let waited = last_rotation.elapsed();
+        let rotate = |tx: &mut Tx| rotate_if_due(tx, &term.cluster_id, now, waited);
+        match term.store.update(rotate).await {
             Ok(Some(lamport_clock)) => {
                 tracing::info!(lamport_clock, "rotated network keys");
                 last_rotation = Instant::now();

@@ -42,11 +42,8 @@ impl Delays {
             starts.remove(node_id);
             return false;
         }
-        starts
-            .entry(node_id.to_owned())
-            .or_insert_with(Instant::now)
-            .elapsed()
-            < DELAY_MAX
+        let start = starts.entry(node_id.to_owned()).or_insert(Instant::now());
+        start.elapsed() < DELAY_MAX
     }
 }
 

@@ -86,6 +86,11 @@ impl MigrationService {
         .await
     }
 
+    fn nodes_with_role(&self, role: NodeRole) -> Result<Vec<Arc<Node>>, Status> {
+        let nodes = self.store.view(|tx| tx.find(By::Role(role)));
+        nodes.map_err(store_status)
+    }
+
     fn begin_role_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
         self.role_change.try_lock().map_err(|_| {
             Status::unavailable("an earlier request is still changing the Engines' roles")
@@ -95,10 +100,7 @@ impl MigrationService {
     /// Moves workers' sessions off the Engine managers. Fails if any has yet to reach a `swarmd`,
     /// because the demotion could cut that worker off.
     fn move_worker_sessions(&self, engine_ids: &[String]) -> Result<(), Status> {
-        let workers = self
-            .store
-            .view(|tx| tx.find::<Node>(By::Role(NodeRole::Worker)));
-        let mut remaining = workers.map_err(store_status)?;
+        let mut remaining = self.nodes_with_role(NodeRole::Worker)?;
         remaining.retain(|node| {
             node.description.is_some()
                 && node.status().state() != node_status::State::Down
@@ -109,11 +111,8 @@ impl MigrationService {
         if remaining.is_empty() {
             return Ok(());
         }
-        let names: Vec<_> = remaining
-            .iter()
-            .take(NAMES_MAX)
-            .map(|node| node_name(node))
-            .collect();
+        remaining.truncate(NAMES_MAX);
+        let names: Vec<_> = remaining.iter().map(|node| node_name(node)).collect();
         Err(Status::unavailable(format!(
             "workers have not connected to a swarmd ({}); check that they can reach its port",
             names.join(", ")
@@ -123,10 +122,7 @@ impl MigrationService {
     /// Removes the Engine managers from the raft group one at a time, then makes them all workers.
     async fn demote(self) -> Result<(), Status> {
         let _guard = self.begin_role_change()?;
-        let managers = self
-            .store
-            .view(|tx| tx.find::<Node>(By::Role(NodeRole::Manager)))
-            .map_err(store_status)?;
+        let managers = self.nodes_with_role(NodeRole::Manager)?;
         let engines = managers.iter().filter(|node| is_docker_engine(node));
         let engine_ids: Vec<String> = engines.map(|node| node.id.clone()).collect();
         self.move_worker_sessions(&engine_ids)?;
@@ -143,15 +139,12 @@ impl MigrationService {
                 break;
             };
             self.dispatcher.expect_reconnects(RECONNECT_GRACE);
-            self.member
-                .remove_member(member.raft_id)
-                .await
-                .map_err(|error| {
-                    Status::unavailable(format!(
-                        "cannot remove manager {}: {error}",
-                        member.node_id
-                    ))
-                })?;
+            if let Err(error) = self.member.remove_member(member.raft_id).await {
+                let id = &member.node_id;
+                return Err(Status::unavailable(format!(
+                    "cannot remove manager {id}: {error}"
+                )));
+            }
             // Wait for its manager to stop: if demoted before that, an Engine keeps its raft data.
             let stopped = async {
                 while connect_manager(&self.security, &member.addr).await.is_ok() {

@@ -31,10 +31,8 @@ impl<T: Clone + Send + 'static> Cache<T> {
         blocking(move || {
             let start = Instant::now();
             let value = compute();
-            *entry = Some((
-                value.clone(),
-                Instant::now() + start.elapsed() * LIFETIME_FACTOR,
-            ));
+            let expiry = Instant::now() + start.elapsed() * LIFETIME_FACTOR;
+            *entry = Some((value.clone(), expiry));
             value
         })
         .await

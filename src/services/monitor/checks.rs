@@ -107,17 +107,10 @@ impl Checks<'_> {
         });
         for (check, count) in counts {
             if count > FINDINGS_PER_CHECK_MAX {
-                let message = format!(
-                    "{} more findings of this kind",
-                    count - FINDINGS_PER_CHECK_MAX
-                );
-                self.add(
-                    &check,
-                    WARNING,
-                    CLUSTER,
-                    message,
-                    "fix the others, then run `swarmctl doctor` again",
-                );
+                let omitted = count - FINDINGS_PER_CHECK_MAX;
+                let message = format!("{omitted} more findings of this kind");
+                let fix = "fix the others, then run `swarmctl doctor` again";
+                self.add(&check, WARNING, CLUSTER, message, fix);
             }
         }
         self.findings
@@ -163,12 +156,7 @@ impl Checks<'_> {
 
     fn members(&mut self) {
         let facts = self.facts;
-        for member in facts
-            .raft_status()
-            .members
-            .iter()
-            .filter(|member| !member.learner)
-        {
+        for member in facts.voters() {
             let (id, name) = (&member.node_id, facts.node_name(&member.node_id));
             if self.has_warning(&member.addr, LOCKED_SUFFIX) {
                 let message = format!("manager {name} at {} is locked", member.addr);
@@ -204,39 +192,24 @@ impl Checks<'_> {
             self.add("split_brain", CRITICAL, CLUSTER, message, fix);
         }
         if facts.consistency_check_failed() {
+            let message = "the managers hold different data";
             let fix = "find the diverged manager with `swarmctl cluster status` on the leader, and \
                        restart it with `swarmd --rejoin`";
-            self.add(
-                "state_diverged",
-                CRITICAL,
-                CLUSTER,
-                "the managers hold different data",
-                fix,
-            );
+            self.add("state_diverged", CRITICAL, CLUSTER, message, fix);
         }
         if let Some(error) = &facts.store_error {
             let message = format!("cannot read this manager's store: {error}");
             let fix = "stop it and run `swarm-db verify` on its state directory";
-            self.add(
-                "manager_unhealthy",
-                CRITICAL,
-                &facts.local.status.node_id,
-                message,
-                fix,
-            );
+            let node_id = &facts.local.status.node_id;
+            self.add("manager_unhealthy", CRITICAL, node_id, message, fix);
         }
         for warning in &facts.local.status.warnings {
             let is_about_unreachable_member =
                 warning.ends_with(UNREACHABLE_SUFFIX) || warning.ends_with(LOCKED_SUFFIX);
             // Split brain and unreachable members have their own checks.
             if !warning.starts_with(SPLIT_BRAIN_PREFIX) && !is_about_unreachable_member {
-                self.add(
-                    "manager_unhealthy",
-                    WARNING,
-                    CLUSTER,
-                    warning,
-                    "see `swarmctl cluster status`",
-                );
+                let fix = "see `swarmctl cluster status`";
+                self.add("manager_unhealthy", WARNING, CLUSTER, warning, fix);
             }
         }
     }
@@ -245,13 +218,8 @@ impl Checks<'_> {
         let name = self.facts.node_name(&manager.status.node_id);
         if manager.status.locked {
             let message = "this manager is locked and takes no part in the cluster";
-            self.add(
-                "manager_locked",
-                CRITICAL,
-                name,
-                message,
-                "`swarmctl unlock`",
-            );
+            let fix = "`swarmctl unlock`";
+            self.add("manager_locked", CRITICAL, name, message, fix);
         }
         for part in &manager.status.unhealthy {
             let message = format!("manager {name}: {}: {}", part.name, part.reason);
@@ -264,13 +232,8 @@ impl Checks<'_> {
         {
             let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
             let fix = "free space for its state directory, for example with `docker image prune`";
-            self.add(
-                "low_disk",
-                critical_if(free < DISK_CRITICAL_BYTES),
-                name,
-                message,
-                fix,
-            );
+            let severity = critical_if(free < DISK_CRITICAL_BYTES);
+            self.add("low_disk", severity, name, message, fix);
         }
     }
 
@@ -315,13 +278,8 @@ impl Checks<'_> {
         }
         if let Some((severity, expiry)) = expiry(facts.local.root_certificate, facts.local.now) {
             let message = format!("the root CA certificate {expiry}");
-            self.add(
-                "certificate_expiring",
-                severity,
-                CLUSTER,
-                message,
-                "`swarmctl ca rotate`",
-            );
+            let fix = "`swarmctl ca rotate`";
+            self.add("certificate_expiring", severity, CLUSTER, message, fix);
         }
     }
 
@@ -336,14 +294,9 @@ impl Checks<'_> {
                 && node.availability != Availability::Drain
                 && !is_unreachable_manager
             {
+                let message = format!("node {} is down", node.name);
                 let fix = format!("start it, or remove it with `swarmctl node rm {id}`");
-                self.add(
-                    "node_down",
-                    WARNING,
-                    &node.name,
-                    format!("node {} is down", node.name),
-                    fix,
-                );
+                self.add("node_down", WARNING, &node.name, message, fix);
             }
         }
     }
@@ -360,15 +313,10 @@ impl Checks<'_> {
         }
         let (used, size) = (facts.workload.pool_used, facts.workload.pool_size);
         if used * 10 > size * 9 {
+            let message = "over 90% of the default address pool is in use";
             let fix = "remove unused networks with `swarmctl network rm`, or give new ones a \
                        `--subnet` outside the pool";
-            self.add(
-                "addresses_low",
-                WARNING,
-                CLUSTER,
-                "over 90% of the default address pool is in use",
-                fix,
-            );
+            self.add("addresses_low", WARNING, CLUSTER, message, fix);
         }
     }
 
@@ -381,31 +329,19 @@ impl Checks<'_> {
             && failures.count >= CRASH_LOOP_FAILURES
         {
             let message = format!("task {task} has failed {} times in a row", failures.count);
-            self.add(
-                "crash_loop",
-                WARNING,
-                name,
-                message,
-                fix("correct the service or roll it back"),
-            )
-            .task_error = failures.error.clone();
+            let fix = fix("correct the service or roll it back");
+            let finding = self.add("crash_loop", WARNING, name, message, fix);
+            finding.task_error = failures.error.clone();
         }
         if let Some(error) = &service.last_error
             && service.unfilled > 0
             && service.age > PENDING_SECS_MAX
         {
-            let message = format!(
-                "{} of service {name} will not be restarted",
-                format_task_count(service.unfilled)
-            );
-            self.add(
-                "restarts_exhausted",
-                WARNING,
-                name,
-                message,
-                fix(&format!("`swarmctl service update --force {name}`")),
-            )
-            .task_error = error.clone();
+            let tasks = format_task_count(service.unfilled);
+            let message = format!("{tasks} of service {name} will not be restarted");
+            let fix = fix(&format!("`swarmctl service update --force {name}`"));
+            let finding = self.add("restarts_exhausted", WARNING, name, message, fix);
+            finding.task_error = error.clone();
         }
     }
 
@@ -417,10 +353,8 @@ impl Checks<'_> {
             } else {
                 &pending.error
             };
-            let (tasks, age) = (
-                format_task_count(pending.count),
-                format_duration(pending.age),
-            );
+            let tasks = format_task_count(pending.count);
+            let age = format_duration(pending.age);
             let message = format!("{tasks} of service {name} pending for {age}: {cause}");
             if *reason == REASON_ADDRESSES {
                 self.add("subnet_exhausted", CRITICAL, name, message, ADDRESSES_FIX);
@@ -440,31 +374,22 @@ impl Checks<'_> {
             TaskState::New | TaskState::Pending => task.age > PENDING_SECS_MAX,
             _ => task.age > STARTING_SECS_MAX,
         });
-        let cause = if matches!(
-            rollout.state,
-            UpdateState::Paused | UpdateState::RollbackPaused
-        ) {
-            "is paused after a failure".to_owned()
-        } else if let Some(task) = overdue {
-            format!(
-                "has waited {} for task {} to start",
-                format_duration(task.age),
-                task.name
-            )
-        } else {
-            return;
+        let cause = match (rollout.state, overdue) {
+            (UpdateState::Paused | UpdateState::RollbackPaused, _) => {
+                "is paused after a failure".to_owned()
+            }
+            (_, Some(task)) => {
+                let age = format_duration(task.age);
+                format!("has waited {age} for task {} to start", task.name)
+            }
+            (_, None) => return,
         };
+        let message = format!("the {kind} of service {name} {cause}");
         let fix = format!(
             "remove the cause that `swarmctl service explain {name}` shows, or run \
              `swarmctl service {remedy} {name}`"
         );
-        self.add(
-            "update_blocked",
-            WARNING,
-            name,
-            format!("the {kind} of service {name} {cause}"),
-            fix,
-        );
+        self.add("update_blocked", WARNING, name, message, fix);
     }
 }
 

@@ -80,17 +80,17 @@ impl Facts {
         &self.leader().unwrap_or(&self.local).status
     }
 
+    /// Returns the members of [`Facts::raft_status`] that are not learners.
+    pub fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
+        let members = self.raft_status().members.iter();
+        members.filter(|member| !member.learner)
+    }
+
     pub fn quorum(&self) -> Quorum {
-        let voters = || {
-            self.raft_status()
-                .members
-                .iter()
-                .filter(|member| !member.learner)
-        };
         Quorum {
-            voters: voters().count(),
-            reachable: voters().filter(|member| member.reachable).count(),
-            needed: raft::quorum(voters().count()),
+            voters: self.voters().count(),
+            reachable: self.voters().filter(|member| member.reachable).count(),
+            needed: raft::quorum(self.voters().count()),
         }
     }
 
@@ -104,23 +104,14 @@ impl Facts {
     /// Returns whether the leader's last consistency check failed. The result is ignored once a
     /// checked member is removed, because replacing the diverged member is the remedy.
     pub fn consistency_check_failed(&self) -> bool {
-        let report = self
-            .leader()
-            .and_then(|leader| leader.status.consistency.as_ref());
-        let is_member = |id| {
-            self.raft_status()
-                .members
-                .iter()
-                .any(|member| member.raft_id == id)
+        let Some(Manager { status, .. }) = self.leader() else {
+            return false;
         };
-        report
-            .filter(|report| {
-                report
-                    .members
-                    .iter()
-                    .all(|member| is_member(member.raft_id))
-            })
-            .is_some_and(|report| report.outcome != Comparison::Same.name())
+        let is_member = |id| status.members.iter().any(|member| member.raft_id == id);
+        status.consistency.as_ref().is_some_and(|report| {
+            report.outcome != Comparison::Same.name()
+                && report.members.iter().all(|entry| is_member(entry.raft_id))
+        })
     }
 
     /// Returns a node's name, or its ID if it is unknown.

@@ -3,7 +3,7 @@
 //! These metrics are built for each scrape, so no series outlives its object. Counters and
 //! histograms of events live in the default registry, beside the code that they measure.
 
-use prometheus::{GaugeVec, IntCounter, Opts, Registry, Result};
+use prometheus::{Gauge, GaugeVec, IntCounter, Opts, Registry, Result};
 
 use super::checks::{self, CRITICAL, WARNING};
 use super::facts::Facts;
@@ -30,18 +30,11 @@ impl Gauges {
     }
 
     pub fn add_caches(&self, store: &Store) -> Result<()> {
-        let sizes = self.register(
-            "swarm_store_cache_bytes",
-            "Memory used by a cache",
-            &["cache"],
-        )?;
+        let help = "Memory used by a cache";
+        let set_size = self.register("swarm_store_cache_bytes", help, ["cache"])?;
         let (_, object_bytes) = store.cached_objects();
-        for (cache, bytes) in [
-            ("block", store.block_cache_bytes()),
-            ("object", object_bytes),
-        ] {
-            sizes.with_label_values(&[cache]).set(bytes as f64);
-        }
+        set_size(["block"], store.block_cache_bytes() as f64);
+        set_size(["object"], object_bytes as f64);
         Ok(())
     }
 
@@ -50,29 +43,30 @@ impl Gauges {
         prometheus::TextEncoder::new().encode_to_string(&self.0.gather())
     }
 
-    fn register(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec> {
-        let family = GaugeVec::new(Opts::new(name, help), labels)?;
+    /// Registers a metric. Returns a function that sets the series with the given label values.
+    fn register<const N: usize>(
+        &self,
+        name: &str,
+        help: &str,
+        labels: [&str; N],
+    ) -> Result<impl Fn([&str; N], f64) + use<N>> {
+        let family = GaugeVec::new(Opts::new(name, help), &labels)?;
         self.0.register(Box::new(family.clone()))?;
-        Ok(family)
+        Ok(move |values: [&str; N], value| family.with_label_values(&values).set(value))
     }
 
     /// Registers a gauge without labels and sets it.
     fn set(&self, name: &str, help: &str, value: impl Into<f64>) -> Result<()> {
-        self.register(name, help, &[])?
-            .with_label_values(&[])
-            .set(value.into());
-        Ok(())
+        let gauge = Gauge::new(name, help)?;
+        gauge.set(value.into());
+        self.0.register(Box::new(gauge))
     }
 
     fn add_manager(&self, facts: &Facts) -> Result<()> {
         let (manager, status) = (&facts.local, &facts.local.status);
-        let info = self.register(
-            "swarm_node_info",
-            "Identity of this node",
-            &["swarm_id", "node_id"],
-        )?;
-        info.with_label_values(&[&status.cluster_id, &status.node_id])
-            .set(1.0);
+        let help = "Identity of this node";
+        let set_info = self.register("swarm_node_info", help, ["swarm_id", "node_id"])?;
+        set_info([&status.cluster_id, &status.node_id], 1.0);
         self.set(
             "swarm_node_manager",
             "1 on a running manager",
@@ -91,20 +85,16 @@ impl Gauges {
                 free as f64,
             )?;
         }
-        let expiry = self.register(
+        let set_expiry = self.register(
             "swarm_certificate_expiry_timestamp_seconds",
             "End of a certificate's validity",
-            &["certificate"],
+            ["certificate"],
         )?;
-        for (name, validity) in [
-            ("node", manager.node_certificate),
-            ("root", manager.root_certificate),
-        ] {
-            if let Some(validity) = validity {
-                expiry
-                    .with_label_values(&[name])
-                    .set(validity.not_after as f64);
-            }
+        if let Some(validity) = manager.node_certificate {
+            set_expiry(["node"], validity.not_after as f64);
+        }
+        if let Some(validity) = manager.root_certificate {
+            set_expiry(["root"], validity.not_after as f64);
         }
         if let Some(backups) = &status.backups {
             self.set(
@@ -154,15 +144,15 @@ impl Gauges {
             "1 on the leader if managers hold different states",
             facts.consistency_check_failed(),
         )?;
-        let lags = self.register(
+        let set_lag = self.register(
             "swarm_raft_follower_lag_entries",
             "Committed entries that a follower lacks",
-            &["node_id", "node"],
+            ["node_id", "node"],
         )?;
         for member in status.members.iter().filter(|member| !member.leader) {
             if let Some(lag) = facts.lag(member) {
-                lags.with_label_values(&[&member.node_id, facts.node_name(&member.node_id)])
-                    .set(lag as f64);
+                let id = &member.node_id;
+                set_lag([id, facts.node_name(id)], lag as f64);
             }
         }
         Ok(())
@@ -171,73 +161,42 @@ impl Gauges {
     fn add_objects(&self, facts: &Facts) -> Result<()> {
         let workload = &facts.workload;
         for table in ["service", "network", "secret", "config"] {
-            let count = facts
-                .local
-                .status
-                .object_counts
-                .get(table)
-                .map_or(0.0, |count| *count as f64);
-            self.set(
-                &format!("swarm_manager_{table}s_total"),
-                &format!("Number of {table}s"),
-                count,
-            )?;
+            let count = facts.local.status.object_counts.get(table).unwrap_or(&0);
+            let name = format!("swarm_manager_{table}s_total");
+            self.set(&name, &format!("Number of {table}s"), *count as f64)?;
         }
-        let nodes = self.register("swarm_manager_nodes", "Number of nodes", &["state"])?;
+        let set_nodes = self.register("swarm_manager_nodes", "Number of nodes", ["state"])?;
         for state in [
             State::Unknown,
             State::Down,
             State::Ready,
             State::Disconnected,
         ] {
-            let count = workload
-                .nodes
-                .values()
-                .filter(|node| node.state == state)
-                .count();
-            nodes
-                .with_label_values(&[&state.as_str_name().to_lowercase()])
-                .set(count as f64);
+            let nodes = workload.nodes.values().filter(|node| node.state == state);
+            set_nodes([&state.as_str_name().to_lowercase()], nodes.count() as f64);
         }
-        let tasks = self.register("swarm_manager_tasks_total", "Number of tasks", &["state"])?;
+        let set_tasks = self.register("swarm_manager_tasks_total", "Number of tasks", ["state"])?;
         for state in (0..=TaskState::Orphaned as i32).flat_map(TaskState::try_from) {
-            tasks
-                .with_label_values(&[&state.as_str_name().to_lowercase()])
-                .set(workload.tasks.observed(state) as f64);
+            let count = workload.tasks.observed(state);
+            set_tasks([&state.as_str_name().to_lowercase()], count as f64);
         }
-        let pending = self.register(
-            "swarm_manager_pending_tasks",
-            "Tasks that wait for the allocator or the scheduler",
-            &["reason"],
-        )?;
-        for reason in PENDING_REASONS
-            .iter()
-            .map(|(reason, _)| *reason)
-            .chain([REASON_ALLOCATION, REASON_QUEUED])
-        {
-            let groups = workload
-                .services
-                .values()
-                .filter_map(|service| service.pending.get(reason));
-            pending
-                .with_label_values(&[reason])
-                .set(groups.map(|group| group.count).sum::<u64>() as f64);
+        let help = "Tasks that wait for the allocator or the scheduler";
+        let set_pending = self.register("swarm_manager_pending_tasks", help, ["reason"])?;
+        let reasons = PENDING_REASONS.iter().map(|(reason, _)| *reason);
+        for reason in reasons.chain([REASON_ALLOCATION, REASON_QUEUED]) {
+            let services = workload.services.values();
+            let counts = services.filter_map(|service| Some(service.pending.get(reason)?.count));
+            set_pending([reason], counts.sum::<u64>() as f64);
         }
         Ok(())
     }
 
     fn add_addresses(&self, facts: &Facts) -> Result<()> {
-        let networks = self.register(
-            "swarm_network_addresses",
-            "IPv4 addresses of a network",
-            &["network", "state"],
-        )?;
+        let help = "IPv4 addresses of a network";
+        let set_addresses = self.register("swarm_network_addresses", help, ["network", "state"])?;
         for network in &facts.local.networks {
-            for (state, count) in [("used", network.used), ("free", network.free)] {
-                networks
-                    .with_label_values(&[&network.name, state])
-                    .set(count as f64);
-            }
+            set_addresses([&network.name, "used"], network.used as f64);
+            set_addresses([&network.name, "free"], network.free as f64);
         }
         let ratio = facts.workload.pool_used as f64 / facts.workload.pool_size.max(1) as f64;
         self.set(
@@ -249,23 +208,19 @@ impl Gauges {
 
     fn add_findings(&self, facts: &Facts) -> Result<()> {
         let findings = checks::evaluate(facts);
-        let totals = self.register("swarm_doctor_findings", "Number of findings", &["severity"])?;
+        let set_total =
+            self.register("swarm_doctor_findings", "Number of findings", ["severity"])?;
         for severity in [WARNING, CRITICAL] {
-            let count = findings
-                .iter()
-                .filter(|finding| finding.severity == severity)
-                .count();
-            totals.with_label_values(&[severity]).set(count as f64);
+            let matching = findings.iter().filter(|each| each.severity == severity);
+            set_total([severity], matching.count() as f64);
         }
-        let per_finding = self.register(
+        let set_finding = self.register(
             "swarm_doctor_finding",
             "1 for each finding of swarmctl doctor",
-            &["check", "severity", "subject"],
+            ["check", "severity", "subject"],
         )?;
         for finding in &findings {
-            per_finding
-                .with_label_values(&[&finding.check, &finding.severity, &finding.subject])
-                .set(1.0);
+            set_finding([&finding.check, &finding.severity, &finding.subject], 1.0);
         }
         Ok(())
     }

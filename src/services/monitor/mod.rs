@@ -117,14 +117,9 @@ impl Collector {
             ..Default::default()
         };
         if let Some(sources) = self.sources() {
-            let read = move || {
-                sources
-                    .admin
-                    .store
-                    .view(|view| Workload::read(view, time::now().seconds))
-                    .map(Arc::new)
-            };
-            match self.workload.get(read).await {
+            let store = sources.admin.store.clone();
+            let read = move || store.view(|view| Workload::read(view, time::now().seconds));
+            match self.workload.get(move || read().map(Arc::new)).await {
                 Ok(workload) => facts.workload = workload,
                 Err(error) => facts.store_error = Some(error.to_string()),
             }
@@ -144,12 +139,8 @@ impl Collector {
             let requests: Vec<_> = peers
                 .map(|peer| sources.describe_peer(&peer.addr))
                 .collect();
-            facts.peers = join_all(requests)
-                .await
-                .into_iter()
-                .flatten()
-                .map(Into::into)
-                .collect();
+            let responses = join_all(requests).await.into_iter().flatten();
+            facts.peers = responses.map(Into::into).collect();
         }
         facts
     }
@@ -174,18 +165,11 @@ impl FactSources {
     fn describe(&self) -> ManagerFacts {
         let credentials = self.security.current();
         let (not_before, not_after) = credentials.validity();
-        let root = credentials
-            .root()
-            .roots()
-            .certificates()
-            .iter()
-            .max_by_key(|root| root.not_after);
+        let roots = credentials.root().roots().certificates();
+        let root = roots.iter().max_by_key(|root| root.not_after);
         // A read error is ignored here, because the workload scan reports it.
-        let networks = self
-            .admin
-            .store
-            .view(|view| view.find::<Network>(By::All))
-            .unwrap_or_default();
+        let networks = self.admin.store.view(|view| view.find::<Network>(By::All));
+        let networks = networks.iter().flatten();
         ManagerFacts {
             status: Some(self.admin.status()),
             unix_seconds: time::now().seconds,
@@ -198,10 +182,7 @@ impl FactSources {
                 not_before: root.not_before,
                 not_after: root.not_after,
             }),
-            networks: networks
-                .iter()
-                .filter_map(|network| self.ipv4_usage(network))
-                .collect(),
+            networks: Vec::from_iter(networks.filter_map(|network| self.ipv4_usage(network))),
         }
     }
 
@@ -218,15 +199,10 @@ impl FactSources {
     async fn describe_peer(&self, addr: &str) -> Option<ManagerFacts> {
         let request = async {
             let channel = connect_manager(&self.security, addr).await.ok()?;
-            MonitoringClient::new(channel)
-                .describe(DescribeRequest {})
-                .await
-                .ok()
+            let mut client = MonitoringClient::new(channel);
+            Some(client.describe(DescribeRequest {}).await.ok()?.into_inner())
         };
-        tokio::time::timeout(PEER_TIMEOUT, request)
-            .await
-            .ok()?
-            .map(Response::into_inner)
+        tokio::time::timeout(PEER_TIMEOUT, request).await.ok()?
     }
 }
 

@@ -18,8 +18,8 @@ use crate::services::bootstrap::default_cluster;
 use crate::services::orchestrator::task::{
     self, COMPLETE, FAILED, NEW, REJECTED, RUNNING, SlotKey,
 };
-use crate::services::orchestrator::updater::is_dirty;
-use crate::storage::tables::digest::TaskCounts;
+use crate::services::orchestrator::updater::is_outdated;
+use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// A task that has run this long no longer counts as crash-looping.
@@ -126,9 +126,8 @@ impl Workload {
             workload.nodes.insert(node.id.clone(), node_facts(node));
         })?;
         for service in &view.find::<Service>(By::All)? {
-            workload
-                .services
-                .insert(service.id.clone(), service_facts(view, service, now)?);
+            let facts = service_facts(view, service, now)?;
+            workload.services.insert(service.id.clone(), facts);
         }
         for ((service_id, _), lost) in view.running_on_down_nodes()? {
             if let Some(service) = workload.services.get_mut(service_id) {
@@ -148,7 +147,7 @@ impl Workload {
                 pending.count += 1;
                 if pending.count == 1 || age(task, now) > pending.age {
                     pending.age = age(task, now);
-                    pending.error = truncate(error(task));
+                    pending.error = truncate(&task.status().err);
                 }
             }
         })
@@ -236,7 +235,7 @@ fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>
             return;
         }
         let node = view.get::<Node>(&task.node_id).unwrap_or_default();
-        if is_dirty(service, task, node.as_deref()) {
+        if is_outdated(service, task, node.as_deref()) {
             return;
         }
         if task::observed_state(task) == RUNNING {
@@ -248,7 +247,7 @@ fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>
         {
             rollout.waiting = Some(WaitingTask {
                 name: naming::short_task_name(task),
-                state: TaskState::try_from(task::observed_state(task)).unwrap_or_default(),
+                state: task.status().state(),
                 age: age(task, now),
             });
         }
@@ -279,7 +278,7 @@ fn fill_failures(
     let get_if_up_to_date = |id: &str| -> Result<_, StoreError> {
         Ok(view
             .get::<Task>(id)?
-            .filter(|task| !is_dirty(service, task, None)))
+            .filter(|task| !is_outdated(service, task, None)))
     };
     let mut digests = Vec::new();
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
@@ -328,7 +327,7 @@ fn fill_failures(
 }
 
 fn pending_reason(task: &Task) -> &'static str {
-    let error = error(task);
+    let error = &task.status().err;
     match PENDING_REASONS
         .iter()
         .find(|(_, text)| error.contains(text))
@@ -340,12 +339,9 @@ fn pending_reason(task: &Task) -> &'static str {
     }
 }
 
-fn error(task: &Task) -> &str {
-    &task.status().err
-}
-
 fn age(task: &Task, now: i64) -> i64 {
-    task::creation_key(task).map_or(0, |(seconds, _)| now.saturating_sub(seconds))
+    let created_at = task.meta().created_at;
+    created_at.map_or(0, |time| now.saturating_sub(time.seconds))
 }
 
 fn state_age(task: &Task, now: i64) -> i64 {

@@ -19,11 +19,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-use crate::identity::KeyFile;
-use crate::identity::UnlockKey;
+use crate::identity::{KeyFile, UnlockKey};
 use crate::raft::Handle;
 use crate::runtime::blocking;
-
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
@@ -207,10 +205,6 @@ impl Backups {
             .unwrap_or(Err(BackupFailure::Backup(BackupError::Cancelled)))
     }
 
-    pub async fn list(&self, directory: PathBuf) -> Result<Vec<ListedBackup>, BackupFailure> {
-        Ok(blocking(move || backup::list(&directory)).await?)
-    }
-
     /// Cancels any backup in progress and waits until it has released the store.
     pub async fn stop(&self) {
         self.shared.stop.cancel();
@@ -311,20 +305,16 @@ impl Shared {
 
     /// Loads the time and size of this node's latest complete backup into `state`.
     async fn load_newest(&self, directory: PathBuf) {
-        match blocking(move || backup::list(&directory)).await {
-            Ok(listed) => {
-                let newest = listed.iter().rev().find(|backup| {
-                    backup.is_complete() && backup.name.node_id == self.parts.node_id
-                });
-                if let Some(BackupStatus::Complete { header, .. }) =
-                    newest.map(|backup| &backup.status)
-                {
-                    let mut state = self.state.lock();
-                    state.newest_unix_s = Some(header.created_unix_s);
-                    state.newest_bytes = header.bytes;
-                }
-            }
-            Err(error) => tracing::error!(%error, "failed to list backups"),
+        let listed = list(directory).await;
+        let listed = listed.inspect_err(|error| tracing::error!(%error, "failed to list backups"));
+        let newest = listed
+            .iter()
+            .flatten()
+            .rfind(|backup| backup.is_complete() && backup.name.node_id == self.parts.node_id);
+        if let Some(BackupStatus::Complete { header, .. }) = newest.map(|backup| &backup.status) {
+            let mut state = self.state.lock();
+            state.newest_unix_s = Some(header.created_unix_s);
+            state.newest_bytes = header.bytes;
         }
     }
 
@@ -418,6 +408,11 @@ impl Shared {
             Err(error) => state.error = Some((error.to_string(), unix_now())),
         }
     }
+}
+
+/// Lists the backups in `directory`, oldest first.
+pub(super) async fn list(directory: PathBuf) -> Result<Vec<ListedBackup>, BackupFailure> {
+    Ok(blocking(move || backup::list(&directory)).await?)
 }
 
 /// Reads a backup passphrase from a file.
