@@ -1,4 +1,7 @@
-//! Node eligibility: executor matching, and the nodes on which a global service runs.
+//! The nodes on which a global service runs, and the kind of task that a node can run.
+//!
+//! A node's *executor* runs its tasks: as containers on a Docker Engine, or as host processes on a
+//! `swarmd` node. The scheduler checks the executor for tasks of any service.
 
 use super::task;
 use crate::api::constraint::{self, Constraint};
@@ -26,6 +29,7 @@ pub enum Eligibility {
 #[derive(Debug)]
 pub struct NodeRequirements {
     constraints: Vec<Constraint>,
+    /// Whether the tasks are host processes rather than containers.
     is_process: bool,
     is_job: bool,
 }
@@ -42,9 +46,9 @@ impl NodeRequirements {
 
     /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
     pub fn eligibility(&self, node: &Node) -> Eligibility {
-        let matches =
+        let meets_requirements =
             constraint::matches_all(&self.constraints, node) && has_executor(node, self.is_process);
-        if task::is_down_drained_or_removed(Some(node)) || !matches {
+        if task::is_down_drained_or_removed(Some(node)) || !meets_requirements {
             return Eligibility::Ineligible;
         }
         let availability = node.spec().availability;
@@ -74,8 +78,9 @@ pub(crate) fn is_process(spec: &TaskSpec) -> bool {
     is_host_image(&spec.container().image)
 }
 
-/// Returns whether the node can run this kind of task. A node runs host processes if it advertises
-/// the executor `process`, nothing if it advertises `none`, and containers by default.
+/// Returns whether the node can run a host process (if `is_process`) or else a container. A node
+/// that advertises the executor `process` runs only processes, one that advertises `none` runs
+/// nothing, and one that advertises no executor runs only containers.
 pub(crate) fn has_executor(node: &Node, is_process: bool) -> bool {
     let engine = node.description().engine.as_ref();
     let advertised = engine.and_then(|engine| {

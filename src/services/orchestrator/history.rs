@@ -1,7 +1,8 @@
 //! Restart counts per slot, which enforce `max_attempts` of the restart policy.
 //!
-//! The history is kept in memory; a new leader rebuilds it from the tasks that the reaper retains.
-//! Only slots whose policy limits restarts have an entry.
+//! A slot is one replica of a service; see [`SlotKey`]. The counts are kept in memory, and a new
+//! leader rebuilds them from the stopped tasks that are still stored. Only slots whose policy
+//! limits restarts have an entry.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -12,17 +13,18 @@ use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Task, Version};
 
-/// Timestamps kept per slot. A policy that allows more within its window is effectively unlimited.
+/// Maximum number of restart times kept per slot. A policy that allows more restarts than this
+/// within its window is effectively unlimited.
 const RESTART_TIMES_MAX: usize = 10_000;
 
-/// Restarts by slot.
+/// The restarts by service ID and slot.
 #[derive(Debug, Default)]
 pub struct RestartHistory {
-    services: HashMap<String, HashMap<SlotKey, Entry>>,
+    services: HashMap<String, HashMap<SlotKey, SlotRestarts>>,
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct SlotRestarts {
     /// Restarts since the spec version last changed.
     total: u64,
     spec_version: Option<Version>,
@@ -35,10 +37,10 @@ struct Entry {
 pub struct RestartRecord {
     pub created: Timestamp,
     pub spec_version: Version,
-    /// The restart policy has a window.
-    pub windowed: bool,
-    /// The task has not exited by itself, so its successor does not count as a restart.
-    pub stopped_by_manager: bool,
+    /// Whether the restart policy counts only the restarts within a time window.
+    pub has_window: bool,
+    /// Whether the task exited by itself. Only then does its successor count as a restart.
+    pub has_exited: bool,
 }
 
 impl RestartRecord {
@@ -50,8 +52,8 @@ impl RestartRecord {
         Some(RestartRecord {
             created: task.meta().created_at.unwrap_or_default(),
             spec_version: task.spec_version?,
-            windowed: window_ns(task).is_some(),
-            stopped_by_manager: !has_exited(task),
+            has_window: window_ns(task).is_some(),
+            has_exited: has_exited(task),
         })
     }
 }
@@ -63,18 +65,19 @@ pub fn has_exited(task: &Task) -> bool {
 }
 
 impl RestartHistory {
-    /// Returns true if the restart policy allows replacing the task. Evicted tasks are always
-    /// replaced, and `max_attempts` does not apply to tasks on lost or drained nodes.
+    /// Returns true if the restart policy allows replacing the task. A task that the constraint
+    /// enforcer evicted is always replaced. `max_attempts` applies only to a task that
+    /// [`has_exited`], and not, for example, to one whose node is down or drained.
     pub fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
         if was_evicted(task) {
             return true;
         }
-        let allowed = match task::restart_condition(task) {
+        let condition_allows = match task::restart_condition(task) {
             RestartCondition::None => false,
             RestartCondition::OnFailure => task::observed_state(task) != task::COMPLETE,
             RestartCondition::Any => !task::is_completed_job_task(task),
         };
-        allowed && (!has_exited(task) || self.has_attempts_left(task, key))
+        condition_allows && (!has_exited(task) || self.has_attempts_left(task, key))
     }
 
     fn has_attempts_left(&mut self, task: &Task, key: &SlotKey) -> bool {
@@ -86,6 +89,7 @@ impl RestartHistory {
         let Some(entry) = slots.and_then(|slots| slots.get_mut(key)) else {
             return true;
         };
+        // A new spec version starts a new count.
         if task.spec_version.is_some() && task.spec_version != entry.spec_version {
             return true;
         }
@@ -99,9 +103,10 @@ impl RestartHistory {
             times.pop_front();
         }
         // If the clock was set back, timestamps may be unordered or in the future.
-        let created = entry.restart_times_ns.iter();
-        let within = created.filter(|created| **created > cutoff_ns && **created < exited_at_ns);
-        (within.count() as u64) < attempts_max
+        let in_window = times
+            .iter()
+            .filter(|created| **created > cutoff_ns && **created < exited_at_ns);
+        (in_window.count() as u64) < attempts_max
     }
 
     /// Records a restart, unless the policy allows unlimited ones.
@@ -120,8 +125,8 @@ impl RestartHistory {
         tasks.retain(|record| record.spec_version.index == newest);
         tasks.sort_by_key(|record| timestamp_nanos(&record.created));
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
-            if !previous.stopped_by_manager {
-                let time = record.windowed.then_some(record.created);
+            if previous.has_exited {
+                let time = record.has_window.then_some(record.created);
                 self.add_restart(key.clone(), Some(record.spec_version), time);
             }
         }
@@ -136,9 +141,9 @@ impl RestartHistory {
         let slots = self.services.entry(key.service_id.clone()).or_default();
         let entry = slots.entry(key).or_default();
         if version.is_some() && version != entry.spec_version {
-            *entry = Entry {
+            *entry = SlotRestarts {
                 spec_version: version,
-                ..Entry::default()
+                ..SlotRestarts::default()
             };
         }
         entry.total += 1;
@@ -167,6 +172,7 @@ mod tests {
         Timestamp { seconds, nanos: 0 }
     }
 
+    /// Returns a restart policy. An `attempts_max` or `window_s` of 0 means unlimited.
     fn policy(condition: RestartCondition, attempts_max: u64, window_s: i64) -> RestartPolicy {
         RestartPolicy {
             condition: condition as i32,
@@ -179,6 +185,7 @@ mod tests {
         }
     }
 
+    /// Returns a failed task of the spec `version` that was created and ended at the given seconds.
     fn task(version: u64, created_s: i64, ended_s: i64, policy: RestartPolicy) -> Task {
         Task {
             service_id: "web".to_owned(),
@@ -221,12 +228,12 @@ mod tests {
             (RestartCondition::Any, task::COMPLETE, true, false),
             (RestartCondition::Any, task::REJECTED, true, true),
         ];
-        for (condition, state, is_job, allowed) in cases {
+        for (condition, state, is_job, expected) in cases {
             let mut task = task(1, 0, 0, policy(condition, 0, 0));
             task.status.get_or_insert_default().state = state;
             task.job_iteration = is_job.then(Version::default);
             let actual = history.should_restart(&task, &key());
-            assert_eq!(actual, allowed, "{condition:?} {state} {is_job}");
+            assert_eq!(actual, expected, "{condition:?} {state} {is_job}");
         }
         let mut without_spec = task(1, 0, 0, policy(RestartCondition::None, 0, 0));
         without_spec.spec = None;
@@ -285,6 +292,7 @@ mod tests {
     fn history_is_rebuilt_from_tasks() {
         let windowed = || policy(RestartCondition::Any, 3, 600);
         let now = 10_000;
+        // The spec version and creation time of each task.
         let tasks = [
             (1, now - 30),
             (2, now - 1_500),

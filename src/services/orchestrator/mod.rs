@@ -6,17 +6,17 @@
 //! a replica number or, for global services, a node.
 //!
 //! There is one [`reconciler::Orchestrator`] each for [`replicated`] services, replicated [`jobs`]
-//! and [`global`] services. Each collects store events and handles them in a [`pass`]. Tasks are
-//! replaced by [`restart`] when they terminate or lose their node, by the [`updater`] when the spec
-//! changes, and by [`rebalance`] on request. A replacement is created with desired state READY, and
-//! is called *prepared* until [`start`] lets it run.
+//! and [`global`] services. Each queues the objects that store events name, and then processes the
+//! queue in one round of transactions, called a [`pass`]. Tasks are replaced by [`restart`] when
+//! they terminate or lose their node, by the [`updater`] when the spec changes, and by
+//! [`rebalance`] on request. A replacement is created with desired state READY, and is called
+//! *prepared* until [`start`] lets it run.
 //!
 //! The [`enforcer`] evicts tasks that no longer fit their node; the [`reaper`] deletes old tasks.
 //!
 //! All of this is level-triggered (see [`super::leader::reconcile`]): every transaction rereads the
-//! objects it depends on, and a new leader resumes from the store alone ([`repair`]).
+//! objects it depends on, and a new leader continues from the store alone ([`resume`]).
 
-mod census;
 pub mod eligibility;
 pub(crate) mod enforcer;
 pub(crate) mod global;
@@ -27,11 +27,12 @@ mod pass;
 pub mod reaper;
 pub(crate) mod rebalance;
 mod reconciler;
-mod repair;
 pub(crate) mod replicated;
 pub(crate) mod restart;
+mod resume;
 pub(crate) mod slots;
 pub(crate) mod start;
+mod steady;
 pub(crate) mod stop;
 pub mod task;
 pub mod updater;

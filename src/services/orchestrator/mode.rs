@@ -1,4 +1,7 @@
-//! The interface between an orchestrator and its service mode.
+//! The interface between the generic orchestrator and a service mode (replicated, global or job).
+//!
+//! The orchestrator queues work in [`Pending`] and performs it in rounds called *passes*. To
+//! *repair* a task that has terminated or must leave its node is to stop and usually replace it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -18,7 +21,8 @@ use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
 pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for log messages.
     const NAME: &'static str;
-    /// Whether this mode removes the tasks of deleted services of any mode. Exactly one does.
+    /// Whether this mode removes *ownerless* tasks, whose service no longer exists. Exactly one
+    /// mode does so, on behalf of all modes.
     const REMOVES_OWNERLESS_TASKS: bool = false;
     /// Whether tasks are bound to nodes, so that a change to a healthy node may require new tasks.
     const NODE_BOUND: bool = false;
@@ -34,7 +38,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Drops the cached state of a service that has been removed.
     fn forget(&mut self, _service_id: &str) {}
 
-    /// Handles a runnable task that has terminated or must leave its node. Restarts it by default.
+    /// Repairs a task, by default by restarting it. Returns when to start the replacement, if any.
     fn repair_task(
         tx: &mut Tx,
         task: &Task,
@@ -44,7 +48,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
         restart(tx, task, service, context)
     }
 
-    /// Handles changed nodes. By default, queues their tasks that have terminated or must move.
+    /// Handles changed nodes. By default, queues those of their tasks that need repair.
     fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<Self>,
@@ -74,18 +78,19 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 }
 
-/// Queued work, bounded by the number of stored objects.
+/// Queued work, as sets of object IDs. Its size is bounded by the number of stored objects.
 #[derive(Debug, Default, PartialEq)]
 pub struct Pending {
+    /// Services to reconcile.
     pub services: BTreeSet<String>,
     pub removed_services: BTreeSet<String>,
     /// Tasks whose service was missing when the state was loaded.
-    pub ownerless: BTreeSet<String>,
+    pub ownerless_tasks: BTreeSet<String>,
     /// Tasks that may need repair.
     pub tasks: BTreeSet<String>,
-    /// IDs of the nodes that have changed.
+    /// Nodes that have changed.
     pub nodes: BTreeSet<String>,
-    /// Job slots whose state must be recomputed, by service ID.
+    /// The slots (replica numbers) of jobs whose state must be recomputed, by service ID.
     pub slots: BTreeMap<String, BTreeSet<u64>>,
 }
 
@@ -97,20 +102,20 @@ impl Pending {
 
 /// The input, working state and result of one pass.
 pub struct Pass<M> {
-    /// The work to do. The services and slots that remain afterwards need another pass.
+    /// The work to do. The services and job slots that remain in it afterwards need another pass.
     pub pending: Pending,
-    /// The service to begin with, or empty for the one with the lowest ID. Afterwards, the
-    /// first service that the pass did not reach.
+    /// The position in the round-robin over `pending.services`: the service to begin with, or empty
+    /// for the one with the lowest ID. The pass sets it to the first service that it did not reach.
     pub first_service_id: String,
-    /// Tasks whose start was delayed and should be tried now.
-    pub starts: Vec<DueStart>,
-    /// Tasks whose start this pass has delayed or found blocked.
-    pub waiting: Vec<DelayedStart>,
+    /// Input: tasks whose start was delayed and should be tried now.
+    pub due_starts: Vec<DueStart>,
+    /// Result: tasks whose start must be tried later.
+    pub delayed_starts: Vec<DelayedStart>,
     pub history: RestartHistory,
     pub mode: M,
-    /// Update steps that are due.
-    pub updates: Vec<PlannedStep>,
-    /// Results of update steps, and the outdated slots found in the reconciled services.
+    /// Input: the steps of rolling updates that are due.
+    pub update_steps: Vec<PlannedStep>,
+    /// Result: the outcomes of `update_steps`, and the outdated slots that the pass found.
     pub update_results: UpdateResults,
     pub factory: TaskFactory,
 }

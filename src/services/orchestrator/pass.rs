@@ -1,9 +1,10 @@
-//! One pass of an orchestrator.
+//! One pass of an orchestrator: a round of transactions that processes its queued work.
 //!
 //! A pass removes the tasks of deleted services, starts tasks whose delay has ended, advances
-//! updates, handles changed nodes and replaces failed tasks. It reconciles whole services last, so
-//! that the replacements count as replicas. Each change is its own transaction within a batch, and
-//! rereads the task and service it depends on.
+//! updates, handles changed nodes and *repairs* tasks: it stops and replaces those that have
+//! terminated or must leave their node. It reconciles whole services last, so that the replacements
+//! are counted as replicas. Each change is its own transaction within a batch, and rereads the task
+//! and service it depends on.
 
 use tracing::{debug, info};
 
@@ -21,22 +22,23 @@ use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 /// restarts of others. It is low in unit tests, so that they cover scale-ups of several passes.
 pub const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 
-/// Number of applied log entries after which a pass leaves its remaining services to the next one.
-/// Restarts wait for the end of a pass, and the updater buffers task events until then.
+/// Number of applied log entries after which a pass leaves its remaining services to the next pass.
+/// Passes must be short, because a task that fails during one is restarted only by the next, and
+/// because the updater buffers all task events until the pass ends.
 const PASS_ENTRIES_MAX: u64 = 200;
 
 pub async fn run<M: ServiceMode>(store: Store, mut pass: Pass<M>) -> Result<Pass<M>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
-    pass.waiting = start_tasks(&store, &mut pass).await?;
-    let updates = std::mem::take(&mut pass.updates);
-    pass.update_results = updater::execute(&store, updates, &pass.factory).await?;
+    pass.delayed_starts = start_tasks(&store, &mut pass).await?;
+    let steps = std::mem::take(&mut pass.update_steps);
+    pass.update_results = updater::execute(&store, steps, &pass.factory).await?;
 
     let nodes = std::mem::take(&mut pass.pending.nodes);
     if !nodes.is_empty() {
         M::reconcile_nodes(&store, &mut pass, nodes).await?;
     }
     let replacements = repair_tasks(&store, &mut pass).await?;
-    pass.waiting.extend(replacements);
+    pass.delayed_starts.extend(replacements);
     reconcile_services(&store, &mut pass).await?;
     Ok(pass)
 }
@@ -83,9 +85,9 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
         pass.history.forget(service_id);
         pass.mode.forget(service_id);
     }
-    let ownerless: Vec<&String> = pass.pending.ownerless.iter().collect();
-    let action = "clear a task without a service";
-    update_items(&mut batch, action, &ownerless, |tx, id| {
+    let ids: Vec<&String> = pass.pending.ownerless_tasks.iter().collect();
+    let action = "remove a task without a service";
+    update_items(&mut batch, action, &ids, |tx, id| {
         remove_if_ownerless(tx, id)
     })
     .await?;
@@ -93,23 +95,23 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
 }
 
 /// Tries the delayed starts that are due and returns those that are still blocked. Tasks that
-/// failed or lost their node while waiting are queued for repair.
+/// failed or lost their node during their delay are queued for repair.
 async fn start_tasks<M>(
     store: &Store,
     pass: &mut Pass<M>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut batch = store.batch();
     let now = pass.factory.now;
-    let ids: Vec<&String> = pass.starts.iter().map(|due| &due.task_id).collect();
+    let ids: Vec<&String> = pass.due_starts.iter().map(|due| &due.task_id).collect();
     let blocked = update_items(&mut batch, "start a task", &ids, |tx, id| {
         start::try_start(tx, id, now)
     })
     .await?;
     batch.commit().await?;
-    let restarts = pass.starts.iter().filter(|due| due.restart);
+    let to_repair = pass.due_starts.iter().filter(|due| due.needs_repair);
     pass.pending
         .tasks
-        .extend(restarts.map(|due| due.task_id.clone()));
+        .extend(to_repair.map(|due| due.task_id.clone()));
     Ok(blocked.into_iter().flatten().flatten().collect())
 }
 
@@ -119,9 +121,9 @@ fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
     Ok(ids)
 }
 
-/// Deletes a task whose service does not exist. A task that is still stopping keeps its resources
-/// and is left to the reaper. One that was never told to stop is deleted at once, as in SwarmKit;
-/// its agent stops it when the assignment is removed.
+/// Deletes a task whose service does not exist. A task that is still stopping is only marked for
+/// removal, so that it keeps its resources until the reaper deletes it. A task that was never told
+/// to stop is deleted at once, as in SwarmKit; its agent stops it when the assignment is removed.
 fn remove_if_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(());
@@ -165,18 +167,20 @@ fn repair_if_needed<M: ServiceMode>(
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
+    // The new task of a rebalance move is not restarted while the task being moved still runs.
     if M::SUPPORTS_REBALANCE
         && rebalance::is_ready_to_finish(&task)
         && rebalance::finish(tx, &task)?
     {
         return Ok(None);
     }
-    let misplaced = match task.node_id.as_str() {
+    let must_leave_node = match task.node_id.as_str() {
         "" => false,
+        // A task that is bound to a disconnected node waits for it, since it cannot run elsewhere.
         id if M::NODE_BOUND => task::is_down_drained_or_removed(tx.get::<Node>(id)?.as_deref()),
         id => task::must_leave(&task, tx.get::<Node>(id)?.as_deref()),
     };
-    if !task::needs_repair(&task, misplaced) {
+    if !task::needs_repair(&task, must_leave_node) {
         return Ok(None);
     }
     let service = tx.get::<Service>(&task.service_id)?;
@@ -191,7 +195,8 @@ fn repair_if_needed<M: ServiceMode>(
     M::repair_task(tx, &task, &service, context)
 }
 
-/// Creates a task in each of the slots. Returns the slots for which that did not fail.
+/// Creates a task in each of the slots (replica numbers). Returns the slots that are now filled,
+/// omitting those for which the store rejected the task.
 pub async fn create_in_slots(
     batch: &mut Batch,
     service: &Service,
@@ -208,8 +213,9 @@ pub async fn create_in_slots(
     Ok(filled)
 }
 
-/// Creates a task in a slot. Does nothing if the slot is occupied (a write with an unknown outcome
-/// may have committed), the service is gone, or the job has started another iteration.
+/// Creates a task in a slot. Does nothing if the service is gone, if it is a job that has started
+/// another iteration since `earlier_copy` was read, or if the slot is occupied. The slot can be
+/// occupied by an earlier attempt that committed although its outcome was reported as unknown.
 fn create_in_slot(
     tx: &mut Tx,
     earlier_copy: &Service,

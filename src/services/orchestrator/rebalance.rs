@@ -1,21 +1,23 @@
 //! Moving a running task to another node on request.
 //!
-//! A move creates a second task in the slot and stops the old one, either first or once the new one
-//! runs. Labels on the new task name the old one, so any leader can finish the move. If the new
-//! task fails while the old one still runs, the move is abandoned and the old task stays.
+//! A move creates a second task for the same replica (slot). The old task is stopped either before
+//! the new one starts (stop-first) or once the new one runs (start-first). Labels on the new task
+//! name the old one, so any leader can finish the move. If the new task fails while the old one
+//! still runs, the move is abandoned and the old task stays.
 
 use super::slots::{MOVED_TASK_LABEL, moved_task_id};
 use super::stop::StopReason;
 use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
-use super::updater::{has_unfinished_update, is_dirty};
+use super::updater::{has_unfinished_update, is_outdated};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
 
 /// Label on the new task of a move. Its value is the ID of the old task's node.
 const MOVED_NODE_LABEL: &str = "swarmmanager.moved-node";
 
-/// Starts moving a task. Returns `false` if it is not running, is outdated or is being replaced, or
-/// if its service is not replicated or has an unfinished update.
+/// Starts moving a task. Returns `false` and does nothing if the task is not running, does not
+/// match its service's spec or is already being replaced, or if its service is not replicated or
+/// has an unfinished update.
 pub fn begin(
     tx: &mut Tx,
     task_id: &str,
@@ -31,7 +33,10 @@ pub fn begin(
     };
     let node = tx.get::<Node>(&old.node_id)?;
     let is_running = old.desired_state == RUNNING && task::observed_state(&old) == RUNNING;
-    if !is_running || has_unfinished_update(&service) || is_dirty(&service, &old, node.as_deref()) {
+    if !is_running
+        || has_unfinished_update(&service)
+        || is_outdated(&service, &old, node.as_deref())
+    {
         return Ok(false);
     }
     let in_slot = SlotKey::of(&old, &service).tasks(|by| tx.find::<Task>(by))?;
@@ -71,10 +76,10 @@ pub fn is_ready_to_finish(task: &Task) -> bool {
 /// Ends a move: stops the old task if `new` runs on a suitable node, and otherwise stops `new`.
 /// Does nothing and returns `false` if the old task has already stopped or been told to stop.
 pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
-    let Some(old) = moved_task_id(new) else {
+    let Some(old_id) = moved_task_id(new) else {
         return Ok(false);
     };
-    let old = tx.get::<Task>(old)?;
+    let old = tx.get::<Task>(old_id)?;
     let Some(old) = old.filter(|old| task::is_runnable(old) && !task::is_terminal(old)) else {
         return Ok(false);
     };
@@ -87,12 +92,13 @@ pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
             "" => StopReason::Surplus,
             _ => task::stop_reason(tx, new)?,
         };
-        let state = if task::is_inactive(new) {
+        // A task that no agent is running is marked for removal instead of being shut down.
+        let desired = if task::is_inactive(new) {
             REMOVE
         } else {
             SHUTDOWN
         };
-        task::raise_desired(tx, &new.id, state, &reason)?;
+        task::raise_desired(tx, &new.id, desired, &reason)?;
     }
     Ok(true)
 }

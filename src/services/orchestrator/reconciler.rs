@@ -1,8 +1,8 @@
 //! The state machine shared by all service modes.
 //!
 //! An [`Orchestrator`] watches services, tasks and nodes, queues those that need work and processes
-//! them one [`pass`] at a time. Its [`ServiceMode`] decides how many tasks a service needs and how
-//! a task is replaced.
+//! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service needs
+//! and how a task is *repaired*: stopped and replaced after it has terminated or lost its node.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::mode::{Pass, Pending, ServiceMode};
 use super::start::{DelayedStart, DelayedStarts};
 use super::task::{self, ASSIGNED, IdSource, READY, TaskFactory};
 use super::updater::{UpdateResults, Updates};
-use super::{pass, rebalance, repair};
+use super::{pass, rebalance, resume};
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::leader::reconcile::{Now, Reconciler};
@@ -28,16 +28,16 @@ use crate::storage::{
 pub struct Orchestrator<M> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
-    nodes: HashMap<String, TasksAllowed>,
+    tasks_allowed_by_node: HashMap<String, TasksAllowed>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
     delayed_starts: DelayedStarts,
-    /// Moved into the running pass and back, like `mode`.
+    /// `history` and `mode` are moved into each pass, and are empty until it returns them.
     history: RestartHistory,
     mode: M,
     updates: Updates,
     pending: Pending,
-    /// The service with which the next pass begins, or empty.
+    /// The service with which the next pass begins, or empty for the one with the lowest ID.
     first_service_id: String,
     /// The time at which `pending` became non-empty.
     pending_since: Option<Instant>,
@@ -47,7 +47,7 @@ pub struct Orchestrator<M> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TasksAllowed {
     All,
-    /// Only tasks that the agent has accepted.
+    /// Only tasks that the agent has accepted, because the node is missing heartbeats.
     Accepted,
     None,
 }
@@ -78,17 +78,17 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.cluster = default_cluster(view)?;
         let nodes = view.find::<Node>(By::All)?.into_iter();
-        self.nodes = nodes
+        self.tasks_allowed_by_node = nodes
             .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
             .collect();
-        let unfinished = repair::find_unfinished_work::<M>(view, now, |task| {
+        let unfinished = resume::find_unfinished_work::<M>(view, now, |task| {
             self.needs_repair(task)
                 || (M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task))
         })?;
         self.history = unfinished.history;
         self.mode = M::default();
         self.services = unfinished.services;
-        for start in unfinished.waiting {
+        for start in unfinished.delayed_starts {
             if !self.delayed_starts.has_due_time(&start.task_id) {
                 self.delayed_starts.schedule(start, now.instant);
             }
@@ -131,36 +131,36 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let timed = self.delayed_starts.next_due().into_iter();
-        let timed = timed.chain(self.updates.next_due());
-        timed.chain(self.pending_since).min()
+        let due_times = self.delayed_starts.next_due().into_iter();
+        let due_times = due_times.chain(self.updates.next_due());
+        due_times.chain(self.pending_since).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass<M>> {
-        let starts = self.delayed_starts.take_due(now.instant);
+        let due_starts = self.delayed_starts.take_due(now.instant);
         let mut pending = std::mem::take(&mut self.pending);
         self.pending_since = None;
-        // A task that fails before its start is replaced only after its delay. Otherwise a task
-        // that is rejected immediately would be replaced in a tight loop.
+        // A task that fails during its start delay is replaced only when that delay ends. Otherwise
+        // a task that is rejected immediately would be replaced in a tight loop.
         pending
             .tasks
-            .retain(|id| !self.delayed_starts.defer_restart(id));
+            .retain(|id| !self.delayed_starts.defer_repair(id));
         for service_id in &pending.removed_services {
             self.updates.cancel(service_id);
         }
         let next_update = self.updates.next_due();
         let updates_due = next_update.is_some_and(|due| due <= now.instant);
-        if starts.is_empty() && pending.is_empty() && !updates_due {
+        if due_starts.is_empty() && pending.is_empty() && !updates_due {
             return None;
         }
         Some(Pass {
             pending,
             first_service_id: std::mem::take(&mut self.first_service_id),
-            starts,
-            waiting: Vec::new(),
+            due_starts,
+            delayed_starts: Vec::new(),
             history: std::mem::take(&mut self.history),
             mode: std::mem::take(&mut self.mode),
-            updates: self.updates.plan(now),
+            update_steps: self.updates.plan(now),
             update_results: UpdateResults::default(),
             factory: TaskFactory {
                 cluster: self.cluster.clone(),
@@ -177,8 +177,9 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     fn settle(&mut self, mut pass: Pass<M>, now: Now) {
         self.history = pass.history;
         self.mode = pass.mode;
-        self.delayed_starts.settle(pass.waiting, now.instant);
+        self.delayed_starts.settle(pass.delayed_starts, now.instant);
         self.updates.settle(pass.update_results, now);
+        // Requeue the services that the pass did not finish, with their job slots.
         for service_id in pass.pending.services {
             if let Some((id, slots)) = pass.pending.slots.remove_entry(&service_id) {
                 self.pending.slots.entry(id).or_default().extend(slots);
@@ -224,7 +225,8 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.pending.tasks.remove(&task.id);
             return;
         }
-        // A restart schedules its own delay. Other new tasks with desired state READY get none.
+        // A new task with desired state READY waits to be started. If a restart created it, the
+        // restart schedules the start with a delay. Any other such task is tried immediately.
         if action == Action::Create
             && task.desired_state == READY
             && !self.delayed_starts.has_due_time(&task.id)
@@ -246,9 +248,9 @@ impl<M: ServiceMode> Orchestrator<M> {
         let removed = action == Action::Remove;
         let allowed = TasksAllowed::of(node);
         if removed {
-            self.nodes.remove(&node.id);
+            self.tasks_allowed_by_node.remove(&node.id);
         } else {
-            self.nodes.insert(node.id.clone(), allowed);
+            self.tasks_allowed_by_node.insert(node.id.clone(), allowed);
         }
 
         let eligibility_changed = old.is_none_or(|old| task::eligibility_changed(old, node));
@@ -262,9 +264,9 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
     }
 
-    /// Returns true if a runnable task has terminated or must leave its node.
+    /// Like [`task::needs_repair`], but uses the cached node states instead of reading the store.
     fn needs_repair(&self, task: &Task) -> bool {
-        let allowed = self.nodes.get(&task.node_id).copied();
+        let allowed = self.tasks_allowed_by_node.get(&task.node_id).copied();
         let must_leave_node = match allowed.unwrap_or(TasksAllowed::None) {
             _ if task.node_id.is_empty() => false,
             TasksAllowed::None => true,

@@ -1,7 +1,7 @@
-//! Replicated services, which keep a given number of slots occupied.
+//! Replicated services, which keep a given number of slots occupied. A slot is a replica number.
 //!
-//! Outdated tasks are left to the [`updater`](super::updater). Restarts always use the current
-//! spec.
+//! This module only scales services. Tasks that do not match the service's spec are left to the
+//! [`updater`](super::updater). Restarts always use the current spec.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use tracing::info;
 
-use super::census::SlotCensus;
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, create_in_slots};
 use super::reconciler::Orchestrator;
 use super::restart::keeps_slot;
 use super::slots::{self, Slots};
+use super::steady::SteadyCheck;
 use super::stop::StopReason;
 use super::task::{self, REMOVE};
 use super::updater::is_in_progress;
@@ -31,7 +31,8 @@ pub struct ReplicatedMode {
     scale_ups: HashMap<String, ScaleUp>,
 }
 
-/// The remainder of a large scale-up. It saves rereading the service's tasks in every pass.
+/// The remainder of a scale-up by more than [`CREATIONS_MAX`] tasks. Remembering it avoids
+/// rereading all of the service's tasks in each orchestrator pass.
 #[derive(Debug)]
 struct ScaleUp {
     /// The version of the service object for which the slots were chosen.
@@ -91,15 +92,19 @@ impl ServiceMode for ReplicatedMode {
 
         let desired = task::replicas(&service);
         let occupied = slots.occupied.len() as u64;
-        let mut order = if desired < occupied {
+        // The occupied slots, with those that a scale-down removes at the end.
+        let mut remaining = if desired < occupied {
             slots::by_keep_priority(&slots.occupied)
         } else {
             slots.occupied.keys().copied().collect()
         };
-        let surplus = order.split_off(desired.min(occupied) as usize);
-        let kept = order.iter().filter_map(|slot| slots.occupied.get(slot));
-        let kept = kept.cloned().collect();
-        pass.update_results.survey(store, &service, kept).await?;
+        let surplus = remaining.split_off(desired.min(occupied) as usize);
+        let occupants = remaining.iter().filter_map(|slot| slots.occupied.get(slot));
+        let occupants = occupants.cloned().collect();
+        // Let the updater look for outdated tasks in the slots that remain.
+        pass.update_results
+            .survey(store, &service, occupants)
+            .await?;
         if desired > occupied {
             return scale_up(batch, pass, &service, slots, desired - occupied).await;
         }
@@ -113,7 +118,8 @@ impl ServiceMode for ReplicatedMode {
 
 /// The tasks of a service, in as much detail as its reconciliation needs.
 enum Tasks {
-    /// Only the occupied slot numbers, if no task must change: [`SlotCensus::into_steady_slots`].
+    /// Only the occupied slot numbers, if no existing task has to change. See
+    /// [`SteadyCheck::into_steady_slots`].
     Steady(Vec<u64>),
     All(Vec<Arc<Task>>),
 }
@@ -126,12 +132,12 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     };
     let by_service = By::ServiceId(id.to_owned());
     let counts = view.task_counts_of_service(id);
-    let runnable = counts.sum(|desired, _| desired <= task::COMPLETE);
-    // Skip the census if the service cannot be steady, or the tasks would be read twice.
-    if !is_in_progress(&service) && runnable <= task::replicas(&service) {
-        let mut census = SlotCensus::default();
-        view.each::<Task>(by_service.clone(), |task| census.add(&service, task))?;
-        if let Some(slots) = census.into_steady_slots(&service) {
+    let runnable_count = counts.sum(|desired, _| desired <= task::COMPLETE);
+    // A failed check means reading the tasks twice, so skip it if it is certain to fail.
+    if !is_in_progress(&service) && runnable_count <= task::replicas(&service) {
+        let mut check = SteadyCheck::default();
+        view.each::<Task>(by_service.clone(), |task| check.add(&service, task))?;
+        if let Some(slots) = check.into_steady_slots(&service) {
             return Ok(Some((service, Tasks::Steady(slots))));
         }
     }
@@ -173,7 +179,8 @@ async fn scale_up(
     clear_unused_slots(batch, &slots).await
 }
 
-/// Creates the next tasks of a [`ScaleUp`]. The pass after the last creation recounts the slots.
+/// Creates the next tasks of a [`ScaleUp`]. The service stays queued even after the last of them,
+/// so that one more pass checks the result against the store.
 async fn continue_scale_up(
     batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,
@@ -190,7 +197,8 @@ async fn continue_scale_up(
     Ok(())
 }
 
-/// Deletes the tasks of unused slots. Failed or possibly running ones are only marked for removal.
+/// Deletes the tasks of unused slots. A task that may still be running, or that failed and is
+/// retained for diagnosis, is only marked for removal and left to the reaper.
 async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
     let tasks = slots.unused.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();

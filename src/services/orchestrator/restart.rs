@@ -1,11 +1,14 @@
 //! Replacement of a task that has terminated or must leave its node.
+//!
+//! The replacement takes the old task's slot (see [`SlotKey`]) and waits in the desired state READY
+//! until the restart delay has passed.
 
 use std::time::Duration;
 
 use super::history::{RestartHistory, has_exited};
 use super::start::DelayedStart;
 use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
-use super::updater::{self, is_dirty};
+use super::updater::{self, is_outdated};
 use crate::api::failures::Failures;
 use crate::api::time;
 use crate::api::types::{Node, Service, Task};
@@ -14,7 +17,7 @@ use crate::storage::{StoreError, Tx};
 /// Service label that enables exponential restart backoff up to the given duration, such as `5m`.
 pub const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
 
-/// Shorter delays are raised to this before doubling, so that a zero delay also grows.
+/// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
 const BACKOFF_BASE: Duration = Duration::from_millis(500);
 
 /// A task that ran this long before failing resets the count of consecutive failures.
@@ -28,7 +31,8 @@ pub struct RestartContext<'a> {
 
 /// Stops a task and creates its replacement. Returns the delayed start for the caller to schedule
 /// after the commit, or `None` if the task was already told to stop, the restart policy forbids a
-/// replacement, or another task fills the slot. `task`'s own restart delay must have ended.
+/// replacement, or another task fills the slot. If `task` is itself a replacement, the caller must
+/// wait until its restart delay has ended.
 pub fn restart(
     tx: &mut Tx,
     task: &Task,
@@ -42,14 +46,15 @@ pub fn restart(
     task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
 
     let node = tx.get::<Node>(&task.node_id)?;
-    // A task that no agent accepted is rescheduled regardless of the policy.
-    let unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
+    // A task that its node did not accept before disconnecting is replaced regardless of the
+    // restart policy, and without delay.
+    let is_unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
     if has_successor(tx, service, &key)? {
         return Ok(None);
     }
     let history = &mut context.history;
-    if !unaccepted && !history.should_restart(task, &key) {
+    if !is_unaccepted && !history.should_restart(task, &key) {
         return Ok(None);
     }
     let mut replacement = context.factory.new_task(service, key.slot, &key.node_id);
@@ -60,7 +65,8 @@ pub fn restart(
         let delay = humantime::format_duration(delay).to_string();
         labels.insert(DELAY_LABEL.to_owned(), delay);
     }
-    if has_exited(task) && !is_dirty(service, task, node.as_deref()) {
+    // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
+    if has_exited(task) && !is_outdated(service, task, node.as_deref()) {
         let mut failures = Failures::up_to_and_including(task);
         if lifetime(task) >= STABLE_LIFETIME {
             failures.count = 1;
@@ -70,7 +76,7 @@ pub fn restart(
     updater::begin_on_restart(tx, service, task, context.factory.now)?;
     let replacement = tx.create(replacement)?;
 
-    let delay = if unaccepted || node.as_deref().is_some_and(task::is_drained) {
+    let delay = if is_unaccepted || node.as_deref().is_some_and(task::is_drained) {
         Duration::ZERO
     } else {
         backoff.unwrap_or_else(|| task::restart_delay(task))
@@ -82,14 +88,15 @@ pub fn restart(
 }
 
 /// Returns true if `last`, the newest task of a slot in which all were told to stop, keeps the slot
-/// from being refilled. It does if the restart policy forbids replacing it, except during a
-/// rollback.
+/// from being refilled. It does if the restart policy forbids a replacement, except during a
+/// rollback, which refills such slots.
 pub fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
     !updater::is_rolling_back(service) && !history.should_restart(last, &SlotKey::of(last, service))
 }
 
-/// Returns the backoff after a failure, if the service enables it. The delay doubles, and resets
-/// once a task has run for the maximum delay.
+/// Returns the restart delay for the replacement of a failed task, or `None` if the service does
+/// not enable backoff or the task did not fail. The delay doubles with each failure. It returns to
+/// the policy's delay once a task has run for as long as the maximum delay.
 fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     let annotations = service.spec.as_ref()?.annotations.as_ref();
     let delay_max = time::duration_label(annotations, DELAY_MAX_LABEL)?;
@@ -104,7 +111,7 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     Some(doubled.min(delay_max).max(policy_delay))
 }
 
-/// Returns the time from the end of a task's restart delay to its last status.
+/// Estimates how long a task ran, from the end of its restart delay to its last status.
 fn lifetime(task: &Task) -> Duration {
     let created = task.meta().created_at.unwrap_or_default();
     let ended = task::status_time(task).unwrap_or_default();
@@ -112,13 +119,13 @@ fn lifetime(task: &Task) -> Duration {
         .saturating_sub(task::start_delay(task))
 }
 
-/// Returns true if the slot has a task that is starting or up to date, so that a replacement would
-/// be surplus.
+/// Returns true if the slot needs no replacement, because it has another task that is either still
+/// starting or running with the current spec.
 fn has_successor(tx: &Tx, service: &Service, key: &SlotKey) -> Result<bool, StoreError> {
     Ok(key.tasks(|by| tx.find::<Task>(by))?.iter().any(|task| {
         task::is_runnable(task)
             && !task::is_terminal(task)
             && !task::is_stale_iteration(task, service)
-            && (task::observed_state(task) < RUNNING || !is_dirty(service, task, None))
+            && (task::observed_state(task) < RUNNING || !is_outdated(service, task, None))
     }))
 }

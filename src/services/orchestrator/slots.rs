@@ -1,4 +1,7 @@
 //! Slot occupancy and scale-down order for replicated services.
+//!
+//! A slot is a replica number. It holds that replica's current task and the stopped ones that
+//! preceded it. A task is *runnable* until it is told to stop.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -42,9 +45,10 @@ pub fn occupants(tasks: &[Arc<Task>], keeps_slot: impl FnOnce(&Task) -> bool) ->
     occupants
 }
 
-/// Sorts slots so that scaling down removes from the end. The order takes a slot from each node in
-/// turn, running slots first, so the fullest nodes lose the most. Slots without a node or with
-/// several tasks come last.
+/// Returns the slot numbers with those most worth keeping first, so that scaling down removes from
+/// the end. The order takes one slot from each node in turn, so the nodes with the most slots lose
+/// the most. Within a node, slots with a running task come first. Slots without a node or with
+/// several tasks come last of all.
 pub fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     let is_running = |task: &Arc<Task>| task::observed_state(task) == RUNNING;
     let (running, not_running): (Vec<_>, Vec<_>) = occupied
@@ -82,7 +86,8 @@ pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {
     task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
 }
 
-/// Drops the new task of an unfinished rebalance move from a slot's tasks.
+/// If a slot's tasks are the old and the new task of a rebalance move, returns only the old one.
+/// Otherwise returns them all.
 pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
     match tasks.as_slice() {
         [new, old] | [old, new] if moved_task_id(new) == Some(&old.id) => vec![Arc::clone(old)],
@@ -173,13 +178,15 @@ mod tests {
             kept.sort_unstable();
             kept
         };
+        // The slot without a node goes first, then those of `node3`, which has the most.
         assert_eq!(keep(&all, 6), [1, 2, 3, 4, 5, 6]);
         assert_eq!(keep(&all[..6], 4), [1, 2, 3, 4]);
+        // Among slots that are the first on their node, the one that is not running goes first.
         assert_eq!(keep(&all[..4], 2), [2, 4]);
     }
 
     #[test]
-    fn the_order_is_stable_and_running_comes_first() {
+    fn keep_priority_prefers_running_slots_and_alternates_between_nodes() {
         let tasks = vec![
             task("a", 1, "n1", NEW, RUNNING),
             task("b", 2, "n1", RUNNING, RUNNING),

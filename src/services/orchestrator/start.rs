@@ -1,14 +1,14 @@
 //! Starting prepared tasks.
 //!
 //! A replacement is *prepared*: stored with desired state READY, so that its agent can pull the
-//! image. It is started only by [`try_start`], which checks the slot in the same transaction. That
-//! check is the stop-first guarantee for updates, restarts, drains and scaling alike: a task does
-//! not start while another task of its slot may be running on a node that is up. There is no
-//! timeout, since the agent kills a task after its grace period and an unresponsive node is marked
-//! down.
+//! image. It is started only by [`try_start`], which checks the other tasks of the same replica
+//! (its *slot*) in the same transaction. That check provides the stop-first guarantee for updates,
+//! restarts, drains and scaling alike: a task does not start while another task of its slot may be
+//! running on a node that is up. There is no timeout, since the agent kills a task after its grace
+//! period and an unresponsive node is marked down.
 //!
-//! Until it is marked down, a node that misses heartbeats counts as up. Even the tasks that it has
-//! not accepted block their slots: it may have started them without being able to report it.
+//! Until it is marked down, a node that misses heartbeats counts as up. Even the tasks that such a
+//! node has not accepted block their slots, since it may have started them but not reported it.
 //!
 //! [`DelayedStarts`] decides when to try. Its size is bounded by the number of prepared tasks.
 
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::rebalance;
 use super::task::{self, READY, SlotKey, was_evicted};
-use super::updater::Policy;
+use super::updater::is_start_first;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{defaults, time};
 use crate::storage::{StoreError, Tx};
@@ -73,8 +73,9 @@ pub fn try_start(
     task::start_now(tx, id).map(|_| None)
 }
 
-/// Stores a new task, unless one of the earlier tasks in its `slot` is runnable. If they block the
-/// start, the new task gets desired state READY and starts later.
+/// Stores a new task, unless one of the earlier tasks in its `slot` has not been told to stop. If
+/// an earlier task that is still stopping blocks the start, the new task gets desired state READY
+/// and starts later.
 pub fn create(
     tx: &mut Tx,
     service: &Service,
@@ -102,27 +103,29 @@ fn blocked_until(
     now: Timestamp,
 ) -> Result<Option<StartCondition>, StoreError> {
     let mut running = Vec::new();
-    let mut grace = Duration::ZERO;
+    let mut eviction_grace = Duration::ZERO;
     for other in slot {
         if other.id == task.id || other.job_iteration != task.job_iteration {
             continue;
         }
-        grace = grace.max(remaining_eviction_grace(other, now));
+        eviction_grace = eviction_grace.max(remaining_eviction_grace(other, now));
         if task::may_be_running(other, tx.get::<Node>(&other.node_id)?.as_deref()) {
             running.push(Arc::clone(other));
         }
     }
-    // Start-first tolerates one other running task. A task that rebalancing moves gets here only if
-    // the move is stop-first, which overrides the service's update order.
-    let may_overlap = Policy::of(service, 1).start_first && !rebalance::is_in_progress(task);
+    // The update order start-first tolerates one other running task. The new task of a rebalance
+    // move waits to be started only if the move is stop-first, which overrides the update order.
+    let may_overlap = is_start_first(service) && !rebalance::is_in_progress(task);
     if running.len() > usize::from(may_overlap) {
         return Ok(Some(StartCondition::Changed(running)));
     }
-    Ok((!may_overlap && !grace.is_zero()).then_some(StartCondition::Elapsed(grace)))
+    let must_wait = !may_overlap && !eviction_grace.is_zero();
+    Ok(must_wait.then_some(StartCondition::Elapsed(eviction_grace)))
 }
 
-/// Returns how much longer an evicted container may take to stop. The eviction has already set a
-/// terminal state, so the agent's report of the actual stop is never stored.
+/// Returns how much longer an evicted container may take to stop. The constraint enforcer marks an
+/// evicted task REJECTED while its container still runs. That state is final, so the agent's report
+/// of the actual stop is never stored, and the whole stop grace period has to be waited out.
 fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
     let has_container = task.status().runtime_status.is_some();
     if !was_evicted(task) || !has_container {
@@ -137,66 +140,71 @@ fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
 #[derive(Debug)]
 pub struct DueStart {
     pub task_id: String,
-    /// The task failed or lost its node while waiting, and must be replaced.
-    pub restart: bool,
+    /// The task failed or lost its node during its start delay, and must be replaced.
+    pub needs_repair: bool,
 }
 
 /// The schedule of start attempts.
 #[derive(Debug, Default)]
 pub struct DelayedStarts {
-    waiting: BTreeMap<String, ScheduledStart>,
+    by_task: BTreeMap<String, ScheduledStart>,
+    /// The due time and task ID of each start that waits for a time.
     by_time: BTreeSet<(Instant, String)>,
-    /// Pairs of an object ID and the ID of a task that is blocked on that object.
+    /// Pairs of a *blocker* (the ID of a task, node or service) and the ID of a task whose start
+    /// waits for that object to change.
     by_blocker: BTreeSet<(String, String)>,
-    /// IDs of the objects that changed while start attempts were in flight. An attempt may have
-    /// read the earlier version, and no further event would wake it.
+    /// IDs of the objects that have changed since [`DelayedStarts::take_due`], or `None` if no
+    /// start attempts are in flight. An attempt may have read the object before the change and
+    /// report it as a blocker, and then no further event would wake the start.
     changed_during_pass: Option<HashSet<String>>,
 }
 
 #[derive(Debug, Default)]
 struct ScheduledStart {
+    /// `None` if the start waits for a change to one of the `blockers` instead.
     due: Option<Instant>,
     blockers: Vec<String>,
-    restart: bool,
+    needs_repair: bool,
 }
 
 impl DelayedStarts {
     /// Schedules a start attempt, replacing any earlier one for the task.
     pub fn schedule(&mut self, start: DelayedStart, now: Instant) {
         let id = start.task_id;
-        let mut waiting = ScheduledStart {
-            restart: self.remove(&id).is_some_and(|old| old.restart),
+        let mut scheduled = ScheduledStart {
+            needs_repair: self.remove(&id).is_some_and(|old| old.needs_repair),
             ..ScheduledStart::default()
         };
         match start.until {
             StartCondition::Elapsed(delay) => {
                 let due = now + delay.min(DELAY_MAX);
                 self.by_time.insert((due, id.clone()));
-                waiting.due = Some(due);
+                scheduled.due = Some(due);
             }
             StartCondition::Changed(tasks) => {
                 for task in tasks {
                     for blocker in [&task.id, &task.node_id, &task.service_id] {
                         self.by_blocker.insert((blocker.clone(), id.clone()));
-                        waiting.blockers.push(blocker.clone());
+                        scheduled.blockers.push(blocker.clone());
                     }
                 }
             }
         }
-        self.waiting.insert(id, waiting);
+        self.by_task.insert(id, scheduled);
     }
 
     /// Returns true if a start attempt is scheduled for a fixed time.
     pub fn has_due_time(&self, task_id: &str) -> bool {
-        let start = self.waiting.get(task_id);
+        let start = self.by_task.get(task_id);
         start.is_some_and(|start| start.due.is_some())
     }
 
-    /// Marks a task for replacement when its start delay ends. Returns `false` if it has no delay.
-    pub fn defer_restart(&mut self, task_id: &str) -> bool {
-        let start = self.waiting.get_mut(task_id);
+    /// Postpones the replacement of a task until its start delay ends. Returns `false` and does
+    /// nothing if the task is not in a start delay.
+    pub fn defer_repair(&mut self, task_id: &str) -> bool {
+        let start = self.by_task.get_mut(task_id);
         let timed = start.filter(|start| start.due.is_some());
-        timed.map(|start| start.restart = true).is_some()
+        timed.map(|start| start.needs_repair = true).is_some()
     }
 
     /// Retries the starts that are blocked on the task, node or service `object_id`.
@@ -228,14 +236,17 @@ impl DelayedStarts {
     /// Takes the start attempts that are due, oldest first. Their results go to
     /// [`DelayedStarts::settle`].
     pub fn take_due(&mut self, now: Instant) -> Vec<DueStart> {
-        let mut taken = Vec::new();
+        let mut due_starts = Vec::new();
         while let Some((_, task_id)) = self.by_time.first().filter(|(due, _)| *due <= now).cloned()
         {
-            let restart = self.remove(&task_id).is_some_and(|waiting| waiting.restart);
-            taken.push(DueStart { task_id, restart });
+            let needs_repair = self.remove(&task_id).unwrap_or_default().needs_repair;
+            due_starts.push(DueStart {
+                task_id,
+                needs_repair,
+            });
         }
-        self.changed_during_pass = (!taken.is_empty()).then(HashSet::new);
-        taken
+        self.changed_during_pass = (!due_starts.is_empty()).then(HashSet::new);
+        due_starts
     }
 
     /// Ends an orchestrator pass by scheduling the start attempts that it deferred. Those whose
@@ -250,14 +261,14 @@ impl DelayedStarts {
     }
 
     fn remove(&mut self, task_id: &str) -> Option<ScheduledStart> {
-        let mut waiting = self.waiting.remove(task_id)?;
-        if let Some(due) = waiting.due {
+        let mut scheduled = self.by_task.remove(task_id)?;
+        if let Some(due) = scheduled.due {
             self.by_time.remove(&(due, task_id.to_owned()));
         }
-        for blocker in waiting.blockers.drain(..) {
+        for blocker in scheduled.blockers.drain(..) {
             self.by_blocker.remove(&(blocker, task_id.to_owned()));
         }
-        Some(waiting)
+        Some(scheduled)
     }
 }
 
@@ -281,7 +292,7 @@ mod tests {
         }
     }
 
-    fn due(delays: &mut DelayedStarts, now: Instant) -> Vec<String> {
+    fn take_due_ids(delays: &mut DelayedStarts, now: Instant) -> Vec<String> {
         delays
             .take_due(now)
             .into_iter()
@@ -295,8 +306,8 @@ mod tests {
         let mut delays = DelayedStarts::default();
         delays.schedule(DelayedStart::after("new", 5 * SECOND), now);
         assert_eq!(delays.next_due(), Some(now + 5 * SECOND));
-        assert!(due(&mut delays, now + 4 * SECOND).is_empty());
-        assert_eq!(due(&mut delays, now + 5 * SECOND), ["new"]);
+        assert!(take_due_ids(&mut delays, now + 4 * SECOND).is_empty());
+        assert_eq!(take_due_ids(&mut delays, now + 5 * SECOND), ["new"]);
         assert_eq!(delays.next_due(), None);
     }
 
@@ -308,11 +319,11 @@ mod tests {
         delays.schedule(blocked("second", "old2", "node1"), now);
         assert_eq!(delays.next_due(), None);
         delays.wake("old1", now);
-        assert_eq!(due(&mut delays, now), ["first"]);
+        assert_eq!(take_due_ids(&mut delays, now), ["first"]);
         delays.wake("node2", now);
-        assert!(due(&mut delays, now).is_empty());
+        assert!(take_due_ids(&mut delays, now).is_empty());
         delays.wake("node1", now);
-        assert_eq!(due(&mut delays, now), ["second"]);
+        assert_eq!(take_due_ids(&mut delays, now), ["second"]);
         assert!(delays.by_blocker.is_empty());
     }
 
@@ -321,23 +332,23 @@ mod tests {
         let now = Instant::now();
         let mut delays = DelayedStarts::default();
         delays.schedule(DelayedStart::after("new", Duration::ZERO), now);
-        assert_eq!(due(&mut delays, now), ["new"]);
+        assert_eq!(take_due_ids(&mut delays, now), ["new"]);
         delays.wake("old", now);
         delays.settle(vec![blocked("new", "old", "node")], now);
-        assert_eq!(due(&mut delays, now), ["new"]);
+        assert_eq!(take_due_ids(&mut delays, now), ["new"]);
         delays.settle(vec![blocked("new", "old", "node")], now);
         assert_eq!(delays.next_due(), None);
     }
 
     #[test]
-    fn restart_is_deferred_until_the_delay_ends() {
+    fn repair_is_deferred_until_the_delay_ends() {
         let now = Instant::now();
         let mut delays = DelayedStarts::default();
         delays.schedule(DelayedStart::after("new", SECOND), now);
-        assert!(delays.defer_restart("new"));
-        assert!(!delays.defer_restart("other"));
+        assert!(delays.defer_repair("new"));
+        assert!(!delays.defer_repair("other"));
         let due = delays.take_due(now + SECOND);
-        assert!(due.len() == 1 && due[0].restart);
+        assert!(due.len() == 1 && due[0].needs_repair);
     }
 
     #[test]
@@ -346,10 +357,10 @@ mod tests {
         let mut delays = DelayedStarts::default();
         delays.schedule(DelayedStart::after("new", SECOND), now);
         delays.schedule(DelayedStart::after("new", 3 * SECOND), now);
-        assert!(due(&mut delays, now + 2 * SECOND).is_empty());
+        assert!(take_due_ids(&mut delays, now + 2 * SECOND).is_empty());
         delays.cancel("new");
         assert!(!delays.has_due_time("new"));
-        assert!(due(&mut delays, now + 100 * SECOND).is_empty());
+        assert!(take_due_ids(&mut delays, now + 100 * SECOND).is_empty());
         // An extreme delay must not overflow the clock.
         delays.schedule(DelayedStart::after("never", Duration::MAX), now);
         assert!(delays.next_due().is_some());

@@ -20,14 +20,14 @@ pub enum StopReason {
     ServiceRemoved,
     /// A job began another iteration.
     NextIteration,
-    /// Another task has its slot.
+    /// Another task already serves as the same replica.
     Surplus,
     /// The task is moving to another node.
     Rebalance,
     /// The task ended by itself, or could not be run.
     #[strum(serialize = "ended")]
     Terminated,
-    /// Holds a clause such as "NODE is down since TIME". The variants below hold only NODE.
+    /// Holds a text such as "NODE_ID is down since TIME". The variants below hold only the node ID.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),

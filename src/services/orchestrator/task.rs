@@ -3,6 +3,10 @@
 //! States are compared as integers, so that unknown states from newer agents keep their order. A
 //! task's service, slot, spec and iteration never change, its node is set once, and its desired and
 //! observed states only increase.
+//!
+//! A task is *runnable* until it is told to stop, whatever its observed state. Its *slot* is the
+//! replica that it stands for; see [`SlotKey`]. A job's *iteration* is a counter that increases
+//! each time the job is run again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +52,8 @@ pub fn is_terminal(task: &Task) -> bool {
 /// Status message of an evicted task, as in SwarmKit.
 pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
-/// Returns true if the enforcer evicted the task. An eviction does not count as a failure.
+/// Returns true if the constraint enforcer evicted the task because it no longer fits its node. An
+/// eviction does not count as a failure.
 pub fn was_evicted(task: &Task) -> bool {
     observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE
 }
@@ -72,8 +77,8 @@ pub fn is_completed_job_task(task: &Task) -> bool {
     task.job_iteration.is_some() && observed_state(task) == COMPLETE
 }
 
-/// Returns true if a runnable task has terminated or must leave its node. Completed job tasks never
-/// need repair.
+/// Returns true if the task must be stopped and perhaps replaced: it is runnable, but has
+/// terminated or must leave its node. This never applies to a completed job task.
 pub(crate) fn needs_repair(task: &Task, must_leave_node: bool) -> bool {
     is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
 }
@@ -97,9 +102,9 @@ pub fn is_placed(task: &Task) -> bool {
     !task.node_id.is_empty() && observed_state(task) >= ASSIGNED
 }
 
-/// Returns [`status_time`] as a sort key.
-pub fn status_time_key(task: &Task) -> Option<(i64, i32)> {
-    status_time(task).map(|time| (time.seconds, time.nanos))
+/// Returns the time of the last status as a sort key, in Unix nanoseconds.
+pub fn status_time_key(task: &Task) -> Option<i128> {
+    status_time(task).as_ref().map(time::timestamp_nanos)
 }
 
 /// Returns the time of the last status by the manager's clock, or else by the agent's.
@@ -114,15 +119,14 @@ pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
     time::to_std(&time::between(&since, &now)).unwrap_or_default()
 }
 
-/// Returns the creation time as a sort key.
-pub(crate) fn creation_key(task: &Task) -> Option<(i64, i32)> {
-    let created = task.meta().created_at?;
-    Some((created.seconds, created.nanos))
+/// Returns the creation time as a sort key, in Unix nanoseconds.
+pub(crate) fn creation_key(task: &Task) -> Option<i128> {
+    task.meta().created_at.as_ref().map(time::timestamp_nanos)
 }
 
-/// Returns the sort key of a task within its slot. Status time only breaks ties, because an older
-/// task may report last when its node reconnects.
-pub fn slot_order_key(task: &Task) -> [Option<(i64, i32)>; 2] {
+/// Returns a key that sorts the tasks of a slot from oldest to newest. Status time only breaks
+/// ties, because an older task may report last when its node reconnects.
+pub fn slot_order_key(task: &Task) -> [Option<i128>; 2] {
     [creation_key(task), status_time_key(task)]
 }
 
@@ -239,10 +243,8 @@ pub fn restart_condition(task: &Task) -> RestartCondition {
 
 /// Returns the policy's restart delay, or the default if it is absent or negative.
 pub fn restart_delay(task: &Task) -> Duration {
-    let delay = task.spec().restart().delay.as_ref();
-    delay
-        .and_then(time::to_std)
-        .unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
+    let delay = task.spec().restart().delay.as_ref().and_then(time::to_std);
+    delay.unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
 }
 
 /// Task label with the backoff that overrides the policy's restart delay.
@@ -253,7 +255,7 @@ pub(crate) fn start_delay(task: &Task) -> Duration {
     backoff(task).unwrap_or_else(|| restart_delay(task))
 }
 
-/// Returns the value of [`DELAY_LABEL`].
+/// Returns the backoff stored in [`DELAY_LABEL`], if the task has one.
 pub(crate) fn backoff(task: &Task) -> Option<Duration> {
     time::duration_label(task.annotations.as_ref(), DELAY_LABEL)
 }
@@ -311,6 +313,7 @@ impl Default for IdSource {
     }
 }
 
+/// The inputs, other than the service, from which new tasks are built.
 #[derive(Debug, Clone)]
 pub struct TaskFactory {
     /// Supplies the default log driver.
@@ -537,11 +540,11 @@ mod tests {
             .get_or_insert_default();
         task_spec.log_driver = driver("own");
         assert_eq!(factory.new_task(&service, 1, "").log_driver, driver("own"));
-        let bare = TaskFactory {
+        let without_cluster = TaskFactory {
             cluster: None,
             ..factory
         };
-        let task = bare.new_task(&Service::default(), 0, "node");
+        let task = without_cluster.new_task(&Service::default(), 0, "node");
         assert_eq!(task.endpoint, Some(Endpoint::default()));
         assert_eq!((task.node_id.as_str(), task.log_driver), ("node", None));
     }
@@ -570,14 +573,10 @@ mod tests {
             Availability::Drain
         ))));
         for state in [State::Ready, State::Unknown, State::Disconnected] {
-            assert!(!is_down_drained_or_removed(Some(&node(
-                state,
-                Availability::Active
-            ))));
-            assert!(!is_down_drained_or_removed(Some(&node(
-                state,
-                Availability::Pause
-            ))));
+            for availability in [Availability::Active, Availability::Pause] {
+                let node = node(state, availability);
+                assert!(!is_down_drained_or_removed(Some(&node)));
+            }
         }
     }
 

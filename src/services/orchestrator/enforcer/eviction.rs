@@ -24,7 +24,8 @@ struct ServiceConstraints {
 
 impl Evictor {
     /// Returns the IDs of the tasks that violate a constraint or exceed the node's capacity. Older
-    /// tasks get capacity first. Preassigned tasks that are still pending hold none, and come last.
+    /// tasks get capacity first. Tasks that were created for this node but are still pending, such
+    /// as those of global services, hold no capacity yet and come last.
     pub fn tasks_to_evict(
         &mut self,
         view: &ReadTx,
@@ -40,7 +41,7 @@ impl Evictor {
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();
         for task in tasks {
-            if !self.allows(view, &task, node)? || !try_reserve(&mut available, &task) {
+            if !self.may_stay(view, &task, node)? || !try_reserve(&mut available, &task) {
                 tasks_to_evict.push(task.id.clone());
             }
         }
@@ -48,9 +49,9 @@ impl Evictor {
     }
 
     /// Checks the node against the service's current constraints, or the task's if the service is
-    /// gone. During an update either set suffices, so that new constraints do not stop all tasks at
-    /// once.
-    fn allows(&mut self, view: &ReadTx, task: &Task, node: &Node) -> Result<bool, StoreError> {
+    /// gone. During an update it is enough to meet either the service's or the task's, so that new
+    /// constraints move tasks at the pace of the update instead of evicting them all at once.
+    fn may_stay(&mut self, view: &ReadTx, task: &Task, node: &Node) -> Result<bool, StoreError> {
         if !self.services.contains_key(&task.service_id) {
             let service = view.get::<Service>(&task.service_id)?;
             let entry = service.map(|service| ServiceConstraints {

@@ -28,12 +28,13 @@ const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
 
-/// The enforcer's state: nodes that changed since the last pass.
+/// The enforcer's state between passes. A pass checks all nodes that changed since the last one.
 #[derive(Debug, Default)]
 pub struct Enforcer {
     /// This manager's node ID, recorded in the status of evicted tasks.
     applied_by: String,
-    to_check: BTreeSet<String>,
+    changed_nodes: BTreeSet<String>,
+    /// The time of the next pass, or `None` if no node has changed.
     due: Option<Instant>,
 }
 
@@ -65,8 +66,8 @@ impl Reconciler for Enforcer {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let nodes = view.find::<Node>(By::All)?.into_iter();
-        self.to_check = nodes.map(|node| node.id.clone()).collect();
-        self.due = (!self.to_check.is_empty()).then_some(now.instant);
+        self.changed_nodes = nodes.map(|node| node.id.clone()).collect();
+        self.due = (!self.changed_nodes.is_empty()).then_some(now.instant);
         Ok(())
     }
 
@@ -78,7 +79,7 @@ impl Reconciler for Enforcer {
             let old = change.old::<Node>();
             let changed = old.is_none_or(|old| task::attributes_changed(old, node));
             if change.action != Action::Remove && changed {
-                self.to_check.insert(node.id.clone());
+                self.changed_nodes.insert(node.id.clone());
                 self.due.get_or_insert(now.instant);
             }
         }
@@ -91,7 +92,7 @@ impl Reconciler for Enforcer {
     fn plan(&mut self, now: Now) -> Option<Pass> {
         self.due.take()?;
         Some(Pass {
-            nodes: std::mem::take(&mut self.to_check).into_iter().collect(),
+            nodes: Vec::from_iter(std::mem::take(&mut self.changed_nodes)),
             applied_by: self.applied_by.clone(),
             now: now.wall,
         })

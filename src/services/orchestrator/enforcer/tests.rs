@@ -12,6 +12,7 @@ use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{StoreError, Tx};
 
+/// Returns a running task on node `n1` that reserves `cpus` and holds the `assigned` resources.
 fn task(id: &str, created_s: i64, cpus: i64, assigned: Vec<GenericResource>) -> Task {
     Task {
         id: id.to_owned(),

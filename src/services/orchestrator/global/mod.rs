@@ -4,6 +4,9 @@
 //! for the image. A node change reconciles all services on that node; a service change reconciles
 //! that service on all nodes. Restart policies apply as for replicated services, but a replacement
 //! stays on the same node.
+//!
+//! A service's *slot* on a node is the set of its tasks there. A task is *runnable* until it is
+//! told to stop.
 
 #[cfg(test)]
 mod tests;
@@ -22,13 +25,14 @@ use super::restart::{RestartContext, keeps_slot, restart};
 use super::start::DelayedStart;
 use super::stop::StopReason;
 use super::task::{self, REMOVE, SHUTDOWN, TaskFactory};
-use super::updater::{is_dirty, is_in_progress};
+use super::updater::{is_in_progress, is_outdated};
 use super::{slots, start};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
-/// Limits per transaction, which keep a raft entry below its maximum of 1.5 MiB.
+/// Limits on the tasks created in one transaction (a *chunk*), which keep its raft entry below the
+/// maximum of 1.5 MiB. A task's size is estimated by the size of its service.
 const CHUNK_TASKS_MAX: usize = 200;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
@@ -76,34 +80,36 @@ impl ServiceMode for GlobalMode {
         for node_id in nodes {
             let (node, tasks) = read_node_and_tasks(store, node_id.clone()).await?;
             if task::is_down_drained_or_removed(node.as_deref()) {
-                let live = tasks.iter().filter(|task| task::is_runnable(task));
-                pass.pending.tasks.extend(live.map(|task| task.id.clone()));
+                let runnable = tasks.iter().filter(|task| task::is_runnable(task));
+                let ids = runnable.map(|task| task.id.clone());
+                pass.pending.tasks.extend(ids);
             }
             let Some(node) = node else {
                 delete_tasks_of_removed_node(store, tasks, &services).await?;
                 continue;
             };
             let mut by_service = task::group_by(tasks, |task| task.service_id.clone());
-            let mut missing = Vec::new();
+            let mut vacant_slots = Vec::new();
             for (service, requirements) in services.values() {
                 let tasks = by_service.remove(&service.id).unwrap_or_default();
                 if !requirements.can_create_on(&node) {
                     continue;
                 }
                 let in_slot = occupants(service, tasks, pass);
-                let needs_update = |task: &Arc<Task>| is_dirty(service, task, Some(&*node));
+                let needs_update = |task: &Arc<Task>| is_outdated(service, task, Some(&*node));
                 if in_slot.is_empty() {
-                    missing.push((Arc::clone(service), node_id.clone()));
+                    vacant_slots.push((Arc::clone(service), node_id.clone()));
                 } else if is_in_progress(service)
                     || in_slot.len() > 1
                     || in_slot.iter().any(needs_update)
                 {
-                    // An update may have skipped the node while it was paused.
+                    // Have the updater examine the service: its update may have skipped this node
+                    // while the node was paused.
                     pass.pending.services.insert(service.id.clone());
                 }
             }
             let scope = By::NodeId(node_id);
-            create_missing(store, &pass.factory, scope, missing).await?;
+            fill_slots(store, &pass.factory, scope, vacant_slots).await?;
         }
         Ok(())
     }
@@ -129,16 +135,17 @@ impl ServiceMode for GlobalMode {
             return Ok(());
         };
         let plan = plan(&service, tasks, nodes, pass);
+        // Let the updater look for outdated tasks. Jobs are run again instead of being updated.
         if !task::is_job(&service) {
             pass.update_results
-                .survey(store, &service, plan.occupied)
+                .survey(store, &service, plan.occupied_slots)
                 .await?;
         }
         let scope = By::ServiceId(service.id.clone());
         let vacant_nodes = plan.vacant_nodes.into_iter();
-        let missing = vacant_nodes.map(|node_id| (Arc::clone(&service), node_id));
-        create_missing(store, &pass.factory, scope, missing.collect()).await?;
-        update_in_batches(store, plan.misplaced, "stop a task", |tx, id| {
+        let vacant_slots = vacant_nodes.map(|node_id| (Arc::clone(&service), node_id));
+        fill_slots(store, &pass.factory, scope, vacant_slots.collect()).await?;
+        update_in_batches(store, plan.tasks_to_stop, "stop a task", |tx, id| {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
@@ -146,7 +153,7 @@ impl ServiceMode for GlobalMode {
             task::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
         })
         .await?;
-        update_in_batches(store, plan.stale, "remove a task", |tx, id| {
+        update_in_batches(store, plan.tasks_to_remove, "remove a task", |tx, id| {
             task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;
@@ -159,12 +166,12 @@ impl ServiceMode for GlobalMode {
 struct Plan {
     /// Eligible nodes without a task.
     vacant_nodes: Vec<String>,
-    /// The tasks on eligible nodes, grouped by node.
-    occupied: Vec<Vec<Arc<Task>>>,
-    /// Tasks on ineligible or removed nodes.
-    misplaced: Vec<String>,
-    /// A job's tasks that do not belong to its current iteration.
-    stale: Vec<String>,
+    /// The tasks that occupy the slots on eligible nodes, one list per node.
+    occupied_slots: Vec<Vec<Arc<Task>>>,
+    /// IDs of the tasks to stop, because their node is ineligible or removed.
+    tasks_to_stop: Vec<String>,
+    /// IDs of the tasks to remove, because they belong to an earlier run (iteration) of the job.
+    tasks_to_remove: Vec<String>,
 }
 
 fn plan(
@@ -177,18 +184,19 @@ fn plan(
     let is_stale = |task: &Arc<Task>| task::is_stale_iteration(task, service);
     let (mut stale, current): (Vec<_>, _) = tasks.into_iter().partition(is_stale);
     stale.retain(|task| task.desired_state < REMOVE);
-    plan.stale.extend(stale.iter().map(|task| task.id.clone()));
+    plan.tasks_to_remove
+        .extend(stale.iter().map(|task| task.id.clone()));
     let mut by_node = task::group_by(current, |task| task.node_id.clone());
     let requirements = NodeRequirements::of(service);
     for node in nodes {
         let tasks = by_node.remove(&node.id).unwrap_or_default();
         match requirements.eligibility(&node) {
-            Eligibility::Ineligible => plan.misplaced.extend(runnable_ids(&tasks)),
+            Eligibility::Ineligible => plan.tasks_to_stop.extend(runnable_ids(&tasks)),
             Eligibility::Paused => {}
             Eligibility::Eligible => {
                 let occupants = occupants(service, tasks, pass);
                 if !occupants.is_empty() {
-                    plan.occupied.push(occupants);
+                    plan.occupied_slots.push(occupants);
                 } else if requirements.can_create_on(&node) {
                     plan.vacant_nodes.push(node.id.clone());
                 }
@@ -196,17 +204,17 @@ fn plan(
         }
     }
     // The remaining tasks are on removed nodes.
-    plan.misplaced
+    plan.tasks_to_stop
         .extend(by_node.values().flat_map(|tasks| runnable_ids(tasks)));
     plan
 }
 
 /// Returns the IDs of runnable tasks, except completed job tasks.
 fn runnable_ids(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
-    let live = tasks
+    let runnable = tasks
         .iter()
         .filter(|task| task::is_runnable(task) && !task::is_completed_job_task(task));
-    live.map(|task| task.id.clone())
+    runnable.map(|task| task.id.clone())
 }
 
 /// Returns the tasks that occupy the service's slot on a node. A terminated task that must not be
@@ -261,25 +269,25 @@ async fn delete_tasks_of_removed_node(
     Ok(())
 }
 
-/// Creates a task for each (service, node ID) in `missing` if the node is still eligible and has no
-/// runnable task of the service. `scope` must select all existing tasks of these slots.
-async fn create_missing(
+/// Creates a task for each (service, node ID) in `vacant_slots` if the node is still eligible and
+/// has no runnable task of the service. The query `scope` must find all tasks of these slots.
+async fn fill_slots(
     store: &Store,
     factory: &TaskFactory,
     scope: By,
-    missing: Vec<(Arc<Service>, String)>,
+    vacant_slots: Vec<(Arc<Service>, String)>,
 ) -> Result<(), StoreError> {
-    if missing.is_empty() {
+    if vacant_slots.is_empty() {
         return Ok(());
     }
-    let count = missing.len();
+    let count = vacant_slots.len();
     info!(count, ?scope, "creating tasks on nodes that have none");
     let mut batch = store.batch();
-    let mut missing = missing.into_iter().peekable();
-    while missing.peek().is_some() {
+    let mut vacant_slots = vacant_slots.into_iter().peekable();
+    while vacant_slots.peek().is_some() {
         let mut chunk = Vec::new();
         let mut bytes = 0;
-        while let Some((service, node_id)) = missing.next_if(|(service, _)| {
+        while let Some((service, node_id)) = vacant_slots.next_if(|(service, _)| {
             let fits = bytes + service.encoded_len() <= CHUNK_BYTES_MAX;
             chunk.is_empty() || (fits && chunk.len() < CHUNK_TASKS_MAX)
         }) {
@@ -294,17 +302,18 @@ async fn create_missing(
     batch.commit().await
 }
 
+/// Performs one transaction of [`fill_slots`]. Each slot is a (service ID, node ID).
 fn create_chunk(
     tx: &mut Tx,
     factory: &TaskFactory,
     scope: By,
-    missing: &[(String, String)],
+    vacant_slots: &[(String, String)],
 ) -> Result<(), StoreError> {
     let tasks = tx.find::<Task>(scope)?;
     let mut slots = task::group_by(tasks, |task| {
         (task.service_id.clone(), task.node_id.clone())
     });
-    for (service_id, node_id) in missing {
+    for (service_id, node_id) in vacant_slots {
         let service = tx.get::<Service>(service_id)?;
         let node = tx.get::<Node>(node_id)?;
         let (Some(service), Some(node)) = (service, node) else {

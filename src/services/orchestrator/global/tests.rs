@@ -57,13 +57,19 @@ fn a_node_needs_an_executor_for_the_image() {
         ..ContainerSpec::default()
     }));
     let process_service = NodeRequirements::of(&global);
-    let engine = node(node_status::State::Ready, Availability::Active);
-    let mut swarmd = engine.clone();
-    let description = swarmd.description.get_or_insert_default();
+    let docker_node = node(node_status::State::Ready, Availability::Active);
+    let mut process_node = docker_node.clone();
+    let description = process_node.description.get_or_insert_default();
     description.engine.get_or_insert_default().plugins = vec![PluginDescription {
         r#type: "Executor".to_owned(),
         name: "process".to_owned(),
     }];
-    assert!(container_service.can_create_on(&engine) && !container_service.can_create_on(&swarmd));
-    assert!(process_service.can_create_on(&swarmd) && !process_service.can_create_on(&engine));
+    assert!(
+        container_service.can_create_on(&docker_node)
+            && !container_service.can_create_on(&process_node)
+    );
+    assert!(
+        process_service.can_create_on(&process_node)
+            && !process_service.can_create_on(&docker_node)
+    );
 }

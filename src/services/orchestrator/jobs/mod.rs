@@ -1,8 +1,9 @@
 //! Replicated jobs, which run a number of tasks to completion with limited concurrency.
 //!
-//! Each slot must complete once per iteration. [`JobProgress`] is updated incrementally, so the
-//! cost per completion does not depend on the size of the job. Updating the service starts a new
-//! iteration and removes the tasks of the previous one.
+//! A job has one numbered *slot* per required completion, and each run of the job is an
+//! *iteration*. Each slot must complete once per iteration. [`JobProgress`] is updated
+//! incrementally, so the cost per completion does not depend on the size of the job. Updating the
+//! service starts a new iteration and removes the tasks of the previous one.
 //!
 //! Global jobs are in [`super::global`].
 
@@ -44,7 +45,8 @@ impl ServiceMode for JobMode {
         matches!(task::mode(service), Some(Mode::ReplicatedJob(_)))
     }
 
-    /// Queues the task's slot for `refresh_slots`, unless an unfinished task was only updated.
+    /// Queues the task's slot so that its state is recomputed. An update to a task that is still in
+    /// progress cannot change that state, and is ignored.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let in_progress = task::is_runnable(task) && !task::is_terminal(task);
         if task.job_iteration.is_some() && !(action == Action::Update && in_progress) {
@@ -64,7 +66,7 @@ impl ServiceMode for JobMode {
         pass: &mut Pass<JobMode>,
         service_id: &str,
     ) -> Result<(), StoreError> {
-        let changed = pass.pending.slots.remove(service_id).unwrap_or_default();
+        let changed_slots = pass.pending.slots.remove(service_id).unwrap_or_default();
         let cached = pass.mode.progress.remove(service_id);
         let Some(service) = store.view(|view| view.get::<Service>(service_id))? else {
             return Ok(());
@@ -75,7 +77,7 @@ impl ServiceMode for JobMode {
         let iteration = task::iteration(&service).unwrap_or_default().index;
         let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
             Some(mut progress) => {
-                refresh_slots(store, pass, &service, &mut progress, changed).await?;
+                refresh_slots(store, pass, &service, &mut progress, changed_slots).await?;
                 progress
             }
             None => load_iteration(store, pass, &service).await?,
@@ -94,22 +96,22 @@ async fn load_iteration(
 ) -> Result<JobProgress, StoreError> {
     let iteration = task::iteration(service).unwrap_or_default().index;
     let id = service.id.clone();
-    let (mut progress, stale) = read(store, move |view| scan(view, id, iteration)).await?;
-    if !stale.is_empty() {
+    let (mut progress, stale_task_ids) = read(store, move |view| scan(view, id, iteration)).await?;
+    if !stale_task_ids.is_empty() {
         info!(
             service = service.id,
             iteration,
-            count = stale.len(),
+            count = stale_task_ids.len(),
             "removing tasks of other iterations of a job"
         );
         let action = "remove a task of another iteration";
-        update_in_batches(store, stale, action, |tx, id| {
+        update_in_batches(store, stale_task_ids, action, |tx, id| {
             task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;
     }
-    let undecided = progress.take_undecided();
-    refresh_slots(store, pass, service, &mut progress, undecided).await?;
+    let undecided_slots = progress.take_undecided();
+    refresh_slots(store, pass, service, &mut progress, undecided_slots).await?;
     Ok(progress)
 }
 
@@ -120,15 +122,15 @@ fn scan(
     iteration: u64,
 ) -> Result<(JobProgress, Vec<String>), StoreError> {
     let mut progress = JobProgress::new(iteration);
-    let mut stale = Vec::new();
+    let mut stale_task_ids = Vec::new();
     view.each::<Task>(By::ServiceId(service_id), |task| {
         if task.job_iteration.map(|version| version.index) == Some(iteration) {
             progress.record_task(task.slot, task.desired_state, task.status().state);
         } else if task.desired_state < REMOVE {
-            stale.push(task.id.clone());
+            stale_task_ids.push(task.id.clone());
         }
     })?;
-    Ok((progress, stale))
+    Ok((progress, stale_task_ids))
 }
 
 /// Recomputes the state of `slots` from their tasks.

@@ -1,4 +1,7 @@
-//! Slot accounting for one iteration (run) of a replicated job. A restarted task keeps its slot.
+//! Slot accounting for one iteration (run) of a replicated job.
+//!
+//! A job has one numbered *slot* per required completion. The replacement of a failed task takes
+//! the same slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +10,8 @@ use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::orchestrator::history::RestartHistory;
 use crate::services::orchestrator::task::{self, COMPLETE, FAILED, SlotKey};
 
-/// The state of an occupied slot. If the slot's tasks differ, the variant listed last wins.
+/// The state of an occupied slot. If several variants apply to the slot's tasks, the one listed
+/// last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlotState {
     /// A task that may still complete.
@@ -19,7 +23,7 @@ pub enum SlotState {
 
 /// The error for a job with more occupied slots than its `total_completions`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("underflow: {occupied} slots are taken, but the job has only {total}")]
+#[error("{occupied} slots are occupied, but the job needs only {total} completions")]
 pub struct TooManySlots {
     occupied: u64,
     total: u64,
@@ -30,7 +34,8 @@ pub struct TooManySlots {
 pub struct JobProgress {
     iteration: u64,
     occupied: BTreeMap<u64, SlotState>,
-    active: u64,
+    /// Number of slots in the state [`SlotState::Active`].
+    active_count: u64,
     /// Every slot with a lower number is occupied.
     occupied_below: u64,
     /// Slots with only failed or stopped tasks. The restart policy decides whether they are free.
@@ -49,7 +54,7 @@ impl JobProgress {
         self.iteration
     }
 
-    /// Records a task of this iteration.
+    /// Records a task of this iteration, given its slot and its desired and observed states.
     pub fn record_task(&mut self, slot: u64, desired: i32, observed: i32) {
         let state = if observed == COMPLETE {
             SlotState::Complete
@@ -81,8 +86,8 @@ impl JobProgress {
                 self.occupied.remove(&slot)
             }
         };
-        self.active -= u64::from(before == Some(SlotState::Active));
-        self.active += u64::from(state == Some(SlotState::Active));
+        self.active_count -= u64::from(before == Some(SlotState::Active));
+        self.active_count += u64::from(state == Some(SlotState::Active));
     }
 
     /// Returns the number of tasks to create now.
@@ -91,7 +96,7 @@ impl JobProgress {
         let remaining = total
             .checked_sub(occupied)
             .ok_or(TooManySlots { occupied, total })?;
-        Ok(remaining.min(job.max_concurrent.saturating_sub(self.active)))
+        Ok(remaining.min(job.max_concurrent.saturating_sub(self.active_count)))
     }
 
     pub fn lowest_free_slots(&mut self, count: u64) -> Vec<u64> {

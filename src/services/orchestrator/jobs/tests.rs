@@ -38,6 +38,7 @@ fn slots_to_fill(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
 
 #[test]
 fn lowest_free_slots_are_filled_up_to_the_job_limits() {
+    // 30 completions, 10 at a time.
     let job = job(10, 30);
     let slots = |from: u64, to: u64| -> Vec<u64> { (from..to).collect() };
     assert_eq!(slots_to_fill(&mut progress([]), &job), slots(0, 10));
@@ -48,6 +49,7 @@ fn lowest_free_slots_are_filled_up_to_the_job_limits() {
         [1, 3, 5, 7]
     );
 
+    // Tasks that were told to stop do not occupy their slots.
     let stopped = (0..10).map(|slot| (slot, SHUTDOWN, NEW));
     assert_eq!(slots_to_fill(&mut progress(stopped), &job), slots(0, 10));
 
@@ -71,7 +73,7 @@ fn excess_slots_are_an_error_but_excess_concurrency_is_not() {
     let failure = progress(five_running())
         .tasks_to_create(&job(10, 4))
         .expect_err("more slots than completions");
-    assert!(failure.to_string().contains("underflow"), "{failure}");
+    assert!(failure.to_string().contains("needs only 4"), "{failure}");
     assert_eq!(progress(five_running()).tasks_to_create(&job(2, 10)), Ok(0));
     assert_eq!(progress([]).tasks_to_create(&job(0, 10)), Ok(0));
 }
@@ -83,6 +85,7 @@ fn progress_tracks_slot_changes() {
     progress.set(1, Some(SlotState::Complete));
     progress.set(2, None);
     progress.set(3, Some(SlotState::Failed));
+    // Only slot 0 is active, so a job that runs 3 tasks at a time can create 2 more.
     assert_eq!(progress.tasks_to_create(&job(3, 6)), Ok(2));
     assert_eq!(progress.lowest_free_slots(3), [2, 4, 5]);
     // Setting the same state twice counts once.

@@ -1,7 +1,8 @@
 //! The task reaper, which deletes tasks that are no longer needed.
 //!
-//! It deletes tasks with desired state REMOVE once they have stopped, and the oldest tasks of slots
-//! that exceed the history limit. Deletions are batched.
+//! It deletes tasks that are *marked for removal* (desired state REMOVE) once they have stopped. It
+//! also deletes the oldest tasks of each slot (replica) that has more tasks than the cluster's
+//! history limit. Deletions are collected and then made together in a *pass*.
 //!
 //! Tasks of a removed service are deleted even on down nodes, because agents stop tasks that are
 //! missing from their assignments when they reconnect. When scaling down removes a slot, its failed
@@ -55,39 +56,46 @@ const TASKS_PER_NODE_ESTIMATE: usize = 64;
 pub struct Reaper {
     /// Number of tasks kept per slot, including the live one. A negative limit keeps all tasks.
     history_limit: i64,
-    /// Slots in which a task was created or orphaned since the last pass.
-    slots: BTreeSet<SlotKey>,
-    /// Slots that had several running tasks in the last pass. They join the next pass but do not
-    /// trigger one.
-    overlapping: BTreeSet<SlotKey>,
-    /// IDs of the tasks to consider for deletion regardless of the history limit.
-    deletable: BTreeSet<String>,
+    queued: QueuedWork,
+    /// Slots that the last pass could not trim to the limit because several of their tasks were
+    /// unfinished. The next pass checks them again, but they do not trigger one.
+    overlapping_slots: BTreeSet<SlotKey>,
     failed_task_retention: Duration,
-    /// Retained failed tasks, by expiry.
+    /// The end of the retention and the ID of each failed task that is kept for diagnosis.
     retained: BTreeSet<(Instant, String)>,
-    /// Makes `settle` recheck the tasks that the pass retained, as their service may be gone.
+    /// Whether a service was removed while a pass was running. The tasks that the pass decided to
+    /// retain must then be checked again, because they may have belonged to that service.
     service_removed_during_pass: bool,
     down_nodes: BTreeSet<String>,
-    /// Queries for the tasks of down nodes and removed services, which may be deletable.
-    to_scan: Vec<By>,
-    /// The history limit was lowered, so all slots must be checked.
-    check_all_slots: bool,
+    /// The time of the next pass, or `None` if nothing is queued.
     due: Option<Instant>,
+}
+
+/// The work that has been collected for the next pass.
+#[derive(Debug, Default)]
+struct QueuedWork {
+    /// Slots in which a task was created or orphaned, which may exceed the history limit.
+    slots: BTreeSet<SlotKey>,
+    /// Whether to check all slots, because the history limit was lowered.
+    check_all_slots: bool,
+    /// IDs of the tasks to consider for deletion regardless of the history limit.
+    task_ids: BTreeSet<String>,
+    /// Queries for the tasks of down nodes and removed services. Those that are marked for removal
+    /// are considered for deletion.
+    task_queries: Vec<By>,
 }
 
 /// The input of one pass.
 pub struct Pass {
-    slots: BTreeSet<SlotKey>,
-    deletable: BTreeSet<String>,
-    to_scan: Vec<By>,
-    check_all_slots: bool,
+    work: QueuedWork,
     history_limit: i64,
     failed_task_retention: Duration,
     now: Now,
 }
 
+/// The results of one pass, for the fields of [`Reaper`] with the same names.
 pub struct PassResult {
-    overlapping: BTreeSet<SlotKey>,
+    overlapping_slots: BTreeSet<SlotKey>,
     retained: Vec<(Instant, String)>,
 }
 
@@ -109,17 +117,19 @@ impl Reconciler for Reaper {
         self.failed_task_retention = failed_task_retention(&cluster);
 
         view.each::<Node>(By::All, |node| self.observe_node(node))?;
-        self.to_scan.clear(); // The scan below covers the tasks on down nodes.
+        self.queued.task_queries.clear(); // The scan below covers the tasks on down nodes.
         view.each_task_in_states(
             |desired, observed| desired == REMOVE || observed == ORPHANED,
             |task| self.queue_for_task(task),
         )?;
+        // Tasks without a service, which are network attachments.
         view.each::<Task>(By::ServiceId(String::new()), |task| {
             self.queue_for_task(task)
         })?;
-        self.slots
+        self.queued
+            .slots
             .append(&mut overfull_slots(view, self.history_limit)?);
-        if !self.slots.is_empty() || !self.deletable.is_empty() {
+        if !self.queued.slots.is_empty() || !self.queued.task_ids.is_empty() {
             self.due = Some(now.instant);
         }
         Ok(())
@@ -129,7 +139,7 @@ impl Reconciler for Reaper {
         for change in &batch.changes {
             match (&change.object, change.action) {
                 (AnyObject::Task(task), Action::Create) => {
-                    self.slots.insert(slot_key(task));
+                    self.queued.slots.insert(slot_key(task));
                     self.queue_for_task(task);
                 }
                 (AnyObject::Task(task), Action::Update) => self.queue_for_task(task),
@@ -162,16 +172,12 @@ impl Reconciler for Reaper {
         while let Some((until, task_id)) = self.retained.first()
             && *until <= now.instant
         {
-            self.deletable.insert(task_id.clone());
+            self.queued.task_ids.insert(task_id.clone());
             self.retained.pop_first();
         }
-        let mut slots = std::mem::take(&mut self.slots);
-        slots.append(&mut self.overlapping);
+        self.queued.slots.append(&mut self.overlapping_slots);
         Some(Pass {
-            slots,
-            deletable: std::mem::take(&mut self.deletable),
-            to_scan: std::mem::take(&mut self.to_scan),
-            check_all_slots: std::mem::take(&mut self.check_all_slots),
+            work: std::mem::take(&mut self.queued),
             history_limit: self.history_limit,
             failed_task_retention: self.failed_task_retention,
             now,
@@ -180,14 +186,14 @@ impl Reconciler for Reaper {
 
     /// Runs one pass. Each task is rechecked in the transaction that deletes it.
     async fn perform(store: Store, mut pass: Pass) -> Result<PassResult, StoreError> {
-        let mut overlapping = BTreeSet::new();
+        let mut overlapping_slots = BTreeSet::new();
         let mut over_limit = Vec::new();
-        let mut slots = std::mem::take(&mut pass.slots);
-        let mut deletable = std::mem::take(&mut pass.deletable);
-        for by in std::mem::take(&mut pass.to_scan) {
-            deletable.extend(read(&store, move |view| ids_marked_for_removal(view, by)).await?);
+        let work = std::mem::take(&mut pass.work);
+        let (mut slots, mut task_ids) = (work.slots, work.task_ids);
+        for by in work.task_queries {
+            task_ids.extend(read(&store, move |view| ids_marked_for_removal(view, by)).await?);
         }
-        if pass.check_all_slots {
+        if work.check_all_slots {
             let limit = pass.history_limit;
             slots.append(&mut read(&store, move |view| overfull_slots(view, limit)).await?);
         }
@@ -195,9 +201,9 @@ impl Reconciler for Reaper {
         let by_service = slots.chunk_by(|a, b| a.service_id == b.service_id);
         for slots in by_service.flat_map(|slots| slots.chunks(SLOTS_PER_VIEW)) {
             for (slot, plan) in store.view(|view| plan_slots(view, slots, pass.history_limit))? {
-                over_limit.extend(plan.delete);
-                if plan.unfinished > 1 {
-                    overlapping.insert(slot.clone());
+                over_limit.extend(plan.to_delete);
+                if plan.unfinished_count > 1 {
+                    overlapping_slots.insert(slot.clone());
                 }
             }
             tokio::task::yield_now().await;
@@ -205,12 +211,12 @@ impl Reconciler for Reaper {
 
         let mut retained = Vec::new();
         let mut batch = store.batch();
-        let deletable: Vec<String> = deletable.into_iter().collect();
-        let remaining = update_items(&mut batch, "delete a task", &deletable, |tx, id| {
+        let task_ids: Vec<String> = task_ids.into_iter().collect();
+        let remaining = update_items(&mut batch, "delete a task", &task_ids, |tx, id| {
             delete_or_retain(tx, id, &pass)
         });
-        for (id, remaining) in deletable.iter().zip(remaining.await?) {
-            if let Some(Some(remaining)) = remaining {
+        for (id, remaining) in task_ids.iter().zip(remaining.await?) {
+            if let Some(remaining) = remaining.flatten() {
                 retained.push((pass.now.instant + remaining, id.clone()));
             }
         }
@@ -224,15 +230,16 @@ impl Reconciler for Reaper {
         .await?;
         batch.commit().await?;
         Ok(PassResult {
-            overlapping,
+            overlapping_slots,
             retained,
         })
     }
 
     fn settle(&mut self, result: PassResult, now: Now) {
-        self.overlapping = result.overlapping;
+        self.overlapping_slots = result.overlapping_slots;
         if self.service_removed_during_pass {
-            self.deletable
+            self.queued
+                .task_ids
                 .extend(result.retained.into_iter().map(|(_, task_id)| task_id));
             self.schedule(now);
         } else {
@@ -243,12 +250,15 @@ impl Reconciler for Reaper {
 
 impl Reaper {
     fn queue_for_task(&mut self, task: &Task) {
-        let abandoned = task.desired_state == REMOVE && self.down_nodes.contains(&task.node_id);
-        if is_discarded(task) || abandoned {
-            self.deletable.insert(task.id.clone());
+        // A down node will never report that the task has stopped.
+        let is_stuck_on_down_node =
+            task.desired_state == REMOVE && self.down_nodes.contains(&task.node_id);
+        if is_ready_for_deletion(task) || is_stuck_on_down_node {
+            self.queued.task_ids.insert(task.id.clone());
         } else if task::observed_state(task) >= ORPHANED {
-            // Its node is gone, and perhaps its slot with it.
-            self.slots.insert(slot_key(task));
+            // The task's node may have been removed. A global service's slot on a removed node
+            // keeps no history.
+            self.queued.slots.insert(slot_key(task));
         }
     }
 
@@ -256,31 +266,38 @@ impl Reaper {
         if !task::is_down(node) {
             self.down_nodes.remove(&node.id);
         } else if self.down_nodes.insert(node.id.clone()) {
-            self.to_scan.push(By::NodeId(node.id.clone()));
+            self.queued.task_queries.push(By::NodeId(node.id.clone()));
         }
     }
 
-    /// Rechecks retained tasks and tasks on down nodes: those of a removed service are deleted.
+    /// Queues the tasks that are kept only while their service exists: failed tasks that are
+    /// retained, and tasks that are waiting for a down node to stop them.
     fn observe_service_removal(&mut self, service_id: &str) {
         self.service_removed_during_pass = true;
         let retained = std::mem::take(&mut self.retained).into_iter();
-        self.deletable.extend(retained.map(|(_, task_id)| task_id));
+        self.queued
+            .task_ids
+            .extend(retained.map(|(_, task_id)| task_id));
         if !self.down_nodes.is_empty() {
-            self.to_scan.push(By::ServiceId(service_id.to_owned()));
+            self.queued
+                .task_queries
+                .push(By::ServiceId(service_id.to_owned()));
         }
     }
 
     fn set_history_limit(&mut self, limit: i64) {
         let unlimited_before = self.history_limit < 0;
-        self.check_all_slots |= limit >= 0 && (unlimited_before || limit < self.history_limit);
+        self.queued.check_all_slots |=
+            limit >= 0 && (unlimited_before || limit < self.history_limit);
         self.history_limit = limit;
     }
 
     fn schedule(&mut self, now: Now) {
-        let entries = self.slots.len() + self.deletable.len() + self.to_scan.len();
+        let queued = &self.queued;
+        let entries = queued.slots.len() + queued.task_ids.len() + queued.task_queries.len();
         if entries > BATCH_ENTRIES_MAX {
             self.due = Some(now.instant);
-        } else if (entries > 0 || self.check_all_slots) && self.due.is_none() {
+        } else if (entries > 0 || queued.check_all_slots) && self.due.is_none() {
             self.due = Some(now.instant + BATCH_INTERVAL);
         }
     }
@@ -288,7 +305,7 @@ impl Reaper {
 
 /// Returns true if the task is marked for removal and no agent runs it, or if it has terminated and
 /// has no service.
-fn is_discarded(task: &Task) -> bool {
+fn is_ready_for_deletion(task: &Task) -> bool {
     let state = task::observed_state(task);
     let on_agent = (ASSIGNED..COMPLETE).contains(&state);
     let removed = task.desired_state == REMOVE && !on_agent;
@@ -306,7 +323,8 @@ fn ids_marked_for_removal(view: &ReadTx, by: By) -> Result<Vec<String>, StoreErr
     Ok(ids)
 }
 
-/// Returns the slot key from the task's own fields, without reading its service.
+/// Returns the slot key from the task's own fields, without reading its service. Unlike
+/// [`SlotKey::of`], it includes the node ID even if the service is not global.
 fn slot_key(task: &Task) -> SlotKey {
     SlotKey {
         service_id: task.service_id.clone(),
@@ -325,7 +343,8 @@ fn failed_task_retention(cluster: &Cluster) -> Duration {
         .unwrap_or(DEFAULT_FAILED_TASK_RETENTION)
 }
 
-/// Returns the remaining retention of a task that is marked for removal.
+/// Returns how much longer to keep a task that is marked for removal. Only failed tasks of services
+/// other than jobs are kept.
 fn remaining_retention(task: &Task, retention: Duration, now: Now) -> Duration {
     if !task::has_failed(task) || task.job_iteration.is_some() || task.service_id.is_empty() {
         return Duration::ZERO;
@@ -364,14 +383,15 @@ fn overfull_slots(view: &ReadTx, history_limit: i64) -> Result<BTreeSet<SlotKey>
     Ok(stopped.into_keys().collect())
 }
 
-/// Deletes a task if `is_discarded` holds, or if it is marked for removal and has lost both service
-/// and node. Returns the remaining retention if a failed task is kept for diagnosis instead.
+/// Deletes a task if it [`is_ready_for_deletion`], or if it is marked for removal, its service is
+/// gone and its node is down or removed. If a failed task is kept for diagnosis instead, returns
+/// how much longer to keep it.
 fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
     let has_service = tx.get::<Service>(&task.service_id)?.is_some();
-    if is_discarded(&task) {
+    if is_ready_for_deletion(&task) {
         let remaining = remaining_retention(&task, pass.failed_task_retention, pass.now);
         if has_service && !remaining.is_zero() {
             return Ok(Some(remaining));
@@ -391,9 +411,9 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
 /// The tasks to delete from one slot.
 #[derive(Default)]
 struct ReapPlan {
-    delete: Vec<String>,
+    to_delete: Vec<String>,
     /// Number of tasks that were skipped only because they have not finished.
-    unfinished: usize,
+    unfinished_count: usize,
 }
 
 /// Plans the deletions for `slots`, which is a non-empty list of slots of one service.
@@ -408,8 +428,9 @@ fn plan_slots<'a>(
     let Some(limit) = slot_limit(&service, history_limit) else {
         return Ok(Vec::new());
     };
-    // Without stopped tasks there is nothing to delete. With a limit below 2, the slots are read
-    // anyway: two running tasks can exceed the limit, and their slot must be checked again later.
+    // Without stopped tasks there is nothing to delete, so the slots need not be read. A limit
+    // below 2 is the exception: two running tasks in a slot already exceed it, and such a slot must
+    // be found now so that a later pass checks it again.
     let is_stopped = |desired, observed| desired > task::COMPLETE || observed > task::RUNNING;
     if limit >= 2 && view.task_counts_of_service(&service.id).sum(is_stopped) == 0 {
         return Ok(Vec::new());
@@ -422,11 +443,11 @@ fn plan_slots<'a>(
         let node_removed = task::is_global(&service) && view.get::<Node>(&slot.node_id)?.is_none();
         let limit = if node_removed { 0 } else { limit };
         let last = tasks.iter().max_by_key(|task| task::creation_key(task));
-        let last = last.map(|task| task.id.clone());
+        let last_id = last.map(|task| task.id.clone());
         // Keep a job's completed tasks and its last attempt. Also keep a terminated task that must
         // not be restarted: without it, the slot would be filled again.
-        let is_kept = |task: &Task| {
-            let is_last = !node_removed && last.as_ref() == Some(&task.id);
+        let must_keep = |task: &Task| {
+            let is_last = !node_removed && last_id.as_ref() == Some(&task.id);
             let occupies_slot = || {
                 let may_restart = RestartHistory::default().should_restart(task, slot);
                 task::is_terminal(task) && !may_restart
@@ -434,11 +455,12 @@ fn plan_slots<'a>(
             task::is_completed_job_task(task)
                 || (is_last && (task.job_iteration.is_some() || occupies_slot()))
         };
-        plans.push((slot, plan_slot(tasks, limit, is_kept)));
+        plans.push((slot, plan_slot(tasks, limit, must_keep)));
     }
     Ok(plans)
 }
 
+/// Returns the tasks of each of `slots`, in the same order.
 fn tasks_of_each_slot(
     view: &ReadTx,
     service: &Service,
@@ -452,7 +474,7 @@ fn tasks_of_each_slot(
         return Ok(tasks.map(Option::unwrap_or_default).collect());
     }
     let tasks = slots.iter().cloned().map(|mut slot| {
-        // The keys were built without the service, so even a replica's key may name a node.
+        // `slot_key` sets the node ID for every task, but only a global service's slots have one.
         if !task::is_global(service) {
             slot.node_id.clear();
         }
@@ -461,8 +483,12 @@ fn tasks_of_each_slot(
     tasks.collect()
 }
 
-/// Picks finished tasks to delete, oldest first, until `limit` remain. `is_kept` exempts a task.
-fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> ReapPlan {
+/// Picks finished tasks to delete, oldest first, until `limit` remain. `must_keep` exempts a task.
+fn plan_slot(
+    mut tasks: Vec<Arc<Task>>,
+    limit: usize,
+    must_keep: impl Fn(&Task) -> bool,
+) -> ReapPlan {
     let mut plan = ReapPlan::default();
     let mut remaining = tasks.len();
     tasks.sort_by_key(|task| task::status_time_key(task));
@@ -470,14 +496,14 @@ fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) ->
         if remaining <= limit {
             break;
         }
-        if is_kept(&task) {
+        if must_keep(&task) {
             continue;
         }
         if is_finished(&task) {
-            plan.delete.push(task.id.clone());
+            plan.to_delete.push(task.id.clone());
             remaining -= 1;
         } else {
-            plan.unfinished += 1;
+            plan.unfinished_count += 1;
         }
     }
     plan

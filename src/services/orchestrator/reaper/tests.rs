@@ -1,4 +1,4 @@
-//! Batching and selection of deletions.
+//! Tests of when the reaper runs a pass, and of which tasks it deletes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ fn events_are_batched_for_one_interval() {
     let pass = reaper
         .plan(at(start, BATCH_INTERVAL))
         .expect("a pass is due");
-    assert_eq!(pass.slots.len(), 2);
+    assert_eq!(pass.work.slots.len(), 2);
     assert_eq!(reaper.next_due(), None);
 }
 
@@ -82,7 +82,7 @@ fn exceeding_the_batch_limit_starts_a_pass_immediately() {
     reaper.observe(&create_event(task(9999, RUNNING, RUNNING)), now);
     assert_eq!(reaper.next_due(), Some(now.instant));
     let pass = reaper.plan(now).expect("a pass is due");
-    assert_eq!(pass.slots.len(), BATCH_ENTRIES_MAX + 1);
+    assert_eq!(pass.work.slots.len(), BATCH_ENTRIES_MAX + 1);
     assert_eq!(reaper.next_due(), None);
 }
 
@@ -123,15 +123,15 @@ async fn zero_history_limit_deletes_exactly_the_finished_tasks() {
             let result = Reaper::perform(store.store(), work)
                 .await
                 .expect("the pass succeeds");
-            assert!(result.overlapping.is_empty());
+            assert!(result.overlapping_slots.is_empty());
 
             let ended = state as i32 > RUNNING;
             let never_runs = desired == SHUTDOWN && (state as i32) < TaskState::Assigned as i32;
-            let remaining = store
+            let stored_task = store
                 .view(|view| view.get::<Task>("task1"))
                 .expect("read the task");
             assert_eq!(
-                remaining.is_none(),
+                stored_task.is_none(),
                 ended || never_runs,
                 "{state:?}, desired {desired}"
             );

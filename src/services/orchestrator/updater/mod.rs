@@ -1,26 +1,28 @@
 //! Rolling updates and rollbacks.
 //!
-//! After reconciling a service, the orchestrator passes its slots to [`UpdateResults::survey`].
-//! Outdated slots start a [`Run`], which replaces them a few at a time, monitors the new tasks and
-//! records the outcome in the service's `update_status`. In each orchestrator pass,
-//! [`Updates::plan`] takes the due steps, `execute` performs them and [`Updates::settle`]
-//! receives the results.
+//! A *slot* is one replica of a service, or one node of a global service. A task or its slot is
+//! *outdated* if the task does not match the service's spec. An update proceeds as follows:
 //!
-//! A slot's *serving task* is the old one that still runs, and its *candidate* is the new one that
-//! is not running yet. A task is *dirty* if it does not match the service's spec.
+//! - After reconciling a service, the orchestrator has it *surveyed*, that is, scanned for outdated
+//!   slots ([`UpdateResults::survey`]).
+//! - Outdated slots start a [`Run`], the state machine of one update. It replaces them a few at a
+//!   time, monitors the new tasks and records the outcome in the service's `update_status`.
+//! - A run acts through *steps* of one transaction each. In each orchestrator pass,
+//!   [`Updates::plan`] takes the steps that are due, `execute` performs them and
+//!   [`Updates::settle`] passes their results to the runs.
 //!
 //! Invariants:
 //!
 //! - No more slots are in progress than the policy allows, including those a previous leader began.
-//! - A slot has at most one serving task and one candidate.
+//! - A slot has at most one old task that is still running and one new task that is starting.
 //! - An update completes only after its tasks have run for the monitor period, apart from the
 //!   failures that the policy tolerates.
 //! - Each step rereads its slot, so an update can be interrupted anywhere.
 //! - A task event never causes a scan of the service's tasks.
 
-mod dirty;
 mod metrics;
 mod monitor;
+mod outdated;
 mod policy;
 pub(crate) mod records;
 mod run;
@@ -46,9 +48,9 @@ use slot::Progress;
 use status::StatusChange;
 use survey::Survey;
 
-pub use dirty::is_dirty;
+pub use outdated::is_outdated;
 pub use policy::is_paused;
-pub(crate) use policy::{Policy, has_unfinished_update, is_in_progress, is_rolling_back};
+pub(crate) use policy::{has_unfinished_update, is_in_progress, is_rolling_back, is_start_first};
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
@@ -65,14 +67,14 @@ pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreErr
     if task::is_job(service) {
         return Ok(false);
     }
-    let mut tasks = tx
-        .find::<Task>(By::ServiceId(service.id.clone()))?
-        .into_iter();
-    Ok(tasks.any(|task| task::is_runnable(&task) && is_dirty(service, &task, None)))
+    let mut tasks = tx.find::<Task>(By::ServiceId(service.id.clone()))?;
+    tasks.retain(|task| task::is_runnable(task));
+    Ok(tasks.iter().any(|task| is_outdated(service, task, None)))
 }
 
-/// Begins the update if restarting `task` is the first use of a new spec. Restarts could otherwise
-/// replace all outdated tasks before the survey, leaving the new ones unmonitored.
+/// Begins the update if restarting `task` is the first use of a new spec. Otherwise restarts could
+/// replace all outdated tasks before the service is surveyed. The survey would then find nothing to
+/// update, and the new tasks would not be monitored.
 pub(super) fn begin_on_restart(
     tx: &mut Tx,
     service: &Service,
@@ -80,7 +82,7 @@ pub(super) fn begin_on_restart(
     now: Timestamp,
 ) -> Result<(), StoreError> {
     let has_new_spec = service.update_status.is_none() && service.previous_spec.is_some();
-    if has_new_spec && !task::is_job(service) && dirty::is_always_dirty(service, task) {
+    if has_new_spec && !task::is_job(service) && outdated::is_always_outdated(service, task) {
         write_status(tx, service, &StatusChange::Begin, now)?;
     }
     Ok(())
@@ -89,15 +91,18 @@ pub(super) fn begin_on_restart(
 /// All updates in progress.
 #[derive(Debug, Default)]
 pub struct Updates {
-    /// The runs by service ID. `by_time` and `due` both hold the time of each run's next work.
+    /// The runs by service ID.
     runs: HashMap<String, Run>,
+    /// The time at which a run next has work, by service ID.
+    due_times: HashMap<String, Instant>,
+    /// The entries of `due_times`, sorted by time.
     by_time: BTreeSet<(Instant, String)>,
-    due: HashMap<String, Instant>,
-    /// Task events buffered during a pass, since they may refer to tasks that the pass creates.
+    /// The task events that arrive during a pass, or `None` between passes. They are held back
+    /// because they may concern tasks that a run only learns of from the results of that pass.
     buffered_events: Option<Vec<(Arc<Task>, Action)>>,
     /// Services whose update was in progress at the last reload and that have not been surveyed
     /// since. Their runs resume that update, as after a leader change.
-    to_take_over: BTreeSet<String>,
+    to_resume: BTreeSet<String>,
 }
 
 impl Updates {
@@ -110,10 +115,10 @@ impl Updates {
     /// then survey every service that is being updated or may have outdated tasks.
     pub(crate) fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.buffered_events = None;
-        self.to_take_over.clear();
+        self.to_resume.clear();
         view.each::<Service>(By::All, |service| {
             if is_in_progress(service) {
-                self.to_take_over.insert(service.id.clone());
+                self.to_resume.insert(service.id.clone());
             }
         })?;
         for (service_id, run) in &mut self.runs {
@@ -161,7 +166,7 @@ impl Updates {
     }
 
     fn unschedule(&mut self, service_id: &str) {
-        if let Some(due) = self.due.remove(service_id) {
+        if let Some(due) = self.due_times.remove(service_id) {
             self.by_time.remove(&(due, service_id.to_owned()));
         }
     }
@@ -176,34 +181,33 @@ impl Updates {
     pub fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
         let by_time = self.by_time.iter();
         let due_runs = by_time.take_while(|(due, _)| *due <= now.instant);
-        let mut items = Vec::new();
+        let mut planned_steps = Vec::new();
         for (_, service_id) in Vec::from_iter(due_runs.cloned()) {
-            if items.len() >= STEPS_MAX {
+            if planned_steps.len() >= STEPS_MAX {
                 break;
             }
             let Some(run) = self.runs.get_mut(&service_id) else {
                 continue;
             };
-            let steps = run.take_steps(STEPS_MAX - items.len(), now.instant);
-            items.extend(steps.into_iter().map(|step| PlannedStep {
+            let steps = run.take_steps(STEPS_MAX - planned_steps.len(), now.instant);
+            planned_steps.extend(steps.into_iter().map(|step| PlannedStep {
                 service: Arc::clone(&run.service),
-                start_first: run.policy.start_first,
                 step,
             }));
             self.reschedule(&service_id, now.instant);
         }
         self.buffered_events = Some(Vec::new());
-        items
+        planned_steps
     }
 
     /// Applies the results of a pass.
     pub fn settle(&mut self, update_results: UpdateResults, now: Now) {
-        let mut touched = BTreeSet::new();
-        for (item, outcome) in update_results.outcomes {
-            let service_id = &item.service.id;
+        let mut changed_services = BTreeSet::new();
+        for (PlannedStep { service, step }, outcome) in update_results.outcomes {
+            let service_id = &service.id;
             if let Some(run) = self.runs.get_mut(service_id) {
                 run.clear_in_flight();
-                match (item.step, outcome) {
+                match (step, outcome) {
                     (_, Some(Outcome::Superseded)) => run.supersede(),
                     (Step::Status(change), _) => run.status_written(&change),
                     (step, Some(Outcome::Slot(progress))) => {
@@ -212,13 +216,13 @@ impl Updates {
                     (step, _) => run.step_done(step, None, now.instant),
                 }
             }
-            touched.insert(service_id.clone());
+            changed_services.insert(service_id.clone());
         }
         for survey in update_results.surveys {
-            touched.insert(survey.service.id.clone());
+            changed_services.insert(survey.service.id.clone());
             self.apply_survey(survey, now);
         }
-        for service_id in touched {
+        for service_id in changed_services {
             self.reschedule(&service_id, now.instant);
         }
         for (task, action) in self.buffered_events.take().unwrap_or_default() {
@@ -229,22 +233,24 @@ impl Updates {
     /// Merges the survey into an unfinished run for the same spec, or else starts a run if needed.
     fn apply_survey(&mut self, survey: Survey, now: Now) {
         let service_id = survey.service.id.clone();
-        let taking_over = self.to_take_over.remove(&service_id);
+        let was_in_progress = self.to_resume.remove(&service_id);
         if let Some(run) = self.runs.get_mut(&service_id)
             && !run.is_finished()
             && run.targets_spec_of(&survey.service)
         {
+            // If the status says "in progress" but this run writes no status, nothing would end
+            // that state. If the status is missing, an update with the same spec has cleared it.
             let would_stay_in_progress =
                 policy::is_in_progress(&survey.service) && !run.writes_status;
             if survey.service.update_status.is_none() || would_stay_in_progress {
                 run.requeue_begin_status();
             }
-            run.monitor_existing(&survey.current, now);
-            run.add_slots(survey.dirty, survey.unplaced);
+            run.monitor_existing(&survey.up_to_date, now);
+            run.add_slots(survey.outdated, survey.unplaced);
             return;
         }
-        let taken_over = taking_over && policy::is_in_progress(&survey.service);
-        match Run::begin(survey, taken_over, now) {
+        let is_resumed = was_in_progress && policy::is_in_progress(&survey.service);
+        match Run::begin(survey, is_resumed, now) {
             Some(run) => self.runs.insert(service_id, run),
             None => self.runs.remove(&service_id),
         };
@@ -265,20 +271,20 @@ impl Updates {
         }
         let run = self.runs.get(service_id);
         if let Some(due) = run.and_then(|run| run.next_due(now)) {
-            self.due.insert(service_id.to_owned(), due);
+            self.due_times.insert(service_id.to_owned(), due);
             self.by_time.insert((due, service_id.to_owned()));
         }
     }
 }
 
-/// A step and the run it belongs to, executed as one transaction.
+/// A step, with the service as it was when the step's run began.
 #[derive(Debug)]
 pub struct PlannedStep {
     service: Arc<Service>,
-    start_first: bool,
     step: Step,
 }
 
+/// The service ID, which identifies a failed step in the log.
 impl AsRef<str> for PlannedStep {
     fn as_ref(&self) -> &str {
         &self.service.id
@@ -288,6 +294,7 @@ impl AsRef<str> for PlannedStep {
 /// The step results and surveys of one pass.
 #[derive(Debug, Default)]
 pub struct UpdateResults {
+    /// Each step with its outcome, which is `None` if the store rejected its write.
     outcomes: Vec<(PlannedStep, Option<Outcome>)>,
     surveys: Vec<Survey>,
 }
@@ -300,7 +307,8 @@ enum Outcome {
     Superseded,
 }
 
-/// Executes the steps. Runs before restarts and scaling, so that these see a rollback's result.
+/// Executes the steps. A pass calls this before it restarts and scales, so that after a rollback
+/// those use the restored spec.
 pub(super) async fn execute(
     store: &Store,
     steps: Vec<PlannedStep>,
@@ -316,7 +324,8 @@ pub(super) async fn execute(
 }
 
 impl UpdateResults {
-    /// Checks a reconciled service for outdated tasks. `slots` holds the occupants of each slot.
+    /// Checks a reconciled service for outdated tasks. `slots` has one entry per slot, with the
+    /// tasks that currently occupy it.
     pub async fn survey(
         &mut self,
         store: &Store,
@@ -330,14 +339,18 @@ impl UpdateResults {
     }
 }
 
-fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Outcome, StoreError> {
-    let service = tx.get::<Service>(&item.service.id)?;
-    let Some(service) = service.filter(|service| policy::same_target(service, &item.service))
+fn perform(
+    tx: &mut Tx,
+    planned: &PlannedStep,
+    factory: &TaskFactory,
+) -> Result<Outcome, StoreError> {
+    let service = tx.get::<Service>(&planned.service.id)?;
+    let Some(service) = service.filter(|service| policy::same_target(service, &planned.service))
     else {
         return Ok(Outcome::Superseded);
     };
-    let start_first = item.start_first;
-    match &item.step {
+    let start_first = is_start_first(&planned.service);
+    match &planned.step {
         Step::Slot(slot) | Step::Unplaced(slot) => {
             slot::advance(tx, &service, slot, start_first, factory).map(Outcome::Slot)
         }
@@ -350,8 +363,8 @@ fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Out
     }
 }
 
-/// Applies a status change. A final status names the failure's cause or the skipped paused nodes,
-/// and is added to the update history.
+/// Applies a status change. A final status also names the cause of the failure, or else the paused
+/// nodes that were skipped, and is added to the service's update history.
 fn write_status(
     tx: &mut Tx,
     before: &Service,
@@ -365,11 +378,11 @@ fn write_status(
         return tx.update(service).map(drop);
     }
 
-    let failed = match change.failed_task() {
+    let failed_task = match change.failed_task() {
         Some(task_id) => tx.get::<Task>(task_id)?,
         None => None,
     };
-    let detail = match &failed {
+    let detail = match &failed_task {
         Some(task) => {
             let cause = records::failure_cause(task);
             warn!(
@@ -386,7 +399,7 @@ fn write_status(
     if let (Some(detail), Some(status)) = (detail, &mut service.update_status) {
         status.message = format!("{}; {detail}", status.message);
     }
-    records::append(tx, before, &service, failed.as_deref(), now)?;
+    records::append(tx, before, &service, failed_task.as_deref(), now)?;
     tx.update(service).map(drop)
 }
 
@@ -404,7 +417,7 @@ pub(crate) fn describe_skipped_nodes(
         if task::is_runnable(&task)
             && let Some(node) = get_node(&task.node_id)?
             && task::is_paused(&node)
-            && is_dirty(service, &task, Some(&node))
+            && is_outdated(service, &task, Some(&node))
         {
             names.push(node_name(&node));
         }

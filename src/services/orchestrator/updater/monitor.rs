@@ -1,8 +1,9 @@
 //! The monitor period of an update.
 //!
-//! A slot succeeds when a new task has run in it for the whole period, and fails when a new task
-//! exits earlier. A failed slot can still succeed while it has attempts left. A task that the
-//! manager stops, for example to drain its node, has no result; its replacement is monitored.
+//! A slot (one replica of the service) succeeds when a new task has run in it for the whole period,
+//! and fails when a new task exits earlier. A failed slot can still succeed through a restarted
+//! task, until it has used up its attempts. A task that the manager stops, for example to drain its
+//! node, counts as neither; its replacement is monitored instead.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -14,13 +15,15 @@ use crate::services::orchestrator::task::SlotKey;
 /// The monitored tasks and slot results of one update.
 #[derive(Debug, Default)]
 pub struct Monitor {
-    /// Monitored tasks by ID, with the end of their monitor period once they are running.
+    /// The monitored tasks by ID. Each has its slot and its deadline: the end of its monitor
+    /// period, or `None` until it is running.
     tasks: HashMap<String, (SlotKey, Option<Instant>)>,
+    /// The deadline and ID of each monitored task that is running.
     by_deadline: BTreeSet<(Instant, String)>,
     /// Slots whose success or failure is final.
-    decided: HashSet<SlotKey>,
+    decided_slots: HashSet<SlotKey>,
     /// The IDs of the exited tasks of each slot that has not succeeded.
-    failed: BTreeMap<SlotKey, Vec<String>>,
+    exits_by_slot: BTreeMap<SlotKey, Vec<String>>,
     attempts_max: usize,
 }
 
@@ -35,7 +38,7 @@ impl Monitor {
 
     /// Starts monitoring a task, unless its slot's result is final.
     pub fn add(&mut self, task_id: &str, slot: SlotKey) {
-        if !self.decided.contains(&slot) {
+        if !self.decided_slots.contains(&slot) {
             self.tasks.entry(task_id.to_owned()).or_insert((slot, None));
         }
     }
@@ -52,29 +55,30 @@ impl Monitor {
     /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
     pub fn record_exit(&mut self, task_id: &str) -> bool {
         let slot = self.remove(task_id);
-        let Some(slot) = slot.filter(|slot| !self.decided.contains(slot)) else {
+        let Some(slot) = slot.filter(|slot| !self.decided_slots.contains(slot)) else {
             return false;
         };
-        let exits = self.failed.entry(slot.clone()).or_default();
+        let exits = self.exits_by_slot.entry(slot.clone()).or_default();
         exits.push(task_id.to_owned());
         if exits.len() >= self.attempts_max {
-            self.decided.insert(slot);
+            self.decided_slots.insert(slot);
         }
         true
     }
 
     pub fn has_failed(&self, slot: &SlotKey) -> bool {
-        self.failed.contains_key(slot)
+        self.exits_by_slot.contains_key(slot)
     }
 
     /// Returns true if the slot has failed but has attempts left.
     pub fn is_retrying(&self, slot: &SlotKey) -> bool {
-        self.has_failed(slot) && !self.decided.contains(slot)
+        self.has_failed(slot) && !self.decided_slots.contains(slot)
     }
 
-    /// Returns the ID of the task that exited last in the first failed slot, in key order.
+    /// Returns the ID of a task to name as the cause of a failed update: the one that exited last
+    /// in the lowest failed slot.
     pub fn failed_task(&self) -> Option<&String> {
-        self.failed.values().next()?.last()
+        self.exits_by_slot.values().next()?.last()
     }
 
     /// Returns the number of tasks that are not running yet.
@@ -92,14 +96,14 @@ impl Monitor {
     }
 
     /// Records success for the tasks whose period has ended.
-    pub fn tick(&mut self, now: Instant) {
+    pub fn record_successes(&mut self, now: Instant) {
         while let Some((end, task_id)) = self.by_deadline.first().cloned()
             && end <= now
         {
             if let Some(slot) = self.remove(&task_id)
-                && self.decided.insert(slot.clone())
+                && self.decided_slots.insert(slot.clone())
             {
-                self.failed.remove(&slot);
+                self.exits_by_slot.remove(&slot);
             }
         }
     }
@@ -116,10 +120,10 @@ impl Monitor {
 
     /// Returns the number of slots that are or were monitored.
     pub fn slot_count(&self) -> usize {
-        self.decided.len() + self.tasks.len()
+        self.decided_slots.len() + self.tasks.len()
     }
 
     pub fn failed_slot_count(&self) -> usize {
-        self.failed.len()
+        self.exits_by_slot.len()
     }
 }

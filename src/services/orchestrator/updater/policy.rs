@@ -10,9 +10,9 @@ use crate::api::{defaults, time};
 /// The update or rollback configuration of a service, with defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Policy {
-    /// Number of slots updated at once.
+    /// Number of slots (replicas) that are updated at once.
     pub parallelism: usize,
-    /// Delay after each slot.
+    /// Delay between finishing one slot and starting the next.
     pub delay: Duration,
     /// Time for which a new task must run to count as successful.
     pub monitor: Duration,
@@ -27,13 +27,7 @@ impl Policy {
     /// Returns the update or rollback policy, whichever applies. Unlimited parallelism becomes
     /// `slots`, the number of slots to update.
     pub fn of(service: &Service, slots: usize) -> Policy {
-        let config =
-            if is_rolling_back(service) || state(service) == Some(UpdateState::RollbackPaused) {
-                service.spec().rollback
-            } else {
-                service.spec().update
-            };
-        Policy::from_config(&config.unwrap_or_else(defaults::update_config), slots)
+        Policy::from_config(&config(service), slots)
     }
 
     fn from_config(config: &UpdateConfig, slots: usize) -> Policy {
@@ -61,6 +55,20 @@ impl Policy {
     }
 }
 
+/// Returns the rollback configuration during a rollback, and otherwise the update configuration.
+fn config(service: &Service) -> UpdateConfig {
+    let config = match state(service) {
+        Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused) => service.spec().rollback,
+        _ => service.spec().update,
+    };
+    config.unwrap_or_else(defaults::update_config)
+}
+
+/// Returns true if a new task may start before the old one is stopped.
+pub fn is_start_first(service: &Service) -> bool {
+    config(service).order() == UpdateOrder::StartFirst
+}
+
 /// Returns the state of the current or last update.
 pub fn state(service: &Service) -> Option<UpdateState> {
     let status = service.update_status.as_ref()?;
@@ -82,10 +90,11 @@ pub fn is_paused(service: &Service) -> bool {
 /// Returns true if no further task may be replaced. With the failure action `continue`, the paused
 /// state only reports that tasks failed, and replacement goes on.
 pub fn blocks_replacement(service: &Service) -> bool {
-    is_paused(service) && Policy::of(service, 1).on_failure != FailureAction::Continue
+    is_paused(service) && config(service).failure_action() != FailureAction::Continue
 }
 
-/// Returns true if two versions of a service call for the same update.
+/// Returns true if two versions of a service have the same spec and either both or neither are
+/// rolling back, so that an update begun for one also serves the other.
 pub fn same_target(a: &Service, b: &Service) -> bool {
     a.spec == b.spec && is_rolling_back(a) == is_rolling_back(b)
 }

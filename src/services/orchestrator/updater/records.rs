@@ -38,7 +38,8 @@ pub fn append(
     let last = updates.last().cloned().unwrap_or_default();
     let mut record = new_record(before, after, now);
     if record.from_version == 0 && record.from_image.is_empty() {
-        // An automatic rollback clears the previous spec, so use the last update's target.
+        // An automatic rollback clears `previous_spec`. The rollback starts from the spec that the
+        // failed update was moving to, which the last record has.
         record.from_version = last.to_version;
         record.from_image = last.to_image;
     }
@@ -52,15 +53,7 @@ pub fn append(
     let surplus = updates.len().saturating_sub(UPDATES_MAX);
     updates.drain(..surplus);
 
-    let updates = StoredUpdates { updates };
-    if let Some(stored) = stored {
-        let mut resource = Resource::clone(&stored);
-        resource.payload = records::payload(&updates);
-        return tx.update(resource).map(|_| ());
-    }
-    records::ensure_kind::<StoredUpdates>(tx)?;
-    tx.create(records::resource(&after.id, &updates))
-        .map(|_| ())
+    records::put(tx, &after.id, &StoredUpdates { updates })
 }
 
 /// Returns why a task failed or, if it has not exited, why its predecessor did.

@@ -1,7 +1,14 @@
 //! The state machine of one update.
 //!
-//! A run issues steps within the policy's parallelism, tracks the new tasks and decides the
-//! outcome. It does no I/O and reads no clock.
+//! A [`Run`] replaces a service's outdated tasks slot by slot, where a *slot* is one replica. It
+//! issues [`Step`]s, tracks the new tasks and decides the outcome, without I/O or reading a clock.
+//!
+//! The policy's parallelism limits how many slots are in progress. An *unplaced* slot, whose task
+//! the scheduler has not assigned to a node, does not count towards it: nothing runs there, so
+//! updating it costs no availability.
+//!
+//! A *cleanup run* begins if outdated or duplicate tasks are found after the update has ended. It
+//! replaces or stops them without changing the update status.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -10,9 +17,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::dirty::is_dirty;
 use super::metrics::{self, GaugeGuard};
 use super::monitor::Monitor;
+use super::outdated::is_outdated;
 use super::policy::{self, Policy};
 use super::slot::Progress;
 use super::status::StatusChange;
@@ -36,7 +43,7 @@ pub enum Step {
     Status(StatusChange),
     /// Starts or continues the update of a slot, counted towards parallelism.
     Slot(SlotKey),
-    /// Updates a slot whose task is unschedulable, without counting it towards parallelism.
+    /// Updates an unplaced slot, without counting it towards parallelism.
     Unplaced(SlotKey),
     /// Rechecks a slot whose new task terminated and may have been restarted.
     FollowRestart(SlotKey),
@@ -47,72 +54,82 @@ pub enum Step {
 pub struct Run {
     /// The service as it was when the run began.
     pub service: Arc<Service>,
-    pub policy: Policy,
-    /// Number of slots to replace when the update began; the base of the failure ratio.
+    policy: Policy,
+    /// Number of slots to replace when the update began: the denominator of the failure ratio.
     total_slots: usize,
 
     /// The `UPDATING` status has not been written yet.
     begin_status_pending: bool,
-    /// The run writes a final status. False when it only cleans up after a completed update.
+    /// Whether the run writes a final status. False for a cleanup run.
     pub writes_status: bool,
-    not_started: VecDeque<SlotKey>,
-    /// Slots whose task is unschedulable. Nothing runs there, so they do not count towards
-    /// parallelism.
-    unplaced: VecDeque<SlotKey>,
+
+    /// Outdated slots that are waiting for free parallelism.
+    slots_not_started: VecDeque<SlotKey>,
+    /// Unplaced slots that need a step.
+    unplaced_slots: VecDeque<SlotKey>,
     /// Slots in progress that need another step.
-    recheck: VecDeque<SlotKey>,
-    /// Steps that are being executed.
-    in_flight: Vec<Step>,
-    /// Slots in progress, by the ID of the new task that is not running yet.
-    awaited: BTreeMap<String, SlotKey>,
-    /// Like `awaited`, but not counted towards parallelism: restarts and the new tasks of
-    /// `unplaced` slots.
-    uncounted: HashMap<String, SlotKey>,
-    /// Terminated new tasks whose restart has not been decided yet.
-    exited: HashMap<String, SlotKey>,
+    slots_to_recheck: VecDeque<SlotKey>,
     /// Slots whose new task terminated and has since been restarted or denied a restart.
     restarts_to_follow: VecDeque<SlotKey>,
-    /// The end of the update delay of each finished slot, ascending.
-    delays: VecDeque<Instant>,
+    /// Slot steps that are being executed.
+    in_flight: Vec<Step>,
+
+    /// New tasks that are not running yet and count towards parallelism. Like the next two maps, it
+    /// maps a task's ID to its slot.
+    counted_tasks: BTreeMap<String, SlotKey>,
+    /// New tasks that are not running yet and do not count towards parallelism: restarted tasks and
+    /// those of unplaced slots.
+    uncounted_tasks: HashMap<String, SlotKey>,
+    /// New tasks that have terminated and whose restart has not been decided yet.
+    exited_tasks: HashMap<String, SlotKey>,
+
+    /// The end of the update delay of each recently finished slot, ascending. A slot counts towards
+    /// parallelism until its delay ends.
+    delay_ends: VecDeque<Instant>,
     monitor: Monitor,
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
     finished: bool,
     progressed_at: Instant,
+    /// The time of the last stall warning or the last progress, whichever is later.
     warned_at: Instant,
-    stalled: Option<GaugeGuard>,
-    _running: GaugeGuard,
+    /// Counts this run in the metric of stalled updates, from a warning until the next progress.
+    stalled_gauge: Option<GaugeGuard>,
+    _running_gauge: GaugeGuard,
 }
 
 impl Run {
-    /// Starts a run, or returns `None` if there is nothing to do. A run that is `taken_over` from
-    /// another leader assumes that all slots were outdated, and counts the recorded failures.
-    pub fn begin(survey: Survey, taken_over: bool, now: Now) -> Option<Run> {
+    /// Starts a run, or returns `None` if there is nothing to do.
+    ///
+    /// `is_resumed` means that the update began earlier, such as under another leader. The number
+    /// of slots that were outdated then is unknown, so the run assumes that all were. It also
+    /// counts the failures that the survey found.
+    pub fn begin(survey: Survey, is_resumed: bool, now: Now) -> Option<Run> {
         let in_progress = policy::is_in_progress(&survey.service);
-        if policy::blocks_replacement(&survey.service) || (survey.is_clean() && !in_progress) {
+        if policy::blocks_replacement(&survey.service) || (survey.is_up_to_date() && !in_progress) {
             return None;
         }
         let service = survey.service;
-        let slots_to_update = survey.dirty.len() + survey.unplaced.len() + survey.starting.len();
+        let slots_to_update = survey.outdated.len() + survey.unplaced.len() + survey.starting.len();
         let policy = Policy::of(&service, slots_to_update);
         info!(service = service.id, slots = slots_to_update, "updating");
         let mut run = Run {
-            total_slots: if taken_over {
+            total_slots: if is_resumed {
                 survey.slot_count
             } else {
                 slots_to_update
             },
             begin_status_pending: service.update_status.is_none(),
             writes_status: service.update_status.is_none() || in_progress,
-            not_started: survey.dirty.into(),
-            unplaced: survey.unplaced.into(),
-            recheck: VecDeque::new(),
+            slots_not_started: survey.outdated.into(),
+            unplaced_slots: survey.unplaced.into(),
+            slots_to_recheck: VecDeque::new(),
             in_flight: Vec::new(),
-            awaited: BTreeMap::new(),
-            uncounted: HashMap::new(),
-            exited: HashMap::new(),
+            counted_tasks: BTreeMap::new(),
+            uncounted_tasks: HashMap::new(),
+            exited_tasks: HashMap::new(),
             restarts_to_follow: VecDeque::new(),
-            delays: VecDeque::new(),
+            delay_ends: VecDeque::new(),
             monitor: Monitor::new(match policy.on_failure {
                 FailureAction::Continue => CONTINUE_ATTEMPTS,
                 FailureAction::Pause | FailureAction::Rollback => 1,
@@ -121,20 +138,20 @@ impl Run {
             finished: false,
             progressed_at: now.instant,
             warned_at: now.instant,
-            stalled: None,
-            _running: GaugeGuard::new(&metrics::RUNNING),
+            stalled_gauge: None,
+            _running_gauge: GaugeGuard::new(&metrics::RUNNING),
             service,
             policy,
         };
-        run.awaited.extend(survey.starting);
-        if taken_over {
-            run.uncounted.extend(survey.current_unplaced);
+        run.counted_tasks.extend(survey.starting);
+        if is_resumed {
+            run.uncounted_tasks.extend(survey.up_to_date_unplaced);
             for (task_id, slot) in survey.failed {
                 run.monitor.add(&task_id, slot);
                 run.task_exited(&task_id);
             }
         }
-        run.monitor_existing(&survey.current, now);
+        run.monitor_existing(&survey.up_to_date, now);
         Some(run)
     }
 
@@ -148,7 +165,7 @@ impl Run {
             let slot = SlotKey::of(task, &self.service);
             if task::is_terminal(task) {
                 // Wait for its restart, which is then monitored.
-                self.exited.insert(task.id.clone(), slot);
+                self.exited_tasks.insert(task.id.clone(), slot);
                 continue;
             }
             let is_running = task::observed_state(task) == RUNNING;
@@ -185,25 +202,26 @@ impl Run {
         policy::same_target(&self.service, service)
     }
 
-    /// Queues the `UPDATING` status again, since `UpdateService` clears it even for the same spec.
+    /// Queues the `UPDATING` status again, because the `UpdateService` call clears the status even
+    /// if it does not change the spec.
     pub fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
         self.writes_status = true;
     }
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
-    pub fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
-        let tracked = self.awaited.values().chain(self.uncounted.values());
-        let tracked = tracked
-            .chain(self.exited.values())
-            .chain(&self.restarts_to_follow);
-        let tracked = tracked.chain(&self.recheck).chain(&self.unplaced);
-        let tracked: HashSet<&SlotKey> = tracked.chain(&self.not_started).collect();
+    pub fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
+        let tracked: HashSet<&SlotKey> = (self.awaited_tasks().map(|(_, slot)| slot))
+            .chain(&self.restarts_to_follow)
+            .chain(&self.slots_to_recheck)
+            .chain(&self.unplaced_slots)
+            .chain(&self.slots_not_started)
+            .collect();
         let is_new = |slot: &SlotKey| !tracked.contains(slot) && !self.monitor.has_failed(slot);
-        dirty.retain(is_new);
+        outdated.retain(is_new);
         unplaced.retain(is_new);
-        self.not_started.extend(dirty);
-        self.unplaced.extend(unplaced);
+        self.slots_not_started.extend(outdated);
+        self.unplaced_slots.extend(unplaced);
     }
 
     pub fn is_finished(&self) -> bool {
@@ -222,14 +240,14 @@ impl Run {
         }
         let due_now = self.outcome.is_some()
             || self.begin_status_pending
-            || !self.recheck.is_empty()
-            || !self.unplaced.is_empty()
+            || !self.slots_to_recheck.is_empty()
+            || !self.unplaced_slots.is_empty()
             || !self.restarts_to_follow.is_empty()
-            || (!self.not_started.is_empty() && self.free_parallelism() > 0);
+            || (!self.slots_not_started.is_empty() && self.free_parallelism() > 0);
         if due_now {
             return Some(now);
         }
-        let delay_expiry = self.delays.front().copied();
+        let delay_expiry = self.delay_ends.front().copied();
         let stall_warning =
             Some(self.warned_at + STALL_WARNING_INTERVAL).filter(|_| self.may_stall());
         let monitor_end = self.monitor.finishes_at(now);
@@ -249,14 +267,14 @@ impl Run {
             steps.push(Step::Status(StatusChange::Begin));
         }
         while steps.len() < steps_max {
-            let step = if let Some(slot) = self.recheck.pop_front() {
+            let step = if let Some(slot) = self.slots_to_recheck.pop_front() {
                 Step::Slot(slot)
-            } else if let Some(slot) = self.unplaced.pop_front() {
+            } else if let Some(slot) = self.unplaced_slots.pop_front() {
                 Step::Unplaced(slot)
             } else if let Some(slot) = self.restarts_to_follow.pop_front() {
                 Step::FollowRestart(slot)
             } else if self.free_parallelism() > 0
-                && let Some(slot) = self.not_started.pop_front()
+                && let Some(slot) = self.slots_not_started.pop_front()
             {
                 Step::Slot(slot)
             } else {
@@ -290,13 +308,15 @@ impl Run {
                     self.monitor.add(task_id, slot.clone());
                 }
                 if counts_towards_parallelism {
-                    self.awaited.insert(task_id.clone(), slot);
+                    self.counted_tasks.insert(task_id.clone(), slot);
                 } else {
-                    self.uncounted.insert(task_id.clone(), slot);
+                    self.uncounted_tasks.insert(task_id.clone(), slot);
                 }
                 return;
             }
-            Some(Progress::Terminated { task_id }) => self.follow_restart(task_id, slot, false),
+            Some(Progress::Terminated { task_id }) => {
+                self.follow_restart(task_id, slot, /* is_stopped */ false)
+            }
             Some(Progress::Done) => {}
             None => {
                 self.outcome.get_or_insert(StatusChange::PauseOnWriteError);
@@ -311,12 +331,12 @@ impl Run {
         self.in_flight = Vec::new();
     }
 
-    /// Requeues the issued steps, whose outcome is unknown.
+    /// Requeues the steps in flight, for when their results have been lost.
     pub fn requeue_in_flight(&mut self) {
         for step in std::mem::take(&mut self.in_flight) {
             match step {
-                Step::Slot(slot) => self.recheck.push_back(slot),
-                Step::Unplaced(slot) => self.unplaced.push_back(slot),
+                Step::Slot(slot) => self.slots_to_recheck.push_back(slot),
+                Step::Unplaced(slot) => self.unplaced_slots.push_back(slot),
                 Step::FollowRestart(slot) => self.restarts_to_follow.push_back(slot),
                 Step::Status(_) => {}
             }
@@ -325,9 +345,8 @@ impl Run {
 
     /// Returns the IDs of all tracked tasks.
     pub fn task_ids(&self) -> BTreeSet<String> {
-        let waited_for = self.awaited.keys().chain(self.uncounted.keys());
-        let waited_for = waited_for.chain(self.exited.keys());
-        self.monitor.task_ids().chain(waited_for).cloned().collect()
+        let awaited = self.awaited_tasks().map(|(task_id, _)| task_id);
+        self.monitor.task_ids().chain(awaited).cloned().collect()
     }
 
     /// Handles an event for a task of the service.
@@ -336,52 +355,57 @@ impl Run {
         let deleted = action == Action::Remove;
         let exited = !deleted && has_exited(task);
         let is_running = !deleted && task::observed_state(task) == RUNNING;
-        let replaced = deleted || task.desired_state > RUNNING;
-        self.monitor.tick(now);
-        if action == Action::Create && self.writes_status && !is_dirty(&self.service, task, None) {
+        // The task was told to stop or deleted. For a task that exited, this means that the
+        // orchestrator has decided whether to restart it.
+        let is_stopped = deleted || task.desired_state > RUNNING;
+        self.monitor.record_successes(now);
+        if action == Action::Create && self.writes_status && !is_outdated(&self.service, task, None)
+        {
             self.monitor.add(task_id, SlotKey::of(task, &self.service));
         }
         if exited {
             self.task_exited(task_id);
-        } else if replaced {
+        } else if is_stopped {
             self.monitor.remove(task_id);
         } else if is_running {
             self.monitor
                 .record_running(task_id, self.policy.monitor, now);
         }
-        if self.outcome.is_some() || !(exited || is_running || replaced) {
+        if self.outcome.is_some() || !(exited || is_running || is_stopped) {
             return;
         }
-        if replaced && let Some(slot) = self.exited.remove(task_id) {
+        if is_stopped && let Some(slot) = self.exited_tasks.remove(task_id) {
             self.restarts_to_follow.push_back(slot);
-        } else if let Some(slot) = self.awaited.remove(task_id) {
+        } else if let Some(slot) = self.counted_tasks.remove(task_id) {
             if exited {
-                self.follow_restart(task_id, slot, replaced);
+                self.follow_restart(task_id, slot, is_stopped);
                 self.finish_slot(now);
             } else if is_running && !self.policy.start_first {
                 self.finish_slot(now);
             } else {
-                // Stop the old task, or follow the task that replaced this one.
-                self.recheck.push_back(slot);
+                // With start-first, the old task can be stopped now that this one runs. If this
+                // task was stopped instead, the next step finds the task that replaced it.
+                self.slots_to_recheck.push_back(slot);
             }
-        } else if let Some(slot) = self.uncounted.remove(task_id) {
+        } else if let Some(slot) = self.uncounted_tasks.remove(task_id) {
             self.record_progress(now);
             if exited {
-                self.follow_restart(task_id, slot, replaced);
+                self.follow_restart(task_id, slot, is_stopped);
             } else if is_running {
                 self.uncounted_task_started(slot, now);
             } else {
-                self.unplaced.push_back(slot);
+                self.unplaced_slots.push_back(slot);
             }
         } else if exited {
-            self.follow_restart(task_id, SlotKey::of(task, &self.service), replaced);
+            self.follow_restart(task_id, SlotKey::of(task, &self.service), is_stopped);
         }
     }
 
-    /// Tracks a slot whose new task terminated, so that the old task is stopped once the restarted
-    /// one runs. A slot without attempts left is not tracked; a cleanup run handles it after the
-    /// final status is written.
-    fn follow_restart(&mut self, task_id: &str, slot: SlotKey, replaced: bool) {
+    /// Tracks a slot whose new task terminated, so that the slot's old task is stopped once the
+    /// restarted task runs. If the terminated task `is_stopped`, its restart has already been
+    /// decided. A slot whose failure is final is not tracked; a cleanup run handles it after the
+    /// update has ended.
+    fn follow_restart(&mut self, task_id: &str, slot: SlotKey, is_stopped: bool) {
         let should_follow = if self.writes_status {
             self.monitor.is_retrying(&slot)
         } else {
@@ -390,24 +414,24 @@ impl Run {
         if !should_follow {
             return;
         }
-        if replaced {
+        if is_stopped {
             self.restarts_to_follow.push_back(slot);
         } else {
-            self.exited.insert(task_id.to_owned(), slot);
+            self.exited_tasks.insert(task_id.to_owned(), slot);
         }
     }
 
     fn uncounted_task_started(&mut self, slot: SlotKey, now: Instant) {
-        // The task that started may have taken the resources that a task in `counted` needs, which
-        // would then wait forever. Stop counting one such task, so that the update keeps going.
-        if !self.not_started.is_empty()
-            && let Some((task_id, slot)) = self.awaited.pop_first()
+        // The task that started may have taken the resources that a task in `counted_tasks` needs,
+        // which would then wait forever. Stop counting one such task, so that the update goes on.
+        if !self.slots_not_started.is_empty()
+            && let Some((task_id, slot)) = self.counted_tasks.pop_first()
         {
-            self.uncounted.insert(task_id, slot);
+            self.uncounted_tasks.insert(task_id, slot);
             self.finish_slot(now);
         }
         if self.policy.start_first {
-            self.recheck.push_back(slot);
+            self.slots_to_recheck.push_back(slot);
         }
     }
 
@@ -428,51 +452,57 @@ impl Run {
         });
     }
 
+    /// Starts the update delay after a slot that counted towards parallelism.
     fn finish_slot(&mut self, now: Instant) {
         self.record_progress(now);
         if !self.policy.delay.is_zero() {
             // A delay that overflows the clock is ignored.
-            self.delays.extend(now.checked_add(self.policy.delay));
+            self.delay_ends.extend(now.checked_add(self.policy.delay));
         }
     }
 
     fn record_progress(&mut self, now: Instant) {
         self.progressed_at = now;
         self.warned_at = now;
-        self.stalled = None;
+        self.stalled_gauge = None;
     }
 
-    fn is_waiting_for_task(&self) -> bool {
-        !(self.awaited.is_empty() && self.uncounted.is_empty() && self.exited.is_empty())
+    /// Iterates over the IDs and slots of the new tasks whose start or restart the run awaits.
+    fn awaited_tasks(&self) -> impl Iterator<Item = (&String, &SlotKey)> {
+        let starting = self.counted_tasks.iter().chain(&self.uncounted_tasks);
+        starting.chain(&self.exited_tasks)
     }
 
     /// Returns true if completion depends on a task that has yet to start.
     fn may_stall(&self) -> bool {
-        self.is_waiting_for_task() || self.monitor.starting_count() > 0
+        self.awaited_tasks().next().is_some() || self.monitor.starting_count() > 0
     }
 
     fn free_parallelism(&self) -> usize {
-        let busy =
-            self.in_flight.len() + self.recheck.len() + self.awaited.len() + self.delays.len();
+        let busy = self.in_flight.len()
+            + self.slots_to_recheck.len()
+            + self.counted_tasks.len()
+            + self.delay_ends.len();
         self.policy.parallelism.saturating_sub(busy)
     }
 
     /// Returns true if no slot is queued, in progress or waiting out the update delay.
     fn all_slots_done(&self) -> bool {
-        self.not_started.is_empty()
-            && self.unplaced.is_empty()
+        self.slots_not_started.is_empty()
+            && self.unplaced_slots.is_empty()
             && self.restarts_to_follow.is_empty()
-            && self.recheck.is_empty()
+            && self.slots_to_recheck.is_empty()
             && self.in_flight.is_empty()
-            && !self.is_waiting_for_task()
-            && self.delays.is_empty()
+            && self.awaited_tasks().next().is_none()
+            && self.delay_ends.is_empty()
     }
 
+    /// Expires delays and monitor periods, warns of a stall, and ends the run if all is done.
     fn tick(&mut self, now: Instant) {
-        while self.delays.front().is_some_and(|end| *end <= now) {
-            self.delays.pop_front();
+        while self.delay_ends.front().is_some_and(|end| *end <= now) {
+            self.delay_ends.pop_front();
         }
-        self.monitor.tick(now);
+        self.monitor.record_successes(now);
         if self.may_stall() && now >= self.warned_at + STALL_WARNING_INTERVAL {
             self.warn_stalled(now);
         }
@@ -496,12 +526,12 @@ impl Run {
 
     fn warn_stalled(&mut self, now: Instant) {
         self.warned_at = now;
-        self.stalled
+        self.stalled_gauge
             .get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
         warn!(
             service = self.service.id,
             waiting_s = now.duration_since(self.progressed_at).as_secs(),
-            tasks = self.monitor.starting_count().max(self.awaited.len()),
+            tasks = self.monitor.starting_count().max(self.counted_tasks.len()),
             "update is waiting for new tasks to start; see `swarmctl service explain`"
         );
     }

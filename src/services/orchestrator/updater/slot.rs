@@ -1,10 +1,11 @@
-//! The update step for one slot.
+//! The update step for one slot, which holds the old and new tasks of one replica.
 //!
-//! A step depends only on the stored tasks, so it can be repeated or resumed by another leader.
+//! A step depends only on the stored tasks, so it can be repeated or resumed by another leader. A
+//! task is *runnable* until it is told to stop, and *outdated* if it differs from the spec.
 
 use std::sync::Arc;
 
-use super::dirty::is_dirty;
+use super::outdated::is_outdated;
 use super::policy::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::eligibility::is_eligible;
@@ -24,7 +25,7 @@ pub enum Progress {
         /// Whether this step created the task.
         created: bool,
     },
-    /// The new task terminated while the old task is still serving.
+    /// The new task terminated while the old task has not been stopped.
     Terminated {
         task_id: String,
     },
@@ -42,16 +43,16 @@ pub fn advance(
     let mut runnable = tasks.clone();
     runnable.retain(|task| task::is_runnable(task));
     if runnable.is_empty() {
-        // A task that may not restart occupies its slot until the spec changes.
+        // The slot's last task has stopped and was not restarted. Only a new spec replaces it.
         return match task::last_in_slot(&tasks) {
-            Some(last) if is_outdated(tx, service, last)? => {
+            Some(last) if is_outdated_on_its_node(tx, service, last)? => {
                 replace(tx, service, key, &[], start_first, factory)
             }
             _ => Ok(Progress::Done),
         };
     }
     match best_up_to_date(tx, service, &runnable)? {
-        Some(task) => keep(tx, service, task, &runnable, start_first),
+        Some(task) => keep_and_stop_others(tx, service, task, &runnable, start_first),
         None => replace(tx, service, key, &runnable, start_first, factory),
     }
 }
@@ -66,7 +67,9 @@ pub fn follow_restart(
     let mut runnable = key.tasks(|by| tx.find::<Task>(by))?;
     runnable.retain(|task| task::is_runnable(task));
     match best_up_to_date(tx, service, &runnable)? {
-        Some(task) if runnable.len() > 1 => keep(tx, service, task, &runnable, start_first),
+        Some(task) if runnable.len() > 1 => {
+            keep_and_stop_others(tx, service, task, &runnable, start_first)
+        }
         _ => Ok(Progress::Done),
     }
 }
@@ -83,48 +86,53 @@ fn best_up_to_date<'a>(
     };
     let mut best: Option<&Arc<Task>> = None;
     for task in runnable {
-        if !is_outdated(tx, service, task)? && best.is_none_or(|best| rank(best) < rank(task)) {
+        if !is_outdated_on_its_node(tx, service, task)?
+            && best.is_none_or(|best| rank(best) < rank(task))
+        {
             best = Some(task);
         }
     }
     Ok(best)
 }
 
-fn is_outdated(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreError> {
+/// Like [`is_outdated`], but looks up the task's node.
+fn is_outdated_on_its_node(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreError> {
     let node = tx.get::<Node>(&task.node_id)?;
-    Ok(is_dirty(service, task, node.as_deref()))
+    Ok(is_outdated(service, task, node.as_deref()))
 }
 
-/// Keeps an up-to-date task and stops the others. With start-first, one old task keeps serving
-/// until the kept task runs. A terminated task is left to the restart policy.
-fn keep(
+/// Keeps `new_task`, which is up to date, and stops the others. With start-first, one old task
+/// keeps running until `new_task` runs. A terminated `new_task` is left to the restart
+/// policy.
+fn keep_and_stop_others(
     tx: &mut Tx,
     service: &Service,
-    kept: &Task,
+    new_task: &Task,
     runnable: &[Arc<Task>],
     start_first: bool,
 ) -> Result<Progress, StoreError> {
-    if task::is_terminal(kept) {
-        let task_id = kept.id.clone();
+    if task::is_terminal(new_task) {
+        let task_id = new_task.id.clone();
         return Ok(match runnable.len() {
             1 => Progress::Done,
             _ => Progress::Terminated { task_id },
         });
     }
     let mut others = runnable.to_vec();
-    others.retain(|task| task.id != kept.id);
-    let is_running = task::observed_state(kept) == RUNNING;
+    others.retain(|task| task.id != new_task.id);
+    let is_running = task::observed_state(new_task) == RUNNING;
     shut_down(tx, service, &others, start_first && !is_running)?;
     if is_running {
         return Ok(Progress::Done);
     }
     Ok(Progress::Waiting {
-        task_id: kept.id.clone(),
+        task_id: new_task.id.clone(),
         created: false,
     })
 }
 
-/// Creates a task with desired state READY and stops the old ones. Start-first spares one of them.
+/// Creates a task with desired state READY and stops the old ones. With start-first, one old task
+/// keeps running.
 fn replace(
     tx: &mut Tx,
     service: &Service,
@@ -157,15 +165,15 @@ fn shut_down(
     tasks: &[Arc<Task>],
     spare_one: bool,
 ) -> Result<(), StoreError> {
-    let serving = tasks
+    let spared = tasks
         .iter()
         .filter(|task| spare_one && task::observed_state(task) == RUNNING)
         .min_by_key(|task| task::creation_key(task));
     for task in tasks {
-        if serving.is_some_and(|serving| serving.id == task.id) {
+        if spared.is_some_and(|spared| spared.id == task.id) {
             continue;
         }
-        let reason = if !is_outdated(tx, service, task)? {
+        let reason = if !is_outdated_on_its_node(tx, service, task)? {
             StopReason::Surplus
         } else if is_rolling_back(service) {
             StopReason::Rollback
@@ -177,7 +185,7 @@ fn shut_down(
     Ok(())
 }
 
-/// The reason why nothing runs in a slot.
+/// The reason why a slot's previous task no longer runs.
 #[derive(Debug, PartialEq)]
 pub enum Vacancy {
     /// The previous task was stopped by an update or a user.

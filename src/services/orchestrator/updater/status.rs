@@ -1,7 +1,7 @@
 //! Transitions of a service's `update_status`. Messages keep SwarmKit's wording as a prefix.
 //!
-//! Updating a service clears its status. If the status is missing when an update ends, a newer
-//! update has superseded it and no outcome is written.
+//! The `UpdateService` call clears the status. If the status is missing when an update ends, a
+//! newer update has superseded it and no outcome is written.
 
 use prost_types::Timestamp;
 
@@ -27,7 +27,7 @@ pub enum StatusChange {
     RollBack {
         task_id: String,
     },
-    /// Pause because the store rejected the write for a slot.
+    /// Pause because the store rejected the write that replaces a task.
     PauseOnWriteError,
     /// Pause a rollback because this task failed. A rollback is never rolled back.
     PauseRollback {
@@ -135,6 +135,6 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
     }))
 }
 
-fn failure_message(what: &str, task_id: &str) -> String {
-    format!("{what} due to failure or early termination of task {task_id}")
+fn failure_message(outcome: &str, task_id: &str) -> String {
+    format!("{outcome} due to failure or early termination of task {task_id}")
 }

@@ -1,52 +1,59 @@
 //! The scan that finds the slots an update must replace, and their order.
+//!
+//! A *slot* is one replica of the service. It is *outdated* if its task does not match the
+//! service's spec or if it has several tasks. A task is *unplaced* until the scheduler assigns it
+//! to a node.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use super::dirty::is_dirty;
+use super::outdated::is_outdated;
 use super::policy;
 use super::slot::{Vacancy, vacancy_reason};
 use crate::api::failures::Failures;
+use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::slots::without_move_target;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
 use crate::storage::{ReadTx, StoreError};
 
-/// The state of a service's slots relative to its spec.
+/// The state of a service's slots relative to its spec. The pairs are (task ID, slot).
 #[derive(Debug, Default)]
 pub struct Survey {
     pub service: Arc<Service>,
-    /// Slots to be replaced, in the order in which that should happen.
-    pub dirty: Vec<SlotKey>,
-    /// Outdated slots whose task the scheduler has not assigned. They are not listed in `dirty`.
+    /// Outdated slots, in the order in which to update them.
+    pub outdated: Vec<SlotKey>,
+    /// Outdated slots whose task is unplaced. They are not listed in `outdated`.
     pub unplaced: Vec<SlotKey>,
     /// New tasks that are not running although their predecessor was stopped. These slots count
     /// towards parallelism.
     pub starting: Vec<(String, SlotKey)>,
-    /// Up-to-date tasks that the scheduler has not assigned, other than those in `starting`.
-    pub current_unplaced: Vec<(String, SlotKey)>,
+    /// Up-to-date tasks that are unplaced, other than those in `starting`.
+    pub up_to_date_unplaced: Vec<(String, SlotKey)>,
     /// New tasks that have exited since the update began. The store does not record how long they
     /// ran, so this includes exits after the monitor period.
     pub failed: Vec<(String, SlotKey)>,
-    /// Runnable tasks that match the spec.
-    pub current: Vec<Arc<Task>>,
+    /// Tasks that match the spec and have not been told to stop.
+    pub up_to_date: Vec<Arc<Task>>,
     pub slot_count: usize,
 }
 
 /// The order in which slots are updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
-    /// The slot already has a second task, which must count towards parallelism.
+    /// The slot already has a second task. It comes first so that it counts towards the update's
+    /// parallelism before further slots are begun.
     Started,
     /// No task is running, so no capacity is lost.
     Idle,
     Running,
+    /// Not ordered with the others; see [`Survey::unplaced`].
     Unplaced,
 }
 
-/// Surveys a service. `slots` holds the occupants of each slot. If a pause blocks replacement, the
-/// survey lists nothing.
+/// Surveys a service. `slots` has one entry per slot, with the tasks that currently occupy it. If
+/// the update is paused and may replace no more tasks, the survey lists nothing.
 pub fn survey(
     view: &ReadTx,
     service: Arc<Service>,
@@ -61,7 +68,7 @@ pub fn survey(
         return Ok(survey);
     }
     let mut nodes: HashMap<String, Option<Arc<Node>>> = HashMap::new();
-    let mut dirty = Vec::new();
+    let mut outdated = Vec::new();
     let mut not_running = Vec::new();
     for tasks in slots {
         let Some(first) = tasks.first() else {
@@ -75,34 +82,34 @@ pub fn survey(
                 survey.record_if_failed(view, task, &key)?;
             }
         }
-        let is_current =
-            |task: &&Arc<Task>| task::is_runnable(task) && !is_dirty(&service, task, None);
+        let is_up_to_date =
+            |task: &&Arc<Task>| task::is_runnable(task) && !is_outdated(&service, task, None);
         survey
-            .current
-            .extend(tasks.iter().filter(is_current).cloned());
+            .up_to_date
+            .extend(tasks.iter().filter(is_up_to_date).cloned());
         if let [only] = tasks.as_slice() {
             let node = match nodes.entry(only.node_id.clone()) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => entry.insert(view.get::<Node>(&only.node_id)?),
             };
-            if !is_dirty(&service, only, node.as_deref()) {
+            if !is_outdated(&service, only, node.as_deref()) {
                 if task::observed_state(only) != RUNNING {
                     not_running.push((Arc::clone(only), key));
                 }
                 continue;
             }
         }
-        dirty.push((priority(view, &tasks, &key)?, key));
+        outdated.push((priority(view, &tasks, &key)?, key));
     }
-    dirty.sort();
-    for (priority, key) in dirty {
+    outdated.sort();
+    for (priority, key) in outdated {
         if priority == Priority::Unplaced {
             survey.unplaced.push(key);
         } else {
-            survey.dirty.push(key);
+            survey.outdated.push(key);
         }
     }
-    if !survey.is_clean() || policy::is_in_progress(&service) {
+    if !survey.is_up_to_date() || policy::is_in_progress(&service) {
         for (task, key) in not_running {
             survey.record_not_running(view, &task, key)?;
         }
@@ -112,8 +119,8 @@ pub fn survey(
 
 impl Survey {
     /// Returns true if no slot is outdated.
-    pub fn is_clean(&self) -> bool {
-        self.dirty.is_empty() && self.unplaced.is_empty()
+    pub fn is_up_to_date(&self) -> bool {
+        self.outdated.is_empty() && self.unplaced.is_empty()
     }
 
     /// Records a slot whose task is up to date but not running.
@@ -129,14 +136,15 @@ impl Survey {
         match vacancy_reason(view, &key)? {
             Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
             Vacancy::Other if !task::is_placed(task) => {
-                self.current_unplaced.push((task.id.clone(), key))
+                self.up_to_date_unplaced.push((task.id.clone(), key))
             }
             Vacancy::Other | Vacancy::Terminated(_) => {}
         }
         Ok(())
     }
 
-    /// Records a failure if a task of this update has exited, or replaces one that exited.
+    /// Records a failure if `task` was created by this update and has exited, or if it is the
+    /// restart of such a task.
     fn record_if_failed(
         &mut self,
         view: &ReadTx,
@@ -148,15 +156,16 @@ impl Survey {
             if Failures::before(task).is_none() {
                 return Ok(());
             }
-            // If the failed task has been reaped, its replacement represents it.
+            // Record the predecessor that failed. If it has been deleted, `task` stands in for it.
             if let Vacancy::Terminated(last) = vacancy_reason(view, key)? {
                 failed = last;
             }
         }
-        let started = self.service.update_status().started_at;
-        let is_new =
-            started.is_some_and(|at| task::creation_key(&failed) >= Some((at.seconds, at.nanos)));
-        if is_new && !is_dirty(&self.service, &failed, None) {
+        let update_start = self.service.update_status().started_at.as_ref();
+        let update_start = update_start.map(timestamp_nanos);
+        let is_from_this_update =
+            update_start.is_some() && task::creation_key(&failed) >= update_start;
+        if is_from_this_update && !is_outdated(&self.service, &failed, None) {
             self.failed.push((failed.id.clone(), key.clone()));
         }
         Ok(())

@@ -6,10 +6,10 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use super::census::SlotCensus;
 use super::history::{RestartHistory, RestartRecord};
 use super::mode::{Pending, ServiceMode};
 use super::start::DelayedStart;
+use super::steady::SteadyCheck;
 use super::task::{self, COMPLETE, READY, SlotKey};
 use super::updater::slot::{Vacancy, vacancy_reason};
 use crate::api::types::{Service, Task};
@@ -19,11 +19,11 @@ use crate::storage::{By, ReadTx, StoreError};
 /// The unfinished work for one service mode.
 #[derive(Debug, Default)]
 pub struct UnfinishedWork {
-    /// All services of the mode.
+    /// The IDs of all services of the mode.
     pub services: HashSet<String>,
     pub pending: Pending,
-    /// Replacement tasks that are held in the desired state `READY`.
-    pub waiting: Vec<DelayedStart>,
+    /// The starts of replacement tasks that still have the desired state READY.
+    pub delayed_starts: Vec<DelayedStart>,
     pub history: RestartHistory,
 }
 
@@ -33,24 +33,24 @@ pub fn find_unfinished_work<M: ServiceMode>(
     now: Now,
     needs_repair: impl Fn(&Task) -> bool,
 ) -> Result<UnfinishedWork, StoreError> {
-    let services: HashMap<String, _> = view
-        .find::<Service>(By::All)?
-        .into_iter()
-        .map(|service| (service.id.clone(), service))
+    let all_services = view.find::<Service>(By::All)?;
+    let services: HashMap<_, _> = all_services
+        .iter()
+        .map(|service| (&service.id, service))
         .collect();
-    let owned = services.values().filter(|service| M::owns(service));
-    let mut unfinished = UnfinishedWork {
-        services: owned.clone().map(|service| service.id.clone()).collect(),
-        ..UnfinishedWork::default()
-    };
+    let own_services = all_services.iter().filter(|service| M::owns(service));
+    let own_ids = own_services.clone().map(|service| service.id.clone());
+    let mut unfinished = UnfinishedWork::default();
+    unfinished.services.extend(own_ids);
 
-    let mut waiting = Vec::new();
-    let mut records: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
-    let mut censuses: HashMap<&String, SlotCensus> = HashMap::new();
+    // The slot, ID and remaining start delay of each task with desired state READY.
+    let mut unstarted = Vec::new();
+    let mut restart_records: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
+    let mut steady_checks: HashMap<&String, SteadyCheck> = HashMap::new();
     let mut examine = |task: &Task| {
         let Some(service) = services.get(&task.service_id) else {
             if !task.service_id.is_empty() {
-                unfinished.pending.ownerless.insert(task.id.clone());
+                unfinished.pending.ownerless_tasks.insert(task.id.clone());
             }
             return;
         };
@@ -58,18 +58,19 @@ pub fn find_unfinished_work<M: ServiceMode>(
             return;
         }
         if task::is_replicated(service) {
-            censuses.entry(&service.id).or_default().add(service, task);
+            let check = steady_checks.entry(&service.id).or_default();
+            check.add(service, task);
         }
         if let Some(record) = RestartRecord::of(task) {
             let key = SlotKey::of(task, service);
-            records.entry(key).or_default().push(record);
+            restart_records.entry(key).or_default().push(record);
         }
         if needs_repair(task) {
             unfinished.pending.tasks.insert(task.id.clone());
         }
         if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
             let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
-            waiting.push((SlotKey::of(task, service), task.id.clone(), delay));
+            unstarted.push((SlotKey::of(task, service), task.id.clone(), delay));
         }
     };
     if M::REMOVES_OWNERLESS_TASKS {
@@ -79,25 +80,25 @@ pub fn find_unfinished_work<M: ServiceMode>(
             view.each::<Task>(By::ServiceId(id), |task| examine(task))?;
         }
     }
-    for service in owned {
-        let slots = censuses
-            .remove(&service.id)
-            .and_then(|census| census.into_steady_slots(service));
+    // Queue every service, except replicated ones that are steady and have all their replicas.
+    for service in own_services {
+        let check = steady_checks.remove(&service.id);
+        let slots = check.and_then(|check| check.into_steady_slots(service));
         if slots.is_none_or(|slots| slots.len() as u64 != task::replicas(service)) {
             unfinished.pending.services.insert(service.id.clone());
         }
     }
-    for (key, task_id, mut delay) in waiting {
-        // The restart delay does not apply to a task that an update created.
+    for (key, task_id, mut delay) in unstarted {
+        // If the predecessor was stopped rather than failing, as in an update, the task is not a
+        // restart and has no restart delay.
         if vacancy_reason(view, &key)? == Vacancy::Stopped {
             delay = Duration::ZERO;
         }
-        unfinished
-            .waiting
-            .push(DelayedStart::after(&task_id, delay));
+        let start = DelayedStart::after(&task_id, delay);
+        unfinished.delayed_starts.push(start);
     }
-    for (key, records) in records {
-        unfinished.history.rebuild(&key, records);
+    for (key, restart_records) in restart_records {
+        unfinished.history.rebuild(&key, restart_records);
     }
     Ok(unfinished)
 }

@@ -8,8 +8,9 @@ use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Node, Service, Task, TaskSpec};
 use crate::services::orchestrator::task::{self, READY, RUNNING};
 
-/// Returns true if an update must replace the task. `node` is the task's node, if known.
-pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
+/// Returns true if an update must replace the task. `node` is the task's node, if known. If only
+/// the placement has changed and that node satisfies the new constraints, the task can stay.
+pub fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if let (Some(desired), Some(actual)) = (&service.spec_version, &task.spec_version)
         && desired.index == actual.index
     {
@@ -35,14 +36,15 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         && !(only_placement_differs(desired, &actual) && satisfies_constraints(desired, node))
 }
 
-/// Returns true if the task is outdated whatever its node and state.
-pub(super) fn is_always_dirty(service: &Service, task: &Task) -> bool {
+/// Returns true if the task is outdated even when differences in placement and registry credentials
+/// are ignored. The result thus depends on neither its node nor its state.
+pub(super) fn is_always_outdated(service: &Service, task: &Task) -> bool {
     let mut task = task.clone();
     if let (Some(actual), Some(desired)) = (&mut task.spec, &service.spec().task) {
         actual.placement.clone_from(&desired.placement);
         ignore_pull_options(actual, desired);
     }
-    is_dirty(service, &task, None)
+    is_outdated(service, &task, None)
 }
 
 fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
@@ -81,7 +83,7 @@ mod tests {
     const PREPARING: i32 = TaskState::Preparing as i32;
 
     /// A service, a running task of it, and the node of that task.
-    fn running() -> (Service, Task, Node) {
+    fn service_with_running_task() -> (Service, Task, Node) {
         let service = objects::service("web");
         let factory = TaskFactory {
             cluster: None,
@@ -159,41 +161,41 @@ mod tests {
 
     #[test]
     fn only_the_template_and_the_endpoint_count() {
-        let (service, task, node) = running();
-        assert!(!is_dirty(&service, &task, Some(&node)));
+        let (service, task, node) = service_with_running_task();
+        assert!(!is_outdated(&service, &task, Some(&node)));
 
         let mut other_metadata = service.clone();
         let spec_of_service = other_metadata.spec.get_or_insert_default();
         spec_of_service.annotations = Some(Annotations::default());
         spec_of_service.update = Some(Default::default());
-        assert!(!is_dirty(&other_metadata, &task, Some(&node)));
+        assert!(!is_outdated(&other_metadata, &task, Some(&node)));
 
         let mut other_image = service.clone();
         container(&mut other_image).image = "other".to_owned();
-        assert!(is_dirty(&other_image, &task, Some(&node)));
+        assert!(is_outdated(&other_image, &task, Some(&node)));
         // With equal spec versions, the specs are not compared.
         other_image.spec_version = Some(Version { index: 3 });
         let mut same_version = task.clone();
         same_version.spec_version = Some(Version { index: 3 });
-        assert!(!is_dirty(&other_image, &same_version, Some(&node)));
+        assert!(!is_outdated(&other_image, &same_version, Some(&node)));
 
         let mut forced = service.clone();
         spec(&mut forced).force_update += 1;
-        assert!(is_dirty(&forced, &task, Some(&node)));
+        assert!(is_outdated(&forced, &task, Some(&node)));
 
         let mut published = service.clone();
         published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
-        assert!(is_dirty(&published, &task, Some(&node)));
+        assert!(is_outdated(&published, &task, Some(&node)));
         let without_endpoint = Task {
             endpoint: None,
             ..task
         };
-        assert!(!is_dirty(&published, &without_endpoint, Some(&node)));
+        assert!(!is_outdated(&published, &without_endpoint, Some(&node)));
     }
 
     #[test]
     fn a_task_may_stay_where_new_constraints_allow_it() {
-        let (service, task, node) = running();
+        let (service, task, node) = service_with_running_task();
         let constrained = |expression: &str| {
             let mut service = service.clone();
             let placement = spec(&mut service).placement.get_or_insert_default();
@@ -201,45 +203,49 @@ mod tests {
             service
         };
         // An unparsable constraint is ignored, whereas one with an unknown key matches no node.
-        assert!(!is_dirty(&constrained("node=node1"), &task, Some(&node)));
-        assert!(is_dirty(&constrained("node!=node1"), &task, Some(&node)));
+        assert!(!is_outdated(&constrained("node=node1"), &task, Some(&node)));
+        assert!(is_outdated(&constrained("node!=node1"), &task, Some(&node)));
         let fits = constrained("node.id==node1");
-        assert!(!is_dirty(&fits, &task, Some(&node)));
-        assert!(is_dirty(&fits, &task, None));
-        assert!(is_dirty(&constrained("node.id==other"), &task, Some(&node)));
+        assert!(!is_outdated(&fits, &task, Some(&node)));
+        assert!(is_outdated(&fits, &task, None));
+        assert!(is_outdated(
+            &constrained("node.id==other"),
+            &task,
+            Some(&node)
+        ));
 
-        // Any additional change makes the task dirty.
+        // Any additional change makes the task outdated.
         let mut published = fits.clone();
         published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
-        assert!(is_dirty(&published, &task, Some(&node)));
+        assert!(is_outdated(&published, &task, Some(&node)));
         let mut forced = fits;
         spec(&mut forced).force_update += 1;
-        assert!(is_dirty(&forced, &task, Some(&node)));
+        assert!(is_outdated(&forced, &task, Some(&node)));
     }
 
     #[test]
     fn credentials_matter_only_to_tasks_without_their_image() {
-        let (mut service, mut task, node) = running();
+        let (mut service, mut task, node) = service_with_running_task();
         container(&mut service).pull_options = Some(PullOptions {
             registry_auth: "secret".to_owned(),
         });
-        assert!(!is_dirty(&service, &task, Some(&node)));
+        assert!(!is_outdated(&service, &task, Some(&node)));
         task.status.get_or_insert_default().state = PREPARING;
-        assert!(is_dirty(&service, &task, Some(&node)));
+        assert!(is_outdated(&service, &task, Some(&node)));
         task.status.get_or_insert_default().state = RUNNING;
         task.desired_state = SHUTDOWN;
-        assert!(is_dirty(&service, &task, Some(&node)));
+        assert!(is_outdated(&service, &task, Some(&node)));
     }
 
     #[test]
-    fn different_image_is_dirty() {
+    fn different_image_is_outdated() {
         let service = service(container_spec("v1", None));
-        assert!(!is_dirty(
+        assert!(!is_outdated(
             &service,
             &running_task(container_spec("v1", None)),
             None
         ));
-        assert!(is_dirty(
+        assert!(is_outdated(
             &service,
             &running_task(container_spec("v2", None)),
             None
@@ -252,11 +258,11 @@ mod tests {
             service(container_spec("v1", None)),
             running_task(container_spec("v2", None)),
         );
-        assert!(is_dirty(&service, &task, None));
+        assert!(is_outdated(&service, &task, None));
         service.spec_version = Some(Version { index: 7 });
-        assert!(is_dirty(&service, &task, None));
+        assert!(is_outdated(&service, &task, None));
         task.spec_version = Some(Version { index: 7 });
-        assert!(!is_dirty(&service, &task, None));
+        assert!(!is_outdated(&service, &task, None));
     }
 
     #[test]
@@ -266,7 +272,7 @@ mod tests {
             ..Default::default()
         };
         let task = running_task(container_spec("v1", None));
-        for (constraint, dirty) in [
+        for (constraint, outdated) in [
             ("node=node1", false), // Unparsable constraints are ignored.
             ("node!=node1", true), // An unknown key matches no node.
             ("node.id==node1", false),
@@ -274,19 +280,19 @@ mod tests {
         ] {
             let service = service(constrained(constraint));
             assert_eq!(
-                is_dirty(&service, &task, Some(&node)),
-                dirty,
+                is_outdated(&service, &task, Some(&node)),
+                outdated,
                 "{constraint}"
             );
             assert!(
-                is_dirty(&service, &task, None),
+                is_outdated(&service, &task, None),
                 "{constraint} without a node"
             );
         }
         let other_image = running_task(container_spec("v0", None));
         let service = service(constrained("node.id==node1"));
         assert!(
-            is_dirty(&service, &other_image, Some(&node)),
+            is_outdated(&service, &other_image, Some(&node)),
             "the image differs too"
         );
     }
@@ -294,7 +300,7 @@ mod tests {
     #[test]
     fn new_credentials_keep_tasks_that_have_pulled() {
         let service = service(container_spec("v1", Some("new")));
-        for (desired, state, dirty) in [
+        for (desired, state, outdated) in [
             (TaskState::Running, TaskState::Running, false),
             (TaskState::Ready, TaskState::Ready, false),
             (TaskState::Running, TaskState::Preparing, true),
@@ -303,15 +309,15 @@ mod tests {
         ] {
             let task = task(container_spec("v1", Some("old")), desired, state);
             assert_eq!(
-                is_dirty(&service, &task, None),
-                dirty,
+                is_outdated(&service, &task, None),
+                outdated,
                 "{desired:?} {state:?}"
             );
         }
     }
 
     #[test]
-    fn different_endpoint_is_dirty_once_allocated() {
+    fn different_endpoint_is_outdated_once_allocated() {
         // Mode 0 is VIP, and mode 1 is DNS round-robin.
         let endpoint = |mode| EndpointSpec {
             mode,
@@ -320,16 +326,16 @@ mod tests {
         let mut service = service(container_spec("v1", None));
         service.spec.as_mut().unwrap().endpoint = Some(endpoint(1));
         let mut task = running_task(container_spec("v1", None));
-        assert!(!is_dirty(&service, &task, None), "no endpoint allocated");
+        assert!(!is_outdated(&service, &task, None), "no endpoint allocated");
         task.endpoint = Some(Endpoint {
             spec: Some(endpoint(1)),
             ..Default::default()
         });
-        assert!(!is_dirty(&service, &task, None));
+        assert!(!is_outdated(&service, &task, None));
         task.endpoint = Some(Endpoint {
             spec: Some(endpoint(0)),
             ..Default::default()
         });
-        assert!(is_dirty(&service, &task, None));
+        assert!(is_outdated(&service, &task, None));
     }
 }
