@@ -24,6 +24,8 @@ use super::leader::reconcile::Now;
 use super::orchestrator::task::{IdSource, TaskFactory};
 use super::orchestrator::updater::records;
 use super::scheduler::SchedulerView;
+use super::scheduler::requirements::Requirements;
+use super::scheduler::survey::Survey;
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
 use crate::api::admin::{
     ExplainServiceRequest, ExplainServiceResponse, ExplainTaskRequest, ExplainTaskResponse,
@@ -61,6 +63,15 @@ impl ExplainContext<'_> {
             now: self.now,
         })
     }
+
+    /// Checks which nodes could take `task`, or only whether `preassigned_node` could.
+    fn survey(&self, task: &Task, preassigned_node: Option<&str>) -> ControlResult<Survey> {
+        let (service_id, requirements) = (&task.service_id, Requirements::of(task));
+        let survey = self
+            .scheduler
+            .survey(service_id, &requirements, preassigned_node);
+        survey.ok_or_else(not_leader_error)
+    }
 }
 
 impl Explainer {
@@ -76,69 +87,10 @@ impl Explainer {
         OrchestrationServer::new(self.clone())
     }
 
-    pub async fn task(&self, request: ExplainTaskRequest) -> ControlResult<ExplainTaskResponse> {
-        self.run_with_context(move |context| {
-            let id = required(&request.task_id)?;
-            let task = fetch::<Task>(context.view, id)?;
-            Ok(ExplainTaskResponse {
-                explanation: Some(task::explain(context, &task)?),
-            })
-        })
-        .await
-    }
-
-    pub async fn service(
-        &self,
-        request: ExplainServiceRequest,
-    ) -> ControlResult<ExplainServiceResponse> {
-        self.run_with_context(move |context| {
-            let id = required(&request.service_id)?;
-            let service = fetch::<Service>(context.view, id)?;
-            service::explain(context, &service)
-        })
-        .await
-    }
-
-    pub async fn simulate(
-        &self,
-        request: SimulateServiceRequest,
-    ) -> ControlResult<SimulateServiceResponse> {
-        let spec = ServiceSpec::decode(request.spec.as_slice());
-        let spec =
-            spec.map_err(|error| ControlError::invalid(format!("invalid service spec: {error}")))?;
-        control::check_service_spec(&spec)?;
-        self.run_with_context(move |context| simulate::run(context, spec))
-            .await
-    }
-
-    pub async fn updates(&self, request: ListUpdatesRequest) -> ControlResult<ListUpdatesResponse> {
-        self.run_with_context(move |context| {
-            let id = required(&request.service_id)?;
-            fetch::<Service>(context.view, id)?;
-            let history = context.view.get::<Resource>(id)?;
-            let updates = history.as_deref().map(records::read);
-            Ok(ListUpdatesResponse {
-                updates: updates.unwrap_or_default(),
-            })
-        })
-        .await
-    }
-
-    pub async fn rebalance(&self, request: RebalanceRequest) -> ControlResult<RebalanceResponse> {
-        let planning = self.run_with_context(move |context| rebalance::plan(context, &request));
-        let (mut response, ready_moves) = planning.await?;
-        let started = rebalance::begin(&self.store, ready_moves).await?;
-        response.in_progress += started.len() as u64;
-        response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
-        let moves = &mut response.moves;
-        moves.retain(|planned| !started.contains(&planned.task_id));
-        Ok(response)
-    }
-
-    /// Runs `f` on the blocking pool, within the concurrency limit.
+    /// Runs `handler` on the blocking pool, within the concurrency limit.
     async fn run_with_context<R: Send + 'static>(
         &self,
-        f: impl FnOnce(&ExplainContext<'_>) -> ControlResult<R> + Send + 'static,
+        handler: impl FnOnce(&ExplainContext<'_>) -> ControlResult<R> + Send + 'static,
     ) -> ControlResult<R> {
         let interrupted = || ControlError::Internal("the explanation was interrupted".to_owned());
         let permit = self.permits.clone().acquire_owned().await;
@@ -147,7 +99,7 @@ impl Explainer {
         let work = move || {
             let _permit = permit;
             store.view(|view| {
-                f(&ExplainContext {
+                handler(&ExplainContext {
                     view,
                     scheduler: &scheduler,
                     now: Now::system().wall,
@@ -165,35 +117,63 @@ impl Orchestration for Explainer {
         &self,
         request: Request<ExplainTaskRequest>,
     ) -> Result<Response<ExplainTaskResponse>, Status> {
-        Ok(Response::new(self.task(request.into_inner()).await?))
+        let response = self.run_with_context(move |context| {
+            let task = fetch::<Task>(context.view, required(&request.get_ref().task_id)?)?;
+            let explanation = Some(task::explain(context, &task)?);
+            Ok(ExplainTaskResponse { explanation })
+        });
+        Ok(Response::new(response.await?))
     }
 
     async fn explain_service(
         &self,
         request: Request<ExplainServiceRequest>,
     ) -> Result<Response<ExplainServiceResponse>, Status> {
-        Ok(Response::new(self.service(request.into_inner()).await?))
+        let response = self.run_with_context(move |context| {
+            let id = required(&request.get_ref().service_id)?;
+            service::explain(context, &fetch::<Service>(context.view, id)?)
+        });
+        Ok(Response::new(response.await?))
     }
 
     async fn simulate_service(
         &self,
         request: Request<SimulateServiceRequest>,
     ) -> Result<Response<SimulateServiceResponse>, Status> {
-        Ok(Response::new(self.simulate(request.into_inner()).await?))
+        let spec = ServiceSpec::decode(request.get_ref().spec.as_slice())
+            .map_err(|error| ControlError::invalid(format!("invalid service spec: {error}")))?;
+        control::check_service_spec(&spec)?;
+        let response = self.run_with_context(move |context| simulate::run(context, spec));
+        Ok(Response::new(response.await?))
     }
 
     async fn list_updates(
         &self,
         request: Request<ListUpdatesRequest>,
     ) -> Result<Response<ListUpdatesResponse>, Status> {
-        Ok(Response::new(self.updates(request.into_inner()).await?))
+        let response = self.run_with_context(move |context| {
+            let id = required(&request.get_ref().service_id)?;
+            // Fails if the service does not exist.
+            fetch::<Service>(context.view, id)?;
+            let history = context.view.get::<Resource>(id)?;
+            let updates = history.as_deref().map(records::read).unwrap_or_default();
+            Ok(ListUpdatesResponse { updates })
+        });
+        Ok(Response::new(response.await?))
     }
 
     async fn rebalance(
         &self,
         request: Request<RebalanceRequest>,
     ) -> Result<Response<RebalanceResponse>, Status> {
-        let response = Explainer::rebalance(self, request.into_inner()).await?;
+        let plan =
+            self.run_with_context(move |context| rebalance::plan(context, request.get_ref()));
+        let (mut response, ready_moves) = plan.await?;
+        let started = rebalance::begin(&self.store, ready_moves).await?;
+        response.in_progress += started.len() as u64;
+        response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
+        let moves = &mut response.moves;
+        moves.retain(|planned| !started.contains(&planned.task_id));
         Ok(Response::new(response))
     }
 }

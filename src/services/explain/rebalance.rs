@@ -1,8 +1,8 @@
 //! Planning and starting the moves that spread tasks evenly or empty a node.
 //!
-//! Each call plans from the store and starts as many moves as the parallelism allows. There is no
-//! state between calls, so a client can continue with any leader. Services with an unfinished
-//! update are skipped.
+//! A *move* replaces a running task with a new one on another node. Each call plans from the store
+//! and starts as many moves as the parallelism allows. There is no state between calls, so a client
+//! can continue with any leader. Services with an unfinished update are skipped.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -22,7 +22,6 @@ use crate::services::orchestrator::slots::moved_task_id;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey, TaskFactory};
 use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::services::scheduler::rebalance::MovableTasks;
-use crate::services::scheduler::requirements::Requirements;
 use crate::storage::{By, Store};
 
 const MOVES_PER_PLAN_MAX: usize = 1_000;
@@ -32,6 +31,7 @@ const NOTES_PER_PLAN_MAX: usize = 20;
 /// Minimum time between attempts to move a task off a node.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 
+/// The planned moves that can start now.
 pub(super) struct ReadyMoves {
     to_start: Vec<ReadyMove>,
     factory: TaskFactory,
@@ -42,6 +42,7 @@ struct ReadyMove {
     stop_first: bool,
 }
 
+/// The task ID, which identifies a failed write in the log.
 impl AsRef<str> for ReadyMove {
     fn as_ref(&self) -> &str {
         &self.task_id
@@ -51,10 +52,9 @@ impl AsRef<str> for ReadyMove {
 /// A service whose tasks may be moved.
 struct CandidateService {
     service: Arc<Service>,
-    /// Number of runnable tasks that are not running.
-    waiting: u64,
-    /// Number of moves in progress.
-    moving: u64,
+    /// Number of tasks that should run but do not, including the new tasks of moves.
+    tasks_not_running: u64,
+    moves_in_progress: u64,
 }
 
 impl CandidateService {
@@ -66,7 +66,9 @@ impl CandidateService {
     fn spare_parallelism(&self) -> u64 {
         match self.update_config().map(|config| config.parallelism) {
             None | Some(0) => u64::MAX,
-            Some(parallelism) => parallelism.saturating_sub(self.waiting.max(self.moving)),
+            Some(parallelism) => {
+                parallelism.saturating_sub(self.tasks_not_running.max(self.moves_in_progress))
+            }
         }
     }
 
@@ -105,14 +107,14 @@ fn plan_spread(
     let mut response = RebalanceResponse::default();
     let mut candidates: BTreeMap<String, CandidateService> = BTreeMap::new();
     let mut movable = Vec::new();
-    for service in services(context, &request.service_ids)? {
+    for service in requested_services(context, &request.service_ids)? {
         if let Some(reason) = skip_reason(&service) {
-            let name = text::service_name(&service);
+            let name = &service.spec().annotations().name;
             response.notes.push(format!("skipping {name}: {reason}"));
             continue;
         }
         let (candidate, tasks) = collect_movable(context, service)?;
-        response.in_progress += candidate.moving;
+        response.in_progress += candidate.moves_in_progress;
         movable.extend(tasks);
         candidates.insert(candidate.service.id.clone(), candidate);
     }
@@ -120,6 +122,7 @@ fn plan_spread(
     let moves = moves.ok_or_else(not_leader_error)?;
 
     let mut moves_per_service: BTreeMap<String, u64> = BTreeMap::new();
+    let mut blocked_services = HashSet::new();
     let mut to_start = Vec::new();
     for planned in moves {
         let Some(task) = context.view.get::<Task>(&planned.task_id)? else {
@@ -135,15 +138,13 @@ fn plan_spread(
         let service_moves = moves_per_service
             .entry(task.service_id.clone())
             .or_default();
-        if candidate.waiting > candidate.moving
-            && candidate.spare_parallelism() == 0
-            && *service_moves == 0
-        {
-            // No move starts. The nonzero count only keeps the note from being repeated.
-            *service_moves = 1;
-            let name = text::service_name(&candidate.service);
-            let waiting = candidate.waiting;
-            let note = format!("{name} is blocked: {waiting} of its tasks are not running");
+        // Tasks that are down for reasons other than a move use up the service's parallelism.
+        let is_blocked = candidate.tasks_not_running > candidate.moves_in_progress
+            && candidate.spare_parallelism() == 0;
+        if is_blocked && blocked_services.insert(task.service_id.clone()) {
+            let name = &candidate.service.spec().annotations().name;
+            let count = candidate.tasks_not_running;
+            let note = format!("{name} is blocked: {count} of its tasks are not running");
             // Listed first, so that truncation keeps it.
             response.notes.insert(0, note);
         } else if *service_moves < candidate.spare_parallelism() {
@@ -167,7 +168,8 @@ fn plan_spread(
     Ok((response, to_start))
 }
 
-/// Plans start-first moves for all running replicated tasks of a paused or drained node.
+/// Plans moves for all running replicated tasks of a paused or drained node. Each new task starts
+/// before the old one stops. Also returns the moves that nothing blocks.
 fn plan_drain(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
@@ -182,9 +184,9 @@ fn plan_drain(
     let mut response = RebalanceResponse::default();
     let mut to_start = Vec::new();
     let tasks = context.view.find::<Task>(By::NodeId(node.id.clone()))?;
-    let is_serving =
+    let is_running =
         |task: &&Arc<Task>| task.desired_state == RUNNING && task::observed_state(task) == RUNNING;
-    for task in tasks.iter().filter(is_serving) {
+    for task in tasks.iter().filter(is_running) {
         let service = context.view.get::<Service>(&task.service_id)?;
         let Some(service) = service.filter(|service| task::is_replicated(service)) else {
             continue;
@@ -216,7 +218,8 @@ fn plan_drain(
     Ok((response, to_start))
 }
 
-/// Returns the reason why a task cannot move now. A failed move is retried after the restart delay.
+/// Returns the reason why a task cannot move now, if any. `slot` holds all tasks of the same
+/// replica. After a failed move, the next attempt waits for the restart delay.
 fn drain_blocker(
     context: &ExplainContext<'_>,
     service: &Service,
@@ -237,11 +240,8 @@ fn drain_blocker(
         return Ok(Some(format!("its replacement failed: {cause}")));
     }
     let task = with_current_placement(task, service);
-    let survey = context
-        .scheduler
-        .survey(&service.id, &Requirements::of(&task), None)
-        .ok_or_else(not_leader_error)?;
-    let reasons = text::reasons(&survey.rejections, &task.spec.unwrap_or_default());
+    let survey = context.survey(&task, None)?;
+    let reasons = text::reasons(&survey.rejections, task.spec());
     Ok((survey.suitable == 0).then(|| format!("no suitable node: {reasons}")))
 }
 
@@ -256,7 +256,11 @@ pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<Has
     Ok(results.into_iter().map(|(next, _)| next.task_id).collect())
 }
 
-fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<Arc<Service>>> {
+/// Returns the services with these IDs, or all replicated services if there are no IDs.
+fn requested_services(
+    context: &ExplainContext<'_>,
+    ids: &[String],
+) -> ControlResult<Vec<Arc<Service>>> {
     if ids.is_empty() {
         let mut all = context.view.find::<Service>(By::All)?;
         all.retain(|service| task::is_replicated(service));
@@ -277,49 +281,49 @@ fn skip_reason(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// Counts a service's waiting and moving tasks, and collects the running ones, which may move.
+/// Counts a service's tasks that are not running and its moves in progress. Also returns its
+/// running tasks, which may move, or `None` if it has none.
 fn collect_movable(
     context: &ExplainContext<'_>,
     service: Arc<Service>,
 ) -> ControlResult<(CandidateService, Option<MovableTasks>)> {
     let by = By::ServiceId(service.id.clone());
-    let mut tasks: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
-    let (mut running, mut waiting) = (0u64, Vec::new());
+    let mut tasks_by_node: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
+    let (mut running, mut not_running_ids) = (0u64, Vec::new());
     context.view.each::<Task>(by, |task| {
         if task.desired_state == RUNNING && task.status().state == RUNNING {
             running += 1;
-            let on_node = tasks.entry(task.node_id.clone()).or_default();
+            let on_node = tasks_by_node.entry(task.node_id.clone()).or_default();
             on_node.push(task.id.as_str().into());
         } else if task.desired_state <= RUNNING {
-            waiting.push(task.id.clone());
+            not_running_ids.push(task.id.clone());
         }
     })?;
     // Each running task beyond the replica count is a replacement that runs beside its old task.
     // Replacements that are still starting are added below.
-    let mut moving = running.saturating_sub(task::replicas(&service));
-    for id in waiting.iter().take(MOVES_PER_PLAN_MAX) {
+    let mut moves_in_progress = running.saturating_sub(task::replicas(&service));
+    for id in not_running_ids.iter().take(MOVES_PER_PLAN_MAX) {
         let task = context.view.get::<Task>(id)?;
-        moving += u64::from(task.is_some_and(|task| rebalance::is_in_progress(&task)));
+        moves_in_progress += u64::from(task.is_some_and(|task| rebalance::is_in_progress(&task)));
     }
-    let example = match tasks.values().flatten().next() {
+    let example = match tasks_by_node.values().flatten().next() {
         Some(id) => context.view.get::<Task>(id)?,
         None => None,
     };
     let movable = example.map(|example| MovableTasks {
         example: with_current_placement(&example, &service),
-        tasks,
+        tasks_by_node,
     });
     let candidate = CandidateService {
         service,
-        waiting: waiting.len() as u64,
-        moving,
+        tasks_not_running: not_running_ids.len() as u64,
+        moves_in_progress,
     };
     Ok((candidate, movable))
 }
 
 /// Returns the task with the service's current placement, which its replacement will use. The
-/// task's own placement can be older, since a placement change does not replace tasks that still
-/// satisfy it.
+/// task's own can be older, since a placement change spares the tasks that still satisfy it.
 fn with_current_placement(task: &Task, service: &Service) -> Task {
     let mut task = task.clone();
     task.spec.get_or_insert_default().placement = service.spec().task().placement.clone();

@@ -1,4 +1,6 @@
 //! Explanation of a service, with tasks grouped by what they are waiting for.
+//!
+//! Counts are of *slots*: the replicas of a service, or the nodes of a global service.
 
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
@@ -23,22 +25,29 @@ use crate::storage::By;
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
 const GROUPS_MAX: usize = 10;
 
-/// The stage, observed state, error, spec version and node ID that a group's tasks share. The node
-/// ID is empty unless the node is unreachable.
-type GroupKey = (Stage, i32, String, Option<u64>, String);
+/// The properties that the waiting tasks of one group share.
+#[derive(PartialEq, Eq, Hash)]
+struct GroupKey {
+    stage: Stage,
+    observed_state: i32,
+    error: String,
+    spec_version: Option<u64>,
+    /// The ID of the tasks' node, if they are waiting for an unreachable one.
+    unreachable_node: Option<String>,
+}
 
 /// The result of scanning a service's tasks.
 #[derive(Default)]
 struct TaskScan {
     /// Slots with a task that is running or has yet to run.
-    active: HashSet<SlotKey>,
-    running: HashSet<SlotKey>,
+    active_slots: HashSet<SlotKey>,
+    running_slots: HashSet<SlotKey>,
     /// Slots with a job task that has completed.
-    completed: HashSet<SlotKey>,
+    completed_slots: HashSet<SlotKey>,
     /// Each group of waiting tasks: its size, and its task with the lowest slot as an example.
-    waiting: HashMap<GroupKey, (u64, Arc<Task>)>,
+    waiting_groups: HashMap<GroupKey, (u64, Arc<Task>)>,
     /// The last task of each slot that is neither active nor completed.
-    ended: HashMap<SlotKey, Arc<Task>>,
+    ended_slots: HashMap<SlotKey, Arc<Task>>,
 }
 
 pub(super) fn explain(
@@ -52,8 +61,8 @@ pub(super) fn explain(
     let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: service.spec().annotations().name.clone(),
-        desired: scan.active.len() as u64 + unfilled,
-        running: scan.running.len() as u64,
+        desired: scan.active_slots.len() as u64 + unfilled,
+        running: scan.running_slots.len() as u64,
         update_state: match update.state() {
             UpdateState::Unknown => String::new(),
             state => state.as_str_name().to_owned(),
@@ -65,10 +74,8 @@ pub(super) fn explain(
     if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(&scan);
     }
-    let mut groups: Vec<(u64, Arc<Task>)> = scan.waiting.into_values().collect();
-    groups.sort_by(|(a, task_a), (b, task_b)| {
-        (Reverse(a), task_a.slot, &task_a.id).cmp(&(Reverse(b), task_b.slot, &task_b.id))
-    });
+    let mut groups: Vec<(u64, Arc<Task>)> = scan.waiting_groups.into_values().collect();
+    groups.sort_by_key(|(size, example)| (Reverse(*size), example.slot, example.id.clone()));
     explanation.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
     for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
         explanation.waiting.push(WaitingTasks {
@@ -76,7 +83,7 @@ pub(super) fn explain(
             example: Some(explain_task(context, &example)?),
         });
     }
-    explanation.summary = summary(service, &explanation, scan.completed.len());
+    explanation.summary = summary(service, &explanation, scan.completed_slots.len());
     let view = context.view;
     let skipped = describe_skipped_nodes(service, |by| view.find(by), |id| view.get(id))?;
     if let Some(skipped) = skipped {
@@ -92,16 +99,16 @@ fn count_unfilled_slots(
     scan: &TaskScan,
 ) -> ControlResult<u64> {
     Ok(match task::mode(service) {
-        Some(Mode::ReplicatedJob(_)) => scan.ended.len() as u64,
+        Some(Mode::ReplicatedJob(_)) => scan.ended_slots.len() as u64,
         Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
             let requirements = NodeRequirements::of(service);
-            let filled_slots = scan.active.union(&scan.completed);
+            let filled_slots = scan.active_slots.union(&scan.completed_slots);
             let filled: HashSet<&String> = filled_slots.map(|slot| &slot.node_id).collect();
             let mut nodes = context.view.find::<Node>(By::All)?;
             nodes.retain(|node| requirements.can_create_on(node) && !filled.contains(&node.id));
             nodes.len() as u64
         }
-        _ => task::replicas(service).saturating_sub(scan.active.len() as u64),
+        _ => task::replicas(service).saturating_sub(scan.active_slots.len() as u64),
     })
 }
 
@@ -115,19 +122,23 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
         }
         let slot = SlotKey::of(task, service);
         if task::is_completed_job_task(task) {
-            scan.completed.insert(slot);
+            scan.completed_slots.insert(slot);
         } else if task::is_runnable(task) {
-            scan.active.insert(slot);
+            scan.active_slots.insert(slot);
             runnable.push(Arc::clone(task));
         } else if task::is_terminal(task) {
-            let last = scan.ended.entry(slot).or_insert_with(|| Arc::clone(task));
+            let last = scan
+                .ended_slots
+                .entry(slot)
+                .or_insert_with(|| Arc::clone(task));
             if task::slot_order_key(last) < task::slot_order_key(task) {
                 *last = Arc::clone(task);
             }
         }
     })?;
-    scan.ended
-        .retain(|slot, _| !scan.active.contains(slot) && !scan.completed.contains(slot));
+    scan.ended_slots.retain(|slot, _| {
+        !scan.active_slots.contains(slot) && !scan.completed_slots.contains(slot)
+    });
     let mut nodes = HashMap::new();
     for task in &runnable {
         let node = match nodes.entry(&task.node_id) {
@@ -140,35 +151,32 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
 }
 
 impl TaskScan {
+    /// Records a task that has not been told to stop as either running or waiting.
     fn add_runnable(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>) {
         let stage = Stage::of(task, node);
         if stage == Stage::Running {
-            self.running.insert(SlotKey::of(task, service));
+            self.running_slots.insert(SlotKey::of(task, service));
             return;
         }
-        let unreachable_node = match stage {
-            Stage::UnreachableNode => task.node_id.clone(),
-            _ => String::new(),
-        };
-        let key = (
+        let earlier_failures = Failures::before_unstarted(task);
+        let key = GroupKey {
             stage,
-            task::observed_state(task),
-            Failures::before_unstarted(task)
-                .map_or_else(|| failures::cause(task), |failures| failures.error),
-            task.spec_version.map(|version| version.index),
-            unreachable_node,
-        );
-        let group = self.waiting.entry(key);
-        let (tasks, first) = group.or_insert_with(|| (0, Arc::clone(task)));
-        *tasks += 1;
-        if task.slot < first.slot {
-            *first = Arc::clone(task);
+            observed_state: task::observed_state(task),
+            error: earlier_failures.map_or_else(|| failures::cause(task), |earlier| earlier.error),
+            spec_version: task.spec_version.map(|version| version.index),
+            unreachable_node: (stage == Stage::UnreachableNode).then(|| task.node_id.clone()),
+        };
+        let group = self.waiting_groups.entry(key);
+        let (size, example) = group.or_insert_with(|| (0, Arc::clone(task)));
+        *size += 1;
+        if task.slot < example.slot {
+            *example = Arc::clone(task);
         }
     }
 }
 
 fn unfilled_reason(scan: &TaskScan) -> String {
-    let ended = scan.ended.values();
+    let ended = scan.ended_slots.values();
     let Some(last) = ended.max_by_key(|task| task::status_time_key(task)) else {
         return "their tasks are being created".to_owned();
     };
@@ -205,7 +213,8 @@ fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u
         summary.push_str(&format!("; {} {noun}: {}", first.tasks, example.summary));
     } else if explanation.unfilled > 0 {
         let (unfilled, reason) = (explanation.unfilled, &explanation.unfilled_reason);
-        summary += &format!("; {unfilled} replicas: {reason}");
+        let noun = if unfilled == 1 { "replica" } else { "replicas" };
+        summary += &format!("; {unfilled} {noun}: {reason}");
     }
     summary
 }

@@ -38,16 +38,16 @@ pub(super) fn run(
         ..Service::default()
     };
     let notes = notes(context, &service)?;
-    let trial = context.scheduler.copy_for_dry_run(&service);
-    let mut trial = trial.ok_or_else(not_leader_error)?;
-    let (desired, mut slots) = slots_to_simulate(&service, &trial);
+    let model = context.scheduler.copy_for_dry_run(&service);
+    let mut model = model.ok_or_else(not_leader_error)?;
+    let (desired, mut slots) = slots_to_simulate(&service, &model);
     slots.truncate(TASK_BYTES_MAX / service.encoded_len());
     let tasks = build_tasks(context, &service, &slots)?;
-    let placed = trial.place(&tasks, Instant::now());
+    let placed = model.place(&tasks, Instant::now());
 
-    let mut per_node: BTreeMap<Arc<str>, u64> = BTreeMap::new();
+    let mut tasks_per_node: BTreeMap<Arc<str>, u64> = BTreeMap::new();
     for (_, node_id) in &placed {
-        *per_node.entry(Arc::clone(node_id)).or_default() += 1;
+        *tasks_per_node.entry(Arc::clone(node_id)).or_default() += 1;
     }
     let mut response = SimulateServiceResponse {
         desired,
@@ -60,25 +60,27 @@ pub(super) fn run(
         && let Some(task) = tasks.first()
     {
         // For a global service, explain only the nodes that received no task.
-        let skip = |node_id: &str| task::is_global(&service) && per_node.contains_key(node_id);
-        let survey = trial.survey(&service.id, &Requirements::of(task), skip);
+        let skip =
+            |node_id: &str| task::is_global(&service) && tasks_per_node.contains_key(node_id);
+        let survey = model.survey(&service.id, &Requirements::of(task), skip);
         response.rejections = text::rejections(&survey.rejections, task.spec());
     }
-    response.nodes = node_shares(&trial, &per_node);
-    let omitted = per_node.len() - response.nodes.len();
+    response.nodes = node_shares(&model, &tasks_per_node);
+    let omitted = tasks_per_node.len() - response.nodes.len();
     response.nodes_left_out = u32::try_from(omitted).unwrap_or(u32::MAX);
     Ok(response)
 }
 
-/// Returns the desired task count and the (slot, node ID) of each task to simulate.
-fn slots_to_simulate(service: &Service, trial: &DryRunModel) -> (u64, Vec<(u64, String)>) {
+/// Returns the desired task count, and the slot (replica number) and node ID of each task to
+/// simulate. Tasks of a global service have slot 0; all others have an empty node ID.
+fn slots_to_simulate(service: &Service, model: &DryRunModel) -> (u64, Vec<(u64, String)>) {
     let desired = match task::mode(service) {
         Some(Mode::ReplicatedJob(job)) => match job.max_concurrent {
             0 => job.total_completions,
             max => job.total_completions.min(max),
         },
         Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
-            let nodes = trial.node_ids().map(|id| (0, id.to_string()));
+            let nodes = model.node_ids().map(|id| (0, id.to_string()));
             let nodes: Vec<_> = nodes.collect();
             return (nodes.len() as u64, nodes);
         }
@@ -88,7 +90,7 @@ fn slots_to_simulate(service: &Service, trial: &DryRunModel) -> (u64, Vec<(u64, 
     (desired, slots.map(|slot| (slot, String::new())).collect())
 }
 
-/// Builds the tasks as the scheduler would receive them.
+/// Builds the tasks as the scheduler would receive them from the allocator: pending and with ports.
 fn build_tasks(
     context: &ExplainContext<'_>,
     service: &Service,
@@ -125,13 +127,14 @@ fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<S
 }
 
 /// Lists the nodes that receive tasks, those with the most first.
-fn node_shares(trial: &DryRunModel, per_node: &BTreeMap<Arc<str>, u64>) -> Vec<NodeShare> {
-    let shares = per_node.iter().filter_map(|(id, tasks)| {
-        let (node, active) = trial.node(id)?;
+fn node_shares(model: &DryRunModel, tasks_per_node: &BTreeMap<Arc<str>, u64>) -> Vec<NodeShare> {
+    let shares = tasks_per_node.iter().filter_map(|(id, tasks)| {
+        let (node, active) = model.node(id)?;
         Some(NodeShare {
             node_id: node.id.clone(),
             name: text::node_name(node),
             tasks: *tasks,
+            // The node's active tasks in the model include the simulated ones.
             present: u64::from(active).saturating_sub(*tasks),
         })
     });

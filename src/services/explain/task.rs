@@ -1,9 +1,9 @@
-//! Explanation of a single task.
+//! Explanation of a single task: its stage, what it is waiting for and what the user can do.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ExplainContext, not_leader_error, text};
+use super::{ExplainContext, text};
 use crate::api::admin::TaskExplanation;
 use crate::api::failures::{self, Failures};
 use crate::api::types::restart_policy::RestartCondition;
@@ -14,7 +14,6 @@ use crate::services::control::ControlResult;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
 use crate::services::orchestrator::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, SlotKey};
-use crate::services::scheduler::requirements::Requirements;
 use crate::services::scheduler::requirements::rejection::Reason;
 
 /// Time that a starting task may stay in one state before the user is pointed to the node's log.
@@ -28,7 +27,7 @@ pub(super) enum Stage {
     Allocation,
     /// Waiting for a node.
     Scheduling,
-    /// Waiting for the restart delay or a predecessor.
+    /// Waiting for the restart delay or for its predecessor (the task that it replaces) to stop.
     #[strum(serialize = "start delay")]
     StartDelay,
     /// Being prepared or started by its agent.
@@ -129,26 +128,20 @@ fn explain_scheduling(
     task: &Task,
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
-    let requirements = Requirements::of(task);
     let preassigned_node = Some(task.node_id.as_str()).filter(|id| !id.is_empty());
-    let survey = context
-        .scheduler
-        .survey(&task.service_id, &requirements, preassigned_node)
-        .ok_or_else(not_leader_error)?;
+    let survey = context.survey(task, preassigned_node)?;
     let spec = task.spec();
     explanation.nodes = survey.nodes;
     explanation.suitable_nodes = survey.suitable;
     explanation.rejections = text::rejections(&survey.rejections, spec);
     let reasons = text::reasons(&survey.rejections, spec);
     explanation.summary = match (preassigned_node, survey.suitable) {
-        (Some(_), 0) if survey.nodes == 0 => "its node is gone".to_owned(),
-        (Some(_), 0) => {
-            let rejections = survey.rejections.iter();
-            let reason: String = rejections
-                .map(|rejection| text::reason(rejection, spec))
-                .collect();
-            format!("its node cannot take it: {reason}")
-        }
+        (Some(_), 0) => match survey.rejections.first() {
+            Some(rejection) => {
+                format!("its node cannot take it: {}", text::reason(rejection, spec))
+            }
+            None => "its node is gone".to_owned(),
+        },
         (Some(_), _) => "its node is suitable; waiting for the scheduler".to_owned(),
         (None, 0) if survey.nodes == 0 => "there are no nodes".to_owned(),
         (None, 0) => format!("no suitable node: {reasons}"),
@@ -165,16 +158,17 @@ fn explain_scheduling(
                 Reason::HostPort(_) | Reason::MaxReplicas(_) | Reason::Resources(_)
             )
         });
-        let is_serving =
+        // In a start-first update, the task may need what its own predecessor is using.
+        let is_running =
             |other: &Arc<Task>| task::is_runnable(other) && task::observed_state(other) == RUNNING;
         if lacks_capacity
             && let Some(old) = other_tasks_in_slot(context, task)?
                 .into_iter()
-                .find(is_serving)
+                .find(is_running)
         {
             let help = format!(
-                "its predecessor {} holds its ports and resources until it runs; use \
-                     --update-order stop-first",
+                "its predecessor {} keeps the ports and resources until this task runs; use \
+                 --update-order stop-first",
                 old.id
             );
             explanation.help.insert(0, help);
@@ -210,7 +204,7 @@ fn explain_start_delay(
         explanation.summary = format!(
             "waiting for the restart delay of {}: {} s left",
             humantime::format_duration(delay),
-            remaining.as_secs() + 1
+            remaining.as_secs() + 1 // Rounded up.
         );
     } else {
         explanation.summary = "prepared and about to start".to_owned();
@@ -297,6 +291,7 @@ fn explain_ended(
     Ok(())
 }
 
+/// Returns the earlier and later tasks of the same replica.
 fn other_tasks_in_slot(context: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc<Task>>> {
     let Some(service) = context.view.get::<Service>(&task.service_id)? else {
         return Ok(Vec::new());
@@ -308,8 +303,5 @@ fn other_tasks_in_slot(context: &ExplainContext<'_>, task: &Task) -> ControlResu
 }
 
 fn state_name(state: i32) -> String {
-    TaskState::try_from(state).map_or_else(
-        |_| state.to_string(),
-        |state| state.as_str_name().to_owned(),
-    )
+    TaskState::try_from(state).map_or(state.to_string(), |state| state.as_str_name().to_owned())
 }

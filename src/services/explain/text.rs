@@ -5,9 +5,9 @@
 use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo};
 use crate::api::constraint::unknown_key_warning;
 use crate::api::naming;
-use crate::api::types::{Node, Service, TaskSpec};
+use crate::api::types::{Node, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
-use crate::services::scheduler::survey::{Example, RejectionGroup};
+use crate::services::scheduler::survey::{ExampleNode, RejectionGroup};
 
 /// Maximum number of reasons listed per task. Each placement constraint can add a reason.
 const REASONS_MAX: usize = 20;
@@ -15,7 +15,8 @@ const REASONS_MAX: usize = 20;
 const SUGGESTED_NODES_MAX: usize = 3;
 
 const NANO_CPUS_PER_CPU: i128 = 1_000_000_000;
-const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+/// Memory units with their size as a power of two, largest first.
+const MEMORY_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 /// Returns a node's name, or its ID if it has none.
 pub fn node_name(node: &Node) -> String {
@@ -25,12 +26,6 @@ pub fn node_name(node: &Node) -> String {
     }
 }
 
-/// Returns a service's name, or its ID if it has none.
-pub fn service_name(service: &Service) -> &str {
-    let annotations = service.spec().annotations.as_ref();
-    annotations.map_or(&service.id, |annotations| &annotations.name)
-}
-
 /// Formats a resource amount, such as `1.5 GiB` or `0.5`.
 pub fn amount(resource: &Resource, value: i128) -> String {
     match resource {
@@ -38,7 +33,7 @@ pub fn amount(resource: &Resource, value: i128) -> String {
         Resource::Generic(_) => value.to_string(),
         Resource::Memory => {
             let fits = |(_, shift): &&(&str, u32)| value.unsigned_abs() >= 1u128 << *shift;
-            match UNITS.iter().find(fits) {
+            match MEMORY_UNITS.iter().find(fits) {
                 Some((unit, shift)) => format!("{} {unit}", format_decimal(value, 1i128 << *shift)),
                 None => format!("{value} B"),
             }
@@ -76,8 +71,9 @@ fn required_amount(shortage: &Shortage) -> String {
 
 /// Lists what the task needs of each resource that the group's nodes lack.
 fn required_amounts(group: &RejectionGroup) -> String {
-    let closest = group.examples.first();
-    let shortages = closest.map_or(&[][..], |closest| &closest.shortages);
+    // All nodes of a group lack the same resources, so any of them will do.
+    let example = group.examples.first();
+    let shortages = example.map_or(&[][..], |example| &example.shortages);
     let required_amounts: Vec<String> = shortages.iter().map(required_amount).collect();
     required_amounts.join(" and ")
 }
@@ -93,7 +89,8 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
     constraint.map_or("a constraint", String::as_str)
 }
 
-/// Describes rejected nodes, in a phrase to follow their count: the `drained` of `3 drained`.
+/// Describes rejected nodes, in a phrase that follows their count: `drained` in `3
+/// drained`.
 pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     match &group.reason {
         Reason::Down => "down".to_owned(),
@@ -122,14 +119,14 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
         Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::NoProcessExecutor => {
-            "let a swarmd node join (--executor process), or take a container image".to_owned()
+            "add a swarmd node with --executor process, or use a container image".to_owned()
         }
         Reason::NoContainerExecutor => {
-            "let a Docker Engine join, or run a process of the host (image `host`)".to_owned()
+            "add a Docker Engine node, or run a host process (image `host`)".to_owned()
         }
         Reason::Resources(_) => {
             let required_amounts = required_amounts(group);
-            format!("a node with {required_amounts} free, or smaller reservations")
+            format!("add a node with {required_amounts} free, or lower the reservations")
         }
         Reason::Plugin((_, name)) => format!("install the plugin {name} on a node"),
         Reason::Constraint(position) => {
@@ -144,19 +141,19 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
                     )
                 }
                 _ => unknown_key_warning(constraint).unwrap_or_else(|| {
-                    format!("a node that satisfies {constraint}, or another constraint")
+                    format!("add a node that satisfies {constraint}, or change the constraint")
                 }),
             }
         }
         Reason::Platform(..) => {
-            "an image for the platform of the nodes, or a node of another one".to_owned()
+            "use an image for the nodes' platform, or add a node that the image supports".to_owned()
         }
         Reason::HostPort(used) => {
             let port = port_text(used);
-            format!("free port {port} on a node, or publish another")
+            format!("free port {port} on a node, or publish another port")
         }
         Reason::MaxReplicas(_) => {
-            "another node, or a higher limit (--replicas-max-per-node)".to_owned()
+            "add a node, or raise the limit (--replicas-max-per-node)".to_owned()
         }
     }
 }
@@ -194,7 +191,7 @@ pub fn rejections(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionRe
     let reasons = groups.iter().take(REASONS_MAX);
     reasons
         .map(|group| RejectionReport {
-            filter: group.filter.name().to_owned(),
+            filter: <&str>::from(group.filter).to_owned(),
             text: reason(group, spec),
             nodes: group.nodes,
             examples: group.examples.iter().map(rejected_node).collect(),
@@ -202,7 +199,7 @@ pub fn rejections(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionRe
         .collect()
 }
 
-fn rejected_node(example: &Example) -> RejectedNode {
+fn rejected_node(example: &ExampleNode) -> RejectedNode {
     let clamped = |value: i128| value.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
     let shortages = example.shortages.iter().map(|shortage| ShortageInfo {
         resource: resource_name(&shortage.resource).to_owned(),

@@ -1,9 +1,9 @@
 //! Supervision of the services that run only on the leader.
 //!
-//! A [`Term`] is one run of these services, not a raft term. The next one starts only after all
-//! of them have stopped. Services start in list order, each after the previous one has loaded
-//! its state, and stop in reverse order. A service that fails, panics or returns early ends the
-//! term, so a leader never runs with only some of its services.
+//! A [`Term`] is one run of these services, not a raft term. The next term starts only after all
+//! services of the previous one have stopped. Services start in list order, each after the previous
+//! one has loaded its state, and stop in reverse order. A service that fails, panics or returns
+//! early ends the term, so a leader never runs with only some of its services.
 //!
 //! Most services are built on [`reconcile`].
 
@@ -23,16 +23,18 @@ use tokio_util::sync::CancellationToken;
 use crate::storage::Store;
 
 /// Time allowed for a service to load its state. Even a million tasks load in seconds, so a timeout
-/// indicates a hang. The limit lets another manager take over within 30 seconds.
+/// indicates a hang. With this limit, another manager takes over within 30 seconds of one.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time allowed for a cancelled service to return, out of the manager's ten seconds to shut down.
+/// Time allowed for a cancelled service to return. It must fit within the ten seconds that a
+/// manager has to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The context of one run of the leader services.
 #[derive(Clone)]
 pub struct Term {
-    /// The raft term. Several runs share it if a service fails and this node remains leader.
+    /// The raft term. If a service fails and this node remains leader, the next run of the services
+    /// has the same raft term.
     pub raft_term: u64,
     pub store: Store,
     pub cluster_id: String,
@@ -63,6 +65,7 @@ pub trait LeaderService: Send + Sync {
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>>;
 }
 
+/// The reason why a term ended.
 #[derive(Debug)]
 pub enum TermEnd {
     /// Leadership was lost or the manager is shutting down.
@@ -123,8 +126,8 @@ async fn start_all(
             _ = term.cancel.cancelled() => return Err(TermEnd::Cancelled),
             end = first_exit(running) => return Err(end),
             outcome = tokio::time::timeout(LOAD_TIMEOUT, loaded) => match outcome {
-                Ok(Ok(())) => tracing::debug!(service = name, "loaded"),
-                // The service dropped `Ready`, and its result has the reason.
+                Ok(Ok(())) => tracing::debug!(service = name, "leader service loaded"),
+                // The service dropped `Ready` without loading. Wait for its error.
                 Ok(Err(_)) => return Err(first_exit(running).await),
                 Err(_) => return Err(TermEnd::Failed {
                     service: name,
@@ -162,7 +165,7 @@ async fn stop_all(running: Vec<RunningService>) {
         }
         let (service, abort) = (name, task.abort_handle());
         match tokio::time::timeout(STOP_TIMEOUT, task).await {
-            Ok(Ok(Ok(()))) => tracing::debug!(service, "ended"),
+            Ok(Ok(Ok(()))) => tracing::debug!(service, "leader service stopped"),
             Ok(Ok(Err(error))) => {
                 let error = format!("{error:#}");
                 tracing::warn!(service, error, "leader service failed during shutdown");

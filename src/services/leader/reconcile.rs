@@ -3,11 +3,13 @@
 //! A [`Reconciler`] is a state machine that loads from a consistent view, observes later changes in
 //! log order, and plans work for the discrepancies it finds. The work runs in transactions that
 //! reread their inputs, so stale decisions are harmless. [`drive`] connects a reconciler to the
-//! store, the clock and the leadership term. A *pass* plans and performs one unit of work.
+//! store, the clock and the leadership term. A *pass* plans one unit of work, performs it, and
+//! *settles* it by handing the result back to the reconciler.
 //!
-//! At most one unit of work is in flight. Events are consumed meanwhile, so large writes do not
-//! make the subscription lag. Missed events and failed writes cause a [`Reconciler::load`], which
-//! costs time but not correctness. Nothing is proposed after the leadership term ends.
+//! At most one unit of work is in flight. Events are consumed meanwhile, so that the work's own
+//! writes do not overflow the subscription. Missed events and failed writes cause a
+//! [`Reconciler::load`], which costs time but not correctness. Nothing is proposed after the
+//! leadership term ends.
 //!
 //! Reconcilers receive the time and store views as arguments, so tests can run them in virtual
 //! time.
@@ -57,7 +59,8 @@ pub trait Reconciler: Send + 'static {
     type Outcome: Send + 'static;
     /// A short name for log messages.
     const NAME: &'static str;
-    /// Whether work may wait on other managers or an external CA. Disables stall detection.
+    /// Whether work may wait on other managers or an external CA. If not, work that is pending
+    /// while no log entry is applied counts as stalled and ends the leadership term.
     const WAITS_ON_NETWORK: bool = false;
 
     /// Returns the changes to subscribe to.
@@ -83,12 +86,12 @@ pub trait Reconciler: Send + 'static {
     ) -> impl Future<Output = Result<Self::Outcome, StoreError>> + Send;
 
     /// Receives the result of the work. `observe` has already seen the work's own changes and
-    /// concurrent ones, so the result may be stale: a change that the work was waiting for may
-    /// already have happened, and will not be delivered again.
+    /// concurrent ones, so the result may be stale. In particular, if the result says to wait for a
+    /// change, that change may already have been observed, and will not be delivered again.
     fn settle(&mut self, _outcome: Self::Outcome, _now: Now) {}
 }
 
-/// Returns a leader service that drives a `new` reconciler in each leadership term.
+/// Returns a leader service that drives a reconciler, created by `new`, in each leadership term.
 pub(crate) fn control_loop<R: Reconciler>(
     new: impl Fn(&Term) -> R + Send + Sync + 'static,
 ) -> Arc<dyn LeaderService> {
@@ -111,16 +114,17 @@ impl<R: Reconciler, F: Fn(&Term) -> R + Send + Sync> LeaderService for ControlLo
 /// Initial delay before reloading after a failed write. It doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum retry delay, reached on a full disk or an overloaded group.
+/// Maximum retry delay, reached when writes keep failing, as on a full disk.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of changes buffered during a load. Each keeps two versions of its object alive.
-/// Further changes stay in the subscription, which slows bulk writes down.
+/// Further changes stay in the subscription, whose backpressure then slows bulk writes down.
 const BUFFERED_CHANGES_MAX: usize = 50_000;
 
 /// Time to wait for the leadership term to end after raft reports that leadership is lost.
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// The reason why [`event_loop`] returned and the reconciler must be reloaded.
 enum LoopExit {
     /// Events were missed.
     Lagged,
@@ -150,8 +154,9 @@ async fn run<R: Reconciler>(store: &Store, ready: Ready, mut reconciler: R) -> a
         match event_loop(store, &mut reconciler, &mut events).await? {
             LoopExit::Lagged => info!(service = R::NAME, "missed events; reloading"),
             LoopExit::StoreFailed(failure) => {
-                // An unread subscription would slow other writers down.
+                // While nothing reads the subscription, its backpressure would slow writers down.
                 drop(events);
+                // After a long time without failures, start again from the shortest delay.
                 if started.elapsed() > RETRY_MAX {
                     backoff.reset();
                 }
@@ -163,7 +168,10 @@ async fn run<R: Reconciler>(store: &Store, ready: Ready, mut reconciler: R) -> a
 
 /// Loads the reconciler on the blocking pool, then replays the changes since its view. Events are
 /// buffered during the load; otherwise a busy store would overflow the subscription every time.
-async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result<(R, EventsSince)> {
+async fn load<R: Reconciler>(
+    store: &Store,
+    mut reconciler: R,
+) -> anyhow::Result<(R, EventsAfterView)> {
     let name = R::NAME;
     let mut events = store.watch(&reconciler.interests()).with_backpressure();
     let store = store.clone();
@@ -186,23 +194,23 @@ async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result
             }
         }
     };
-    let (mut reconciler, since) = loaded
+    let (mut reconciler, view_index) = loaded
         .with_context(|| format!("{name}: load was interrupted"))?
         .with_context(|| format!("{name}: cannot load state from the store"))?;
-    for batch in buffered.iter().filter(|batch| batch.index > since) {
+    for batch in buffered.iter().filter(|batch| batch.index > view_index) {
         reconciler.observe(batch, Now::system());
     }
-    Ok((reconciler, EventsSince { events, since }))
+    Ok((reconciler, EventsAfterView { events, view_index }))
 }
 
 /// A subscription that skips the events already included in a view.
-struct EventsSince {
+struct EventsAfterView {
     events: Subscription,
     /// Applied index of the view.
-    since: u64,
+    view_index: u64,
 }
 
-impl EventsSince {
+impl EventsAfterView {
     /// Delivers the queued changes up to log index `applied`. The store publishes a change before
     /// it acknowledges the write, so the queue includes all completed writes.
     fn catch_up(
@@ -211,7 +219,7 @@ impl EventsSince {
         applied: u64,
     ) -> Result<(), RecvError> {
         while let Some(batch) = self.events.try_recv()? {
-            if batch.index > self.since {
+            if batch.index > self.view_index {
                 reconciler.observe(&batch, Now::system());
             }
             if batch.index >= applied {
@@ -224,7 +232,7 @@ impl EventsSince {
     async fn recv(&mut self) -> Result<EventBatch, RecvError> {
         loop {
             let batch = self.events.recv().await?;
-            if batch.index > self.since {
+            if batch.index > self.view_index {
                 return Ok(batch);
             }
         }
@@ -248,14 +256,15 @@ fn cooldown(pass_duration: Duration) -> Duration {
 async fn event_loop<R: Reconciler>(
     store: &Store,
     reconciler: &mut R,
-    events: &mut EventsSince,
+    events: &mut EventsAfterView,
 ) -> anyhow::Result<LoopExit> {
     let mut in_flight = None;
     let mut started = Instant::now();
     let mut cooldown_end = started;
     loop {
-        // One poll of `in_flight` can write several entries, so taking one event per iteration
-        // would overflow the subscription. An error is returned again by `recv` below.
+        // Deliver all queued events. One poll of `in_flight` can write several entries, so taking
+        // only one event per iteration would overflow the subscription. If `catch_up` fails, `recv`
+        // below returns the same error and handles it.
         let is_caught_up = events.catch_up(reconciler, store.applied()).is_ok();
         if is_caught_up && in_flight.is_none() {
             let now = Now::system();
@@ -294,8 +303,8 @@ async fn event_loop<R: Reconciler>(
             () = sleep_until(due) => {}
         }
     }
-    // Finish the work before reloading. Its proposals may not be visible in a view yet and must not
-    // be repeated.
+    // Finish the work before reloading. Otherwise the new view might lack writes that the work has
+    // already proposed, and the reconciler would make them again.
     Ok(match OptionFuture::from(in_flight).await {
         Some(Err(failure)) => LoopExit::StoreFailed(failure),
         _ => LoopExit::Lagged,
@@ -355,7 +364,8 @@ pub(crate) async fn update_item<R: Send>(
     skip_object_error(batch.update(change).await, action, id)
 }
 
-/// Applies [`update_item`] to many items with fewer acquisitions of the writer lock.
+/// Like [`update_item`] for each of `items`, but takes the store's writer lock less often. An
+/// item's `AsRef<str>` gives the ID that is logged if its change fails.
 pub(crate) async fn update_items<I, R>(
     batch: &mut Batch,
     action: &'static str,
@@ -372,7 +382,7 @@ where
     results.collect()
 }
 
-/// Logs and skips errors that concern only one object.
+/// Logs an error that concerns only one object and turns it into `Ok(None)`.
 pub(crate) fn skip_object_error<R>(
     result: Result<R, StoreError>,
     action: &str,
@@ -387,7 +397,8 @@ pub(crate) fn skip_object_error<R>(
     }
 }
 
-/// Equal to the number of changes at which the store splits a batch.
+/// Number of items per batch in [`update_in_batches`]. It equals the number of changes at which the
+/// store splits a batch, so that each batch normally becomes one raft entry.
 const ITEMS_PER_BATCH: usize = 200;
 
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
@@ -438,7 +449,6 @@ fn concerns_one_object(failure: &StoreError) -> bool {
 
 #[cfg(test)]
 mod tests {
-
     use std::collections::BTreeSet;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
@@ -704,7 +714,7 @@ mod tests {
         while fixture.store.proposer().held_count() == 0 {
             tokio::task::yield_now().await;
         }
-        // The reconciler's write for the new service is never committed.
+        // Commit the creation, but hold back the reconciler's write for the new service forever.
         fixture.store.release();
         fixture.store.hold();
         created.await.expect("created");
@@ -737,6 +747,7 @@ mod tests {
         let store = TestStore::new();
         create(&store, std::iter::once("b".to_owned())).await;
         let ids: Vec<String> = ["a", "b", "c"].map(str::to_owned).to_vec();
+        // Creating `b` fails, because it already exists.
         let results = update_in_batches(&store, ids, "create a service", |tx, id| {
             tx.create(service(id)).map(|_| ())
         });
@@ -748,6 +759,7 @@ mod tests {
         assert_eq!(results, [true, false, true]);
         assert_eq!(store.len(Table::Service), 3);
 
+        // An error that does not concern one item fails the whole batch when it is committed.
         let mut batch = store.batch();
         store.proposer().refuse(Some(ProposeError::Busy));
         let created = update_item(&mut batch, "create a service", "d", |tx| {

@@ -1,14 +1,15 @@
 //! Reconciliation of node roles with their desired roles, and of raft membership with nodes.
 //!
-//! Promotion sets the observed role; the node then renews its certificate and joins the raft group
-//! itself. Demotion removes the raft member first and then sets the role. A member is also removed
-//! if its node object is gone, or if it is a worker that joined with a certificate from before its
-//! demotion.
+//! A node has a *desired* role in its spec and an *observed* role (`Node::role`), which its
+//! certificate follows. Promotion sets the observed role; the node then renews its certificate and
+//! joins the raft group itself. Demotion removes the raft member first and then sets the role. A
+//! member is also removed if its node object is gone, or if it is a worker that joined with a
+//! certificate from before its demotion.
 //!
-//! Unless forced, a member is removed only if a quorum of the rest is reachable. The leader
-//! transfers leadership before its own removal. A role is written only if it is still desired.
-//! Blocked changes are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates follow the
-//! observed role and are not handled here.
+//! Unless an operator forces it, a member is removed only if a quorum of the remaining members is
+//! reachable. The leader transfers leadership before its own removal. A role is written only if it
+//! is still desired. Blocked changes are retried with backoff up to [`RETRY_DELAY_MAX`].
+//! Certificates are issued elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError
 
 /// Maximum delay between retries of a blocked change.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Initial retry delay. It is short because reachability settles soon after a join or failure.
+/// Initial retry delay. It is short because a removal is often blocked only briefly, until the
+/// leader learns which members are reachable after a join or a failure.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 /// Timeout for committing a removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,7 +78,7 @@ struct Pass {
 
 impl Reconciler for RoleReconciler {
     type Work = Pass;
-    /// The nodes to retry.
+    /// The IDs of the nodes to retry.
     type Outcome = Vec<String>;
     const NAME: &'static str = "role-manager";
     const WAITS_ON_NETWORK: bool = true;
@@ -152,9 +154,9 @@ impl Reconciler for RoleReconciler {
     }
 
     fn settle(&mut self, retry: Vec<String>, now: Now) {
-        let waiting = &self.queue;
+        let queue = &self.queue;
         self.backoffs
-            .retain(|id, _| retry.contains(id) || waiting.contains_key(id));
+            .retain(|id, _| retry.contains(id) || queue.contains_key(id));
         for id in retry {
             let backoff = self.backoffs.entry(id.clone());
             let backoff = backoff.or_insert_with(|| Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
@@ -174,7 +176,7 @@ fn pending_role(node: &Node) -> Option<NodeRole> {
 
 /// Sets the observed role if it is still desired.
 async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), StoreError> {
-    let written = store
+    let is_written = store
         .update(|tx: &mut Tx| -> Result<bool, StoreError> {
             let node = tx.get::<Node>(node_id)?;
             let Some(node) = node.filter(|node| pending_role(node) == Some(role)) else {
@@ -182,7 +184,8 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
             };
             let mut node = Arc::unwrap_or_clone(node);
             node.role = role as i32;
-            // The Engine paired with this `swarmd` holds a copy of its role.
+            // If a Docker Engine is paired with this node, the Engine's node object has a copy of
+            // the role, which `link` refreshes.
             if let Some(id) = pair::engine_id(&node)
                 && let Some(engine) = tx.get::<Node>(id)?
             {
@@ -194,7 +197,7 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
             Ok(true)
         })
         .await?;
-    if written {
+    if is_written {
         info!(node_id, role = role.as_str_name(), "node role changed");
     }
     Ok(())

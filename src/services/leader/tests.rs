@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::storage::testutil::TestStore;
 
+/// The start and end events of the fake services, in order.
 type Journal = Arc<Mutex<Vec<String>>>;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -83,12 +84,12 @@ async fn starts_in_order_and_stops_in_reverse() {
     let journal = Journal::default();
     let test_store = TestStore::new();
     let term = term(test_store.store());
-    let list = services(
+    let fake_services = services(
         &journal,
         &[("a", Behavior::Healthy), ("b", Behavior::Healthy)],
     );
     let cancel = term.cancel.clone();
-    let (end, ()) = tokio::join!(run_term(&term, &list), async {
+    let (end, ()) = tokio::join!(run_term(&term, &fake_services), async {
         while journal.lock().len() < 2 {
             tokio::task::yield_now().await;
         }
@@ -102,7 +103,7 @@ async fn starts_in_order_and_stops_in_reverse() {
 async fn load_failure_ends_term_before_later_services_start() {
     let journal = Journal::default();
     let test_store = TestStore::new();
-    let list = services(
+    let fake_services = services(
         &journal,
         &[
             ("a", Behavior::Healthy),
@@ -110,7 +111,7 @@ async fn load_failure_ends_term_before_later_services_start() {
             ("c", Behavior::Healthy),
         ],
     );
-    match run_term(&term(test_store.store()), &list).await {
+    match run_term(&term(test_store.store()), &fake_services).await {
         TermEnd::Failed { service, reason } => {
             assert_eq!((service, reason.as_str()), ("b", "no keys"))
         }
@@ -123,11 +124,11 @@ async fn load_failure_ends_term_before_later_services_start() {
 async fn panic_ends_term_and_is_reported() {
     let journal = Journal::default();
     let test_store = TestStore::new();
-    let list = services(
+    let fake_services = services(
         &journal,
         &[("a", Behavior::Healthy), ("b", Behavior::PanicsOnceLoaded)],
     );
-    match run_term(&term(test_store.store()), &list).await {
+    match run_term(&term(test_store.store()), &fake_services).await {
         TermEnd::Failed { service, reason } => {
             assert_eq!((service, reason.as_str()), ("b", "panicked: boom"))
         }
@@ -140,17 +141,17 @@ async fn panic_ends_term_and_is_reported() {
 async fn hanging_service_is_aborted() {
     let journal = Journal::default();
     let test_store = TestStore::new();
-    let list = services(&journal, &[("a", Behavior::NeverLoads)]);
-    let end = run_term(&term(test_store.store()), &list).await;
+    let fake_services = services(&journal, &[("a", Behavior::NeverLoads)]);
+    let end = run_term(&term(test_store.store()), &fake_services).await;
     assert!(
         matches!(end, TermEnd::Failed { service: "a", .. }),
         "{end:?}"
     );
 
-    let list = services(&journal, &[("b", Behavior::IgnoresCancellation)]);
+    let fake_services = services(&journal, &[("b", Behavior::IgnoresCancellation)]);
     let term = term(test_store.store());
     let cancel = term.cancel.clone();
-    let (end, ()) = tokio::join!(run_term(&term, &list), async {
+    let (end, ()) = tokio::join!(run_term(&term, &fake_services), async {
         while !journal.lock().iter().any(|line| line == "start b") {
             tokio::task::yield_now().await;
         }
@@ -167,13 +168,13 @@ async fn repeated_terms_leak_no_tokio_tasks() {
     for number in 1..=100 {
         let journal = Journal::default();
         let names = ["a", "b", "c"];
-        let list = services(&journal, &names.map(|name| (name, Behavior::Healthy)));
+        let fake_services = services(&journal, &names.map(|name| (name, Behavior::Healthy)));
         let term = Term {
             raft_term: number,
             ..term(test_store.store())
         };
         let cancel = term.cancel.clone();
-        let (end, ()) = tokio::join!(run_term(&term, &list), async {
+        let (end, ()) = tokio::join!(run_term(&term, &fake_services), async {
             while journal.lock().len() < names.len() {
                 tokio::task::yield_now().await;
             }
@@ -199,9 +200,9 @@ async fn hanging_load_ends_term_within_30_seconds() {
                 (name, Behavior::Healthy)
             }
         });
-        let list = services(&journal, &behaviors);
+        let fake_services = services(&journal, &behaviors);
         let start = tokio::time::Instant::now();
-        match run_term(&term(test_store.store()), &list).await {
+        match run_term(&term(test_store.store()), &fake_services).await {
             TermEnd::Failed { service, reason } => {
                 assert_eq!(service, hanging);
                 assert!(reason.contains("did not load its state"), "{reason}");

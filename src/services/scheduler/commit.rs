@@ -1,7 +1,8 @@
 //! Commits scheduling decisions, revalidating the task and the node in each transaction.
 //!
 //! Since the decision, the task may have been told to stop, or the node may have been drained. Such
-//! a stale placement is rejected and returned with the current task.
+//! a stale placement is rejected, and the scheduler gets the task as it is now stored so that it
+//! can correct its model.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ pub struct Decision {
 }
 
 impl AsRef<str> for Decision {
-    /// Returns the task ID.
+    /// Returns the task ID, which identifies a failed write in the log.
     fn as_ref(&self) -> &str {
         &self.task_id
     }
@@ -98,6 +99,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
                 status.state = SHUTDOWN;
                 status.timestamp = Some(now);
                 status.err.clear();
+                // Write the change only if the task has been told to stop.
                 task.desired_state >= SHUTDOWN
             })?;
             return Ok(CommitResult::Done);
@@ -113,7 +115,8 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
 }
 
-/// Edits a task if it is still pending and still has `node_id`, where empty means no node.
+/// Edits a task if it is still pending and still has `node_id`, where empty means no node. The edit
+/// is written only if `change` returns true.
 fn edit_pending(
     tx: &mut Tx,
     id: &str,

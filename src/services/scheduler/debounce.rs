@@ -1,4 +1,5 @@
-//! Debouncing of scheduling passes. A pass runs after a quiet period, or after a maximum delay.
+//! Debouncing of scheduling passes. A pass runs once changes have stopped for a quiet period or, if
+//! they keep arriving, after a maximum delay.
 
 use std::time::Duration;
 
@@ -6,8 +7,8 @@ use tokio::time::Instant;
 
 /// The quiet period and the maximum delay. They can be short, since under load changes accumulate
 /// anyway while the previous pass commits. Unit tests use SwarmKit's values.
-const QUIET: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2 });
-const BURST_MAX: Duration = Duration::from_millis(if cfg!(test) { 1000 } else { 20 });
+const QUIET_PERIOD: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2 });
+const DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 1000 } else { 20 });
 
 /// A timer that coalesces a burst of changes.
 #[derive(Debug, Default)]
@@ -20,8 +21,8 @@ pub struct Debounce {
 impl Debounce {
     pub fn record_change(&mut self, now: Instant) {
         let first_change = *self.first_change.get_or_insert(now);
-        let is_overdue = now.duration_since(first_change) > BURST_MAX;
-        self.due = Some(if is_overdue { now } else { now + QUIET });
+        let is_overdue = now.duration_since(first_change) > DELAY_MAX;
+        self.due = Some(if is_overdue { now } else { now + QUIET_PERIOD });
     }
 
     /// Returns when the next pass is due, or `None` if nothing has changed since the last one.
@@ -44,7 +45,7 @@ mod tests {
         let start = Instant::now();
         let mut debounce = Debounce::default();
         debounce.record_change(start);
-        assert_eq!(debounce.due(), Some(start + QUIET));
+        assert_eq!(debounce.due(), Some(start + QUIET_PERIOD));
         debounce.clear();
         assert_eq!(debounce.due(), None);
     }
@@ -53,17 +54,17 @@ mod tests {
     fn long_burst_is_bounded() {
         let start = Instant::now();
         let mut debounce = Debounce::default();
-        let mut fired = None;
+        let mut pass_at = None;
         for change in 0..60 {
             let now = start + change * Duration::from_millis(20);
             if debounce.due().is_some_and(|due| due <= now) {
-                fired = debounce.due();
+                pass_at = debounce.due();
                 break;
             }
             debounce.record_change(now);
         }
-        let waited = fired.expect("a pass should be due during the burst") - start;
-        assert!(waited > BURST_MAX, "{waited:?}");
-        assert!(waited <= BURST_MAX + QUIET, "{waited:?}");
+        let waited = pass_at.expect("a pass should be due during the burst") - start;
+        assert!(waited > DELAY_MAX, "{waited:?}");
+        assert!(waited <= DELAY_MAX + QUIET_PERIOD, "{waited:?}");
     }
 }

@@ -22,14 +22,14 @@ const FAILURES_MAX: usize = 100;
 /// A service ID and spec version. The version is 0 for tasks without one.
 pub type ServiceVersion = (Arc<str>, u64);
 
-/// Failures by version, then node ID.
+/// The times of recent failures, by service version and then by node ID.
 #[derive(Debug, Default, Clone)]
-pub struct Failures {
+pub struct RecentFailures {
     versions: HashMap<ServiceVersion, HashMap<Arc<str>, VecDeque<Instant>>>,
     last_purge: Option<Instant>,
 }
 
-impl Failures {
+impl RecentFailures {
     /// Records that a task failed or was rejected on a node.
     pub fn record(&mut self, version: ServiceVersion, node_id: &Arc<str>, now: Instant) {
         self.purge(now);
@@ -45,12 +45,13 @@ impl Failures {
             warn!(
                 node = &**node_id,
                 service = &*service,
-                "underweighting node: tasks keep failing there"
+                "tasks keep failing on a node; preferring other nodes"
             );
         }
     }
 
-    /// Returns the nodes at or above the threshold, with their failure counts.
+    /// Returns the *faulty* nodes, which have at least [`THRESHOLD`] recent failures, as failure
+    /// counts by node ID.
     pub(crate) fn faulty_nodes(
         &self,
         version: &ServiceVersion,
@@ -100,7 +101,7 @@ mod tests {
         let start = Instant::now();
         let node: Arc<str> = "node".into();
         let version = |number| (Arc::from("service"), number);
-        let mut failures = Failures::default();
+        let mut failures = RecentFailures::default();
         for seconds in 0..5 {
             assert!(failures.faulty_nodes(&version(1), start).is_empty());
             failures.record(version(1), &node, start + Duration::from_secs(seconds));

@@ -4,8 +4,9 @@
 //! checked against that node. A task that fits nowhere stays pending with the reason in its status,
 //! and is retried after a relevant change.
 //!
-//! The scheduler keeps an in-memory model of the cluster. Each pass makes decisions on the model
-//! without I/O, and the decisions are then revalidated and committed in batches.
+//! The scheduler keeps an in-memory model of the cluster ([`State`]). Each scheduling round, or
+//! *pass*, makes decisions on the model without I/O, and the decisions are then revalidated and
+//! committed in batches.
 //!
 //! - [`state`], [`nodes`], [`order`]: the model of tasks and node usage.
 //! - [`queue`]: pending tasks, in groups of interchangeable ones.
@@ -45,7 +46,8 @@ use commit::{CommitResult, Decision};
 use nodes::Nodes;
 use state::State;
 
-/// A read-only handle to the current leadership term's model, which is empty until loaded.
+/// A read-only handle to the scheduler's model. It outlives leadership terms and refers to the
+/// model of the current one. Its queries return `None` while no model is loaded.
 #[derive(Debug, Default, Clone)]
 pub struct SchedulerView(Arc<Mutex<Weak<Mutex<State>>>>);
 
@@ -58,10 +60,10 @@ impl SchedulerView {
     /// Copies the model without its individual tasks, or returns `None` if it is not loaded.
     /// `includes` selects services by ID; see [`Nodes::copy`].
     fn copy(&self, includes: impl Fn(&str) -> bool) -> Option<State> {
-        let live = self.state();
-        let live = live.lock();
-        live.loaded
-            .then(|| State::new(live.nodes.copy(includes), live.failures.clone()))
+        let state = self.state();
+        let state = state.lock();
+        let copy = || State::new(state.nodes.copy(includes), state.failures.clone());
+        state.loaded.then(copy)
     }
 
     /// Returns the model's node usage counters, for comparison with a recount.
@@ -74,7 +76,8 @@ impl SchedulerView {
 /// The scheduler's reconciler.
 #[derive(Debug, Default)]
 pub struct SchedulerLoop {
-    /// One per leadership term, because the previous term's `load` may still be running.
+    /// Each leadership term has its own model, because the previous term's `load` may still be
+    /// running on the blocking pool and writing to the old one.
     state: Arc<Mutex<State>>,
     /// The time of the next pass if nothing changes.
     next_pass_at: Option<Instant>,
@@ -108,7 +111,7 @@ impl Reconciler for SchedulerLoop {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let mut state = self.state.lock();
-        // The recent failures cannot be reloaded from the store.
+        // Keep the record of recent task failures, which cannot be rebuilt from the store.
         *state = State::new(Nodes::default(), std::mem::take(&mut state.failures));
         view.each::<Service>(By::All, |service| {
             state.observe_service(service);

@@ -3,8 +3,9 @@
 //! Usage is updated incrementally and always equals a recount over all tasks. A task holds its
 //! reservations and ports until it terminates, but is *active* only while it is desired to run.
 //!
-//! A task can be seen before its node. Its usage is tracked, but only *known* nodes, whose object
-//! has been seen, are candidates.
+//! The scheduler can learn of a task before it learns of the task's node, and a task can outlive
+//! its node. Usage is tracked for such a node too, but only *known* nodes, whose `Node` object the
+//! scheduler has, can receive tasks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -86,6 +87,7 @@ pub struct NodeInfo {
     generic_left: Vec<GenericResource>,
     /// Assigned generic resources, by task ID.
     generic_assigned: BTreeMap<Arc<str>, Vec<GenericResource>>,
+    /// The number of tasks that use each port.
     host_ports: BTreeMap<HostPort, u32>,
     /// Number of tasks that hold resources.
     tasks: u32,
@@ -127,9 +129,9 @@ impl NodeInfo {
     }
 
     fn capacity(&self) -> &Resources {
-        static NONE: LazyLock<Resources> = LazyLock::new(Resources::default);
+        static NO_RESOURCES: LazyLock<Resources> = LazyLock::new(Resources::default);
         let node = self.node.as_ref();
-        node.map_or(&*NONE, |node| node.description().resources())
+        node.map_or(&*NO_RESOURCES, |node| node.description().resources())
     }
 
     fn recount_generic(&mut self) {
@@ -144,14 +146,15 @@ impl NodeInfo {
 /// The usage and ranking of all nodes.
 #[derive(Debug, Default)]
 pub struct Nodes {
+    /// Indexed by [`NodeIndex`]. `None` for the `free_indexes`.
     infos: Vec<Option<NodeInfo>>,
-    free: Vec<NodeIndex>,
+    free_indexes: Vec<NodeIndex>,
     by_id: HashMap<Arc<str>, NodeIndex>,
     order: IdOrder,
     /// Known nodes, best first.
     ranking: BTreeSet<Rank>,
-    /// Non-zero active task counts by service and node.
-    services: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
+    /// The number of active tasks by service ID and node. Zero counts are omitted.
+    service_counts: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
     /// Nodes changed since the last [`Nodes::take_changed`].
     changed_nodes: BTreeSet<NodeIndex>,
     /// Number of times that the filters have run on a node.
@@ -163,15 +166,15 @@ impl Nodes {
     /// Returns a copy for dry runs. To keep copying cheap, it has per-service task counts only for
     /// the services for which `includes` returns true.
     pub fn copy(&self, includes: impl Fn(&str) -> bool) -> Nodes {
-        let services = self.services.iter().filter(|(id, _)| includes(id));
+        let services = self.service_counts.iter().filter(|(id, _)| includes(id));
         let services = services.map(|(id, counts)| (Arc::clone(id), counts.clone()));
         Nodes {
             infos: self.infos.clone(),
-            free: self.free.clone(),
+            free_indexes: self.free_indexes.clone(),
             by_id: self.by_id.clone(),
             order: self.order.clone(),
             ranking: self.ranking.clone(),
-            services: services.collect(),
+            service_counts: services.collect(),
             ..Nodes::default()
         }
     }
@@ -200,7 +203,7 @@ impl Nodes {
         self.ranking.iter().map(|rank| rank.index)
     }
 
-    /// Iterates over the nodes that rank after `rank`, best first.
+    /// Iterates over the known nodes that rank after `rank`, or over all for `None`, best first.
     pub fn ranked_after<'a>(
         &'a self,
         rank: Option<&Rank>,
@@ -211,13 +214,13 @@ impl Nodes {
 
     /// Returns the number of active tasks of a service on a node.
     pub fn service_tasks(&self, service: &str, index: NodeIndex) -> u32 {
-        let counts = self.services.get(service);
+        let counts = self.service_counts.get(service);
         *counts.and_then(|counts| counts.get(&index)).unwrap_or(&0)
     }
 
     /// Iterates over the nodes with active tasks of a service, in no particular order.
     pub fn with_service(&self, service: &str) -> impl Iterator<Item = NodeIndex> {
-        let counts = self.services.get(service).into_iter().flatten();
+        let counts = self.service_counts.get(service).into_iter().flatten();
         counts.map(|(index, _)| *index)
     }
 
@@ -226,6 +229,7 @@ impl Nodes {
         std::mem::take(&mut self.changed_nodes)
     }
 
+    /// Adds a node or replaces its `Node` object.
     pub fn set_node(&mut self, node: &Arc<Node>) -> NodeIndex {
         let index = self.find_or_allocate(&node.id);
         self.remove_from_ranking(index);
@@ -250,12 +254,13 @@ impl Nodes {
         self.release_if_empty(index);
     }
 
+    /// Returns a node's index, allocating one if the node is not tracked yet.
     pub fn find_or_allocate(&mut self, id: &str) -> NodeIndex {
         if let Some(index) = self.find(id) {
             return index;
         }
         let id: Arc<str> = id.into();
-        let index = self.free.pop().unwrap_or_else(|| {
+        let index = self.free_indexes.pop().unwrap_or_else(|| {
             self.infos.push(None);
             // Memory runs out long before the node count overflows.
             NodeIndex((self.infos.len() - 1) as u32)
@@ -273,7 +278,8 @@ impl Nodes {
         index
     }
 
-    /// Reassigns the ID order numbers and rebuilds the ranking.
+    /// Gives every node a new `order` when [`IdOrder`] is out of gaps, and rebuilds the
+    /// ranking.
     fn renumber(&mut self) {
         for (id, order) in self.order.renumber() {
             if let Some(index) = self.by_id.get(id)
@@ -329,7 +335,7 @@ impl Nodes {
                 }
             }
             if info.generic_assigned.remove(task_id).is_some() {
-                // Recompute instead of adding back: the node may have shrunk.
+                // Recompute instead of adding the resources back: the node may no longer have them.
                 info.recount_generic();
             }
             info.tasks = info.tasks.saturating_sub(1);
@@ -387,7 +393,7 @@ impl Nodes {
     fn increment_active(&mut self, index: NodeIndex, service: &Arc<str>) {
         if let Some(info) = self.info_mut(index) {
             info.active += 1;
-            let nodes = self.services.entry(Arc::clone(service)).or_default();
+            let nodes = self.service_counts.entry(Arc::clone(service)).or_default();
             *nodes.entry(index).or_default() += 1;
         }
     }
@@ -396,7 +402,7 @@ impl Nodes {
         if let Some(info) = self.info_mut(index) {
             info.active = info.active.saturating_sub(1);
         }
-        let Some(nodes) = self.services.get_mut(service) else {
+        let Some(nodes) = self.service_counts.get_mut(service) else {
             return;
         };
         if let Some(count) = nodes.get_mut(&index) {
@@ -406,7 +412,7 @@ impl Nodes {
             }
         }
         if nodes.is_empty() {
-            self.services.remove(service);
+            self.service_counts.remove(service);
         }
     }
 
@@ -433,12 +439,13 @@ impl Nodes {
         })
     }
 
+    /// Frees the index of a node that is not known and holds no tasks.
     fn release_if_empty(&mut self, index: NodeIndex) {
         let is_unused = |info: &mut NodeInfo| info.node.is_none() && info.tasks == 0;
         if let Some(info) = self.infos[index.position()].take_if(is_unused) {
             self.by_id.remove(&info.id);
             self.order.remove(&info.id);
-            self.free.push(index);
+            self.free_indexes.push(index);
         }
     }
 }
@@ -469,7 +476,7 @@ impl Nodes {
                 )
             })
             .collect();
-        for (service, nodes) in &self.services {
+        for (service, nodes) in &self.service_counts {
             for (index, count) in nodes {
                 let id = self.info(*index).map(|info| info.id.to_string());
                 lines.push(format!("service {service} on {id:?}: {count}"));

@@ -17,8 +17,8 @@ pub struct IdOrder {
 }
 
 impl IdOrder {
-    /// Adds an ID and returns its number. If no gap is left, it still adds the ID but returns
-    /// `None`, and the caller must call `renumber`.
+    /// Adds an ID and returns its number. If no unused number is left between its neighbors, it
+    /// still adds the ID but returns `None`, and the caller must call `renumber`.
     pub fn insert(&mut self, id: &Arc<str>) -> Option<u64> {
         let mut below = self.numbers.range::<str, _>((Unbounded, Excluded(&**id)));
         let below = below.next_back().map_or(0, |(_, number)| *number);
@@ -38,8 +38,8 @@ impl IdOrder {
     /// Spreads the numbers evenly and yields the new assignments.
     pub(crate) fn renumber(&mut self) -> impl Iterator<Item = (&Arc<str>, u64)> {
         let numbers = self.numbers.iter_mut().zip(1..);
-        numbers.map(|((id, number), place)| {
-            *number = place * STEP;
+        numbers.map(|((id, number), position)| {
+            *number = position * STEP;
             (id, *number)
         })
     }

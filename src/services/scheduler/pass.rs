@@ -1,7 +1,8 @@
 //! One scheduling pass over the [`State`], without I/O.
 //!
-//! Preassigned tasks are confirmed first, and then the queue is placed group by group. Each
-//! decision sees the node usage of earlier ones. A pass makes a bounded number of decisions.
+//! Tasks that were created with a node (*preassigned*) are checked against that node first. Then
+//! the queued tasks are placed, one group of interchangeable tasks at a time. Each decision sees
+//! the node usage of earlier ones. A pass makes a bounded number of decisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,9 +11,9 @@ use tokio::time::Instant;
 
 use super::commit::{Decision, DecisionKind, Placement};
 use super::nodes::NodeIndex;
-use super::placement::{Candidates, Ranking};
+use super::placement::{Candidates, ServiceRanking};
 use super::queue::{Blocked, Group};
-use super::requirements::{Filter, FilterCounts, Requirements};
+use super::requirements::{Filter, Requirements};
 use super::state::State;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A
@@ -22,7 +23,7 @@ const PLACEMENTS_MAX: usize = 10_000;
 const EXPLANATIONS_MAX: usize = 2_000;
 
 /// The decisions of a pass so far, and its remaining budget.
-struct Progress {
+struct PassState {
     now: Instant,
     decisions: Vec<Decision>,
     placements_left: usize,
@@ -31,7 +32,7 @@ struct Progress {
     next_pass_at: Option<Instant>,
 }
 
-impl Progress {
+impl PassState {
     fn decide(&mut self, task_id: Arc<str>, kind: DecisionKind) {
         self.decisions.push(Decision { task_id, kind });
     }
@@ -45,7 +46,7 @@ impl State {
     /// Runs a pass. Returns its decisions and, if work remains, the time of the next pass.
     pub fn pass(&mut self, now: Instant) -> (Vec<Decision>, Option<Instant>) {
         let changed_nodes = self.nodes.take_changed();
-        let mut pass = Progress {
+        let mut pass = PassState {
             now,
             decisions: Vec::new(),
             placements_left: PLACEMENTS_MAX.max(self.nodes.index_count()),
@@ -65,7 +66,7 @@ impl State {
 
     /// Shuts down tasks of old spec versions that were told to stop before they got a node. No
     /// agent has them, so they would stay pending forever.
-    fn shut_down_outdated(&mut self, pass: &mut Progress) {
+    fn shut_down_outdated(&mut self, pass: &mut PassState) {
         let mut outdated: Vec<Arc<str>> = Vec::new();
         for (service, tasks) in &self.withdrawn {
             let tasks = tasks.iter();
@@ -79,10 +80,10 @@ impl State {
     }
 
     /// Checks that tasks created with a node, such as those of global services, fit on it.
-    fn confirm_preassigned(&mut self, pass: &mut Progress) {
-        while let Some(task_id) = self.unconfirmed.due.pop_first() {
+    fn confirm_preassigned(&mut self, pass: &mut PassState) {
+        while let Some(task_id) = self.unconfirmed.to_check.pop_first() {
             if pass.placements_left == 0 {
-                self.unconfirmed.due.insert(task_id);
+                self.unconfirmed.to_check.insert(task_id);
                 pass.request_pass_at(pass.now);
                 return;
             }
@@ -93,18 +94,20 @@ impl State {
         }
     }
 
+    /// Checks one preassigned task. Returns `None` if there is nothing to write: its node is
+    /// unknown, or rejects it for the same reason as before.
     fn confirm_one(&mut self, task_id: &Arc<str>) -> Option<DecisionKind> {
         let preassigned = self.unconfirmed.get_mut(task_id)?;
         let index = self.nodes.find(&preassigned.node_id)?;
         let requirements = &preassigned.requirements;
-        let (info, rejected) =
+        let (info, rejecting_filter) =
             requirements.run_filters(&self.nodes, index, &preassigned.service)?;
-        if let Some(filter) = rejected {
+        if let Some(filter) = rejecting_filter {
             if preassigned.reported_rejection.replace(filter) == Some(filter) {
                 return None;
             }
             let node_id = preassigned.node_id.clone();
-            let reason = FilterCounts::from(filter).to_string();
+            let reason = filter.describe(/* count */ 1);
             return Some(DecisionKind::KeepPending { node_id, reason });
         }
         let usage = requirements.usage(&preassigned.service);
@@ -123,10 +126,11 @@ impl State {
         &mut self,
         group: &mut Group,
         changed_nodes: &BTreeSet<NodeIndex>,
-        pass: &mut Progress,
+        pass: &mut PassState,
     ) {
+        let (service, _) = group.key.clone();
         let still_blocked = group.blocked.as_mut().is_some_and(|blocked| {
-            blocked.still_blocked(&self.nodes, changed_nodes, &group.key, &group.requirements)
+            blocked.recheck(&self.nodes, changed_nodes, &service, &group.requirements)
         });
         if !still_blocked {
             group.blocked = None;
@@ -135,14 +139,13 @@ impl State {
         if group.blocked.is_none() {
             return;
         }
-        let service = &group.key.0;
-        if !service.is_empty() && !self.spec_versions.contains_key(service) {
+        if !service.is_empty() && !self.spec_versions.contains_key(&service) {
             for task_id in std::mem::take(&mut group.tasks).into_values() {
                 self.forget(&task_id);
             }
             return;
         }
-        let explanations = group.explain(pass.now, pass.explanations_left);
+        let explanations = group.take_explanations(pass.now, pass.explanations_left);
         pass.explanations_left -= explanations.tasks.len();
         if let Some(next_pass_at) = explanations.next_pass_at {
             pass.request_pass_at(next_pass_at);
@@ -153,19 +156,26 @@ impl State {
         }
     }
 
-    fn place_group(&mut self, group: &mut Group, pass: &mut Progress) {
+    /// Places a group's tasks until none is left, the pass has made its maximum number of
+    /// placements, or no node fits. In the last case, marks the group as blocked.
+    fn place_group(&mut self, group: &mut Group, pass: &mut PassState) {
         let (service, version) = &group.key;
         let ranking = self.ranking(service, version.unwrap_or(0), pass.now);
         let mut candidates = Candidates::new(ranking, &group.requirements.spread, &self.nodes);
-        let mut reasons: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
+        let mut rejections: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
         while !group.tasks.is_empty() {
             if pass.placements_left == 0 {
                 pass.request_pass_at(pass.now);
                 return;
             }
-            let found = self.best_node(&mut candidates, service, &group.requirements, &mut reasons);
-            let Some((index, placement)) = found else {
-                group.blocked = Some(Blocked::new(reasons));
+            let best = self.best_node(
+                &mut candidates,
+                service,
+                &group.requirements,
+                &mut rejections,
+            );
+            let Some((index, placement)) = best else {
+                group.blocked = Some(Blocked::new(rejections));
                 return;
             };
             let Some((_, task_id)) = group.tasks.pop_first() else {
@@ -180,38 +190,40 @@ impl State {
     }
 
     /// Returns the node ranking for a service version.
-    pub(crate) fn ranking(&self, service: &Arc<str>, version: u64, now: Instant) -> Ranking {
+    pub(crate) fn ranking(&self, service: &Arc<str>, version: u64, now: Instant) -> ServiceRanking {
         let version = (Arc::clone(service), version);
         let faulty = self.failures.faulty_nodes(&version, now).into_iter();
         let faulty = faulty.filter_map(|(node_id, count)| {
             let index = self.nodes.find(&node_id)?;
             self.nodes.node_and_info(index).map(|_| (index, count))
         });
-        Ranking {
+        ServiceRanking {
             service: Arc::clone(service),
             faulty: faulty.collect(),
         }
     }
 
-    /// Returns the best node for a task of the service, recording rejections in `reasons`.
+    /// Returns the best node for a task of the service. For each candidate that is rejected on the
+    /// way, stores the filter in `rejections` at the node's index.
     pub(super) fn best_node(
         &self,
         candidates: &mut Candidates,
         service: &str,
         requirements: &Arc<Requirements>,
-        reasons: &mut [Option<Filter>],
+        rejections: &mut [Option<Filter>],
     ) -> Option<(NodeIndex, Placement)> {
         while let Some(index) = candidates.next(&self.nodes) {
-            let Some((info, rejected)) = requirements.run_filters(&self.nodes, index, service)
+            let Some((info, rejecting_filter)) =
+                requirements.run_filters(&self.nodes, index, service)
             else {
                 continue;
             };
-            if rejected.is_some() {
-                reasons[index.position()] = rejected;
+            if rejecting_filter.is_some() {
+                rejections[index.position()] = rejecting_filter;
                 continue;
             }
             let Some(generic) = self.nodes.select_generic(index, &requirements.generic) else {
-                reasons[index.position()] = Some(Filter::Resource);
+                rejections[index.position()] = Some(Filter::Resource);
                 continue;
             };
             let placement = Placement {

@@ -3,11 +3,12 @@
 //! Spread preferences arrange the nodes in a tree, with one level per label and one branch per
 //! label value. For each task, descend into the branch with the fewest tasks of the service that
 //! can still accept one. In the leaf, pick the best node that passes the filters. Nodes are ordered
-//! by recent failures (above a threshold), active tasks of the service, total active tasks, and ID.
+//! by recent failures of the service (if they reach a threshold), active tasks of the service,
+//! total active tasks, and ID. A task is *active* while it is desired to run.
 //!
-//! [`Flat`] handles a group of interchangeable tasks without preferences. It lazily takes nodes
-//! from the global ranking, first those without the service. [`Tree`] has a queue per leaf. While a
-//! group is placed, a node's key changes only when it gets a task, and a rejected node stays
+//! [`Candidates`] yields
+//! the nodes in this order for one group of interchangeable tasks. While the group is placed, a
+//! node's sort key changes only when it gets a task, and a node that the filters reject stays
 //! rejected. Each node is thus evaluated once, plus once per task it receives.
 
 use std::cmp::Reverse;
@@ -23,18 +24,19 @@ struct SortKey {
     /// Recent failures of the service on the node, or 0 if they are below the threshold.
     failures: usize,
     service_tasks: u32,
+    /// The node's total active tasks and ID.
     rank: Rank,
 }
 
-/// The service-specific inputs of the ranking.
+/// The service-specific inputs of a node's [`SortKey`].
 #[derive(Debug, Clone)]
-pub struct Ranking {
+pub struct ServiceRanking {
     pub service: Arc<str>,
     /// Recent failure counts of this service's version, for the nodes that reach the threshold.
     pub faulty: HashMap<NodeIndex, usize>,
 }
 
-impl Ranking {
+impl ServiceRanking {
     fn key(&self, nodes: &Nodes, index: NodeIndex) -> Option<SortKey> {
         Some(SortKey {
             failures: self.faulty.get(&index).copied().unwrap_or(0),
@@ -44,8 +46,8 @@ impl Ranking {
     }
 }
 
-/// A priority queue of nodes. Keys mostly arrive in order, because a node that gets a task moves
-/// behind its peers, so only the exceptions go into a heap.
+/// A priority queue of nodes. Keys mostly arrive in order, because a node that has just received a
+/// task usually sorts after all others. Only the exceptions go into a heap.
 #[derive(Debug, Default)]
 struct NodeQueue {
     in_order: VecDeque<SortKey>,
@@ -91,7 +93,7 @@ pub enum Candidates {
 }
 
 impl Candidates {
-    pub fn new(ranking: Ranking, spread: &[SpreadLabel], nodes: &Nodes) -> Candidates {
+    pub fn new(ranking: ServiceRanking, spread: &[SpreadLabel], nodes: &Nodes) -> Candidates {
         if spread.is_empty() {
             Candidates::Flat(Flat {
                 ranking,
@@ -121,14 +123,14 @@ impl Candidates {
     }
 }
 
-/// The candidates of a group without spread preferences.
+/// The candidates of a group without spread preferences. Nodes without a task of the service rank
+/// first, and are taken lazily from [`Nodes::ranking`] to avoid sorting all nodes.
 #[derive(Debug)]
 pub struct Flat {
-    ranking: Ranking,
-    /// Cursor over the nodes without the service, which rank first. A node that gets a task leaves
-    /// this set.
+    ranking: ServiceRanking,
+    /// The last node without a task of the service that was yielded.
     cursor: Option<Rank>,
-    /// Nodes that have a task of the service. `None` until the cursor is exhausted.
+    /// Nodes that have a task of the service. `None` until all nodes without one are used up.
     with_service: Option<NodeQueue>,
     /// Nodes with many failures come after all others.
     faulty: NodeQueue,
@@ -186,28 +188,34 @@ impl Flat {
 /// Candidates grouped by their spread labels, one level per label.
 #[derive(Debug)]
 pub struct Tree {
-    ranking: Ranking,
+    ranking: ServiceRanking,
     /// Parents come before their children; the first is the root.
     vertices: Vec<Vertex>,
+    /// The position in `vertices` of each node's leaf.
     leaf_of: HashMap<NodeIndex, usize>,
 }
 
+/// A branch of the tree: the nodes that have the same values for the labels down to its level.
 #[derive(Debug, Default)]
 struct Vertex {
     parent: Option<usize>,
     label_value: String,
     /// Active tasks of the service on all nodes below, whether or not they can take another.
     service_tasks: u64,
-    /// Children that may accept a task, as (tasks of the service, label value, vertex).
-    open: BTreeSet<(u64, String, usize)>,
+    /// The children that may still accept a task, best first.
+    open_children: BTreeSet<ChildKey>,
     /// The nodes of a leaf.
     queue: NodeQueue,
 }
 
+/// The sort key of a vertex among its siblings: its `service_tasks`, `label_value` and position in
+/// [`Tree::vertices`].
+type ChildKey = (u64, String, usize);
+
 const ROOT: usize = 0;
 
 impl Tree {
-    fn new(ranking: Ranking, spread: &[SpreadLabel], nodes: &Nodes) -> Tree {
+    fn new(ranking: ServiceRanking, spread: &[SpreadLabel], nodes: &Nodes) -> Tree {
         let mut tree = Tree {
             ranking,
             vertices: vec![Vertex::default()],
@@ -259,7 +267,7 @@ impl Tree {
     fn next(&mut self) -> Option<NodeIndex> {
         loop {
             let mut vertex = ROOT;
-            while let Some((_, _, child)) = self.vertices[vertex].open.first() {
+            while let Some((_, _, child)) = self.vertices[vertex].open_children.first() {
                 vertex = *child;
             }
             if let Some(key) = self.vertices[vertex].queue.pop() {
@@ -281,6 +289,7 @@ impl Tree {
         }
         let mut vertex = Some(leaf);
         while let Some(at) = vertex {
+            // The count is part of the vertex's key, so the vertex must be reinserted.
             self.close(at);
             self.vertices[at].service_tasks += 1;
             self.open(at);
@@ -288,21 +297,22 @@ impl Tree {
         }
     }
 
-    /// Makes a branch selectable. One with no open children is closed lazily by the next descent.
+    /// Adds a vertex to its parent's `open_children`. If no node is left below the vertex, `next`
+    /// closes it again when it descends there.
     fn open(&mut self, vertex: usize) {
         if let Some((parent, entry)) = self.entry(vertex) {
-            self.vertices[parent].open.insert(entry);
+            self.vertices[parent].open_children.insert(entry);
         }
     }
 
     fn close(&mut self, vertex: usize) {
         if let Some((parent, entry)) = self.entry(vertex) {
-            self.vertices[parent].open.remove(&entry);
+            self.vertices[parent].open_children.remove(&entry);
         }
     }
 
-    /// Returns the parent of a branch and the branch's entry in the parent's `open` set.
-    fn entry(&self, vertex: usize) -> Option<(usize, (u64, String, usize))> {
+    /// Returns a vertex's parent and its key among its siblings, or `None` for the root.
+    fn entry(&self, vertex: usize) -> Option<(usize, ChildKey)> {
         let branch = &self.vertices[vertex];
         let entry = (branch.service_tasks, branch.label_value.clone(), vertex);
         Some((branch.parent?, entry))

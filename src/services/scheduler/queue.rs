@@ -1,7 +1,9 @@
 //! The queue of pending tasks, grouped by service version and requirements.
 //!
 //! Groups are scheduled in the order of their oldest task. A group that fits on no node is
-//! *blocked* and caches the filter that rejected each node, so a node change costs one evaluation.
+//! *blocked* and caches the filter that rejected each node, so that after a node changes, the
+//! filters need to run on only that node. The tasks of a blocked group get an *explanation* in
+//! their status, such as "no suitable node (insufficient resources on 3 nodes)".
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,21 +23,23 @@ pub type ArrivalNumber = u64;
 /// Service ID and index of the spec version.
 pub type GroupKey = (Arc<str>, Option<u64>);
 
-/// Minimum interval between rewrites of a group's explanation ("no suitable node ..."). It grows
-/// with each task, so that node churn does not rewrite a large group repeatedly.
+/// Minimum interval between rewrites of a group's explanation. It grows with the number of tasks,
+/// so that node churn does not rewrite a large group repeatedly.
 const REWRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 
 /// Memory limit for the cached rejections of all groups. Groups over the limit are reevaluated on
 /// all nodes in every pass.
-const REASONS_BYTES_MAX: usize = 32 << 20;
+const CACHE_BYTES_MAX: usize = 32 << 20;
 
 /// Interchangeable tasks.
 #[derive(Debug)]
 pub struct Group {
     pub key: GroupKey,
     pub requirements: Arc<Requirements>,
+    /// The task IDs, oldest first.
     pub tasks: BTreeMap<ArrivalNumber, Arc<str>>,
+    /// `Some` if the group fitted on no node when it was last scheduled.
     pub blocked: Option<Blocked>,
     explanation: WrittenExplanation,
 }
@@ -54,47 +58,49 @@ struct WrittenExplanation {
 /// The reasons why a group fits on no node.
 #[derive(Debug)]
 pub struct Blocked {
-    /// The rejecting filter per node index, or `None` if over the memory limit.
-    reasons: Option<Vec<Option<Filter>>>,
+    /// The cache: the filter that rejected each node, by node index. `None` if the cache was
+    /// dropped to stay within [`CACHE_BYTES_MAX`].
+    rejections: Option<Vec<Option<Filter>>>,
     filter_counts: FilterCounts,
 }
 
 impl Blocked {
-    /// Counts `reasons`, which has one entry per node index.
-    pub fn new(reasons: Vec<Option<Filter>>) -> Blocked {
+    /// Counts `rejections`, which has one entry per node index.
+    pub fn new(rejections: Vec<Option<Filter>>) -> Blocked {
         let mut filter_counts = FilterCounts::default();
-        for filter in reasons.iter().flatten() {
+        for filter in rejections.iter().flatten() {
             filter_counts.add(*filter);
         }
         Blocked {
-            reasons: Some(reasons),
+            rejections: Some(rejections),
             filter_counts,
         }
     }
 
     fn bytes(&self) -> usize {
-        self.reasons.as_ref().map_or(0, Vec::len)
+        self.rejections.as_ref().map_or(0, Vec::len)
     }
 
-    /// Reevaluates the changed nodes. Returns false if one now fits or the cache was dropped.
-    pub(crate) fn still_blocked(
+    /// Runs the filters on the changed nodes and updates the cache. Returns true if the group is
+    /// still blocked, and false if it fits on one of them or has no cache.
+    pub(crate) fn recheck(
         &mut self,
         nodes: &Nodes,
         changed_nodes: &BTreeSet<NodeIndex>,
-        key: &GroupKey,
+        service: &str,
         requirements: &Requirements,
     ) -> bool {
-        let Some(reasons) = &mut self.reasons else {
+        let Some(rejections) = &mut self.rejections else {
             return false;
         };
-        reasons.resize(nodes.index_count(), None);
+        rejections.resize(nodes.index_count(), None);
         for index in changed_nodes {
-            let reason = match requirements.run_filters(nodes, *index, &key.0) {
+            let reason = match requirements.run_filters(nodes, *index, service) {
                 Some((_, None)) => return false, // No filter rejects the node.
                 Some((_, rejected)) => rejected,
                 None => None, // The node was removed.
             };
-            let before = std::mem::replace(&mut reasons[index.position()], reason);
+            let before = std::mem::replace(&mut rejections[index.position()], reason);
             if let Some(before) = before {
                 self.filter_counts.remove(before);
             }
@@ -106,24 +112,26 @@ impl Blocked {
     }
 }
 
-/// The explanations to write now, as (task ID, text), and when more are due.
+/// The explanations to write for a group.
 #[derive(Debug, Default)]
 pub struct Explanations {
+    /// The task ID and text of each explanation to write now.
     pub tasks: Vec<(Arc<str>, String)>,
+    /// The time at which more are due, if any were held back.
     pub next_pass_at: Option<Instant>,
 }
 
 impl Group {
-    /// Returns up to `limit` explanations to write. New tasks get theirs immediately, whereas
-    /// rewrites are rate-limited.
-    pub fn explain(&mut self, now: Instant, limit: usize) -> Explanations {
+    /// Returns up to `limit` explanations and marks them as written. New tasks get theirs
+    /// immediately, whereas rewrites are rate-limited.
+    pub fn take_explanations(&mut self, now: Instant, limit: usize) -> Explanations {
         let mut explanations = Explanations::default();
         let Some(blocked) = &self.blocked else {
             return explanations;
         };
         let text = match blocked.filter_counts.to_string() {
-            none if none.is_empty() => "no suitable node".to_owned(),
-            reasons => format!("no suitable node ({reasons})"),
+            counts if counts.is_empty() => "no suitable node".to_owned(),
+            counts => format!("no suitable node ({counts})"),
         };
         if text != self.explanation.text {
             match self.explanation.next_rewrite {
@@ -148,8 +156,8 @@ impl Group {
             }
         }
         if !explanations.tasks.is_empty() && text != self.explanation.text {
-            // The tasks now have different explanations, so force a rewrite even if the reason
-            // reverts.
+            // New tasks got the new text while older ones still have the previous text. Clear it so
+            // that all are rewritten later, even if the reason changes back by then.
             self.explanation.text.clear();
         }
         if !self.explanation.unwritten.is_empty() {
@@ -166,7 +174,7 @@ pub struct Queue {
     by_key: HashMap<GroupKey, Vec<GroupId>>,
     next_group: u64,
     next_arrival: ArrivalNumber,
-    reasons_bytes: usize,
+    cache_bytes: usize,
 }
 
 impl Queue {
@@ -218,10 +226,10 @@ impl Queue {
         order.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Removes a group for processing; see [`Queue::put_back`].
+    /// Removes a group so that it can be scheduled. [`Queue::put_back`] returns what is left of it.
     pub fn take(&mut self, id: GroupId) -> Option<Group> {
         let group = self.groups.remove(&id)?;
-        self.reasons_bytes -= group.blocked.as_ref().map_or(0, Blocked::bytes);
+        self.cache_bytes -= group.blocked.as_ref().map_or(0, Blocked::bytes);
         if let Some(same_key) = self.by_key.get_mut(&group.key) {
             same_key.retain(|other| *other != id);
             if same_key.is_empty() {
@@ -237,10 +245,10 @@ impl Queue {
             return;
         }
         if let Some(blocked) = &mut group.blocked {
-            if self.reasons_bytes + blocked.bytes() > REASONS_BYTES_MAX {
-                blocked.reasons = None;
+            if self.cache_bytes + blocked.bytes() > CACHE_BYTES_MAX {
+                blocked.rejections = None;
             }
-            self.reasons_bytes += blocked.bytes();
+            self.cache_bytes += blocked.bytes();
         }
         self.by_key.entry(group.key.clone()).or_default().push(id);
         self.groups.insert(id, group);

@@ -1,6 +1,6 @@
 //! Planning of task moves that improve the spread.
 //!
-//! On a copy of the scheduler's state, a task is removed from the service's most loaded node and
+//! On a copy of the scheduler's model, a task is removed from the service's most loaded node and
 //! placed again by the normal rules. The move is kept only if the new node has a strictly lower
 //! `SpreadScore`, which guarantees termination.
 
@@ -21,11 +21,11 @@ use crate::api::types::Task;
 pub struct MovableTasks {
     /// A representative task.
     pub example: Task,
-    /// Task IDs by node.
-    pub tasks: BTreeMap<String, Vec<Arc<str>>>,
+    /// Task IDs by node ID.
+    pub tasks_by_node: BTreeMap<String, Vec<Arc<str>>>,
 }
 
-/// A planned move of a task.
+/// A planned move of a task. `from` and `to` are node IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Move {
     pub task_id: Arc<str>,
@@ -39,16 +39,16 @@ pub struct Move {
 type SpreadScore = (Vec<u64>, u32, u32);
 
 impl SchedulerView {
-    /// Plans up to `moves_max` moves, service by service. Returns `None` if no state is loaded.
+    /// Plans up to `moves_max` moves, service by service. Returns `None` if no model is loaded.
     pub fn rebalance(&self, services: Vec<MovableTasks>, moves_max: usize) -> Option<Vec<Move>> {
         let mut state = self.copy(|_| true)?;
         let now = Instant::now();
         let mut moves = Vec::new();
         for mut service in services {
             while moves.len() < moves_max
-                && let Some(found) = state.next_move(&mut service, now)
+                && let Some(next) = state.next_move(&mut service, now)
             {
-                moves.push(found);
+                moves.push(next);
             }
         }
         Some(moves)
@@ -56,24 +56,27 @@ impl SchedulerView {
 }
 
 impl State {
+    /// Makes the next move on this copy of the model, or returns `None` if none improves the
+    /// spread.
     fn next_move(&mut self, service: &mut MovableTasks, now: Instant) -> Option<Move> {
         let example = &service.example;
         let service_id: Arc<str> = example.service_id.as_str().into();
         let requirements = Arc::new(Requirements::of(example));
         let from = Load::of(&self.nodes, &service_id, &requirements.spread).most_loaded(service)?;
         let from_id = Arc::clone(&self.nodes.info(from)?.id);
-        let task_id = service.tasks.get_mut(&*from_id)?.pop()?;
+        let task_id = service.tasks_by_node.get_mut(&*from_id)?.pop()?;
         let usage = TaskUsage::of(Arc::clone(&service_id), example);
         self.nodes.remove_task(from, &task_id, &usage);
 
         let version = example.spec_version.map_or(0, |version| version.index);
         let ranking = self.ranking(&service_id, version, now);
         let mut candidates = Candidates::new(ranking, &requirements.spread, &self.nodes);
-        let mut reasons = vec![None; self.nodes.index_count()];
-        let found = self.best_node(&mut candidates, &service_id, &requirements, &mut reasons);
+        let mut rejections = vec![None; self.nodes.index_count()];
+        let best = self.best_node(&mut candidates, &service_id, &requirements, &mut rejections);
         let load = Load::of(&self.nodes, &service_id, &requirements.spread);
-        let better = found.filter(|(to, _)| load.score(*to) < load.score(from));
+        let better = best.filter(|(to, _)| load.score(*to) < load.score(from));
         let Some((to, placement)) = better else {
+            // No node is better, so put the task back.
             let generic = self.nodes.select_generic(from, &requirements.generic);
             let generic = generic.unwrap_or_default();
             self.nodes.add_task(from, &task_id, &usage, &generic);
@@ -125,8 +128,10 @@ impl<'a> Load<'a> {
 
     /// Returns the highest-scoring node that has a movable task.
     fn most_loaded(&self, movable: &MovableTasks) -> Option<NodeIndex> {
-        let with_tasks = movable.tasks.iter().filter(|(_, tasks)| !tasks.is_empty());
-        with_tasks
+        movable
+            .tasks_by_node
+            .iter()
+            .filter(|(_, tasks)| !tasks.is_empty())
             .filter_map(|(node_id, _)| self.nodes.find(node_id))
             .filter(|index| self.nodes.node_and_info(*index).is_some())
             .max_by_key(|index| (self.score(*index), *index))

@@ -1,9 +1,11 @@
-//! The scheduler's in-memory state of tasks and nodes.
+//! The scheduler's in-memory model of tasks and nodes.
 //!
-//! Every task from `PENDING` to `RUNNING` is queued, awaiting confirmation on its preassigned node,
-//! withdrawn (told to stop while still pending), or holding resources. A decision counts against
-//! its node immediately and is tentative until the store event of its commit arrives. Until then,
-//! older events for that task are ignored.
+//! Every task with an observed state from `PENDING` to `RUNNING` is in one [`Stage`]. A task is
+//! *preassigned* if it was created with its node set, as for a global service. It is *withdrawn* if
+//! it was told to stop while still pending.
+//!
+//! A placement counts against its node as soon as it is decided, and is *tentative* until the store
+//! event of its commit arrives. Until then, older events for that task are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::debounce::Debounce;
-use super::failures::Failures;
+use super::failures::RecentFailures;
 use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
@@ -22,13 +24,14 @@ use crate::storage::{Action, AnyObject, Change};
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
 const RECOUNT_MAX: usize = 1000;
 
+/// The scheduler's model of the cluster.
 #[derive(Debug, Default)]
 pub struct State {
     /// Whether the initial load has completed.
     pub loaded: bool,
     pub nodes: Nodes,
     pub queue: Queue,
-    pub failures: Failures,
+    pub failures: RecentFailures,
     pub debounce: Debounce,
     tasks: HashMap<Arc<str>, TrackedTask>,
     /// The current spec version by service ID. Every service has an entry.
@@ -41,18 +44,19 @@ pub struct State {
 #[derive(Debug)]
 struct TrackedTask {
     stage: Stage,
-    /// Whether the task was created with its node already set, as for a global service.
     preassigned: bool,
 }
 
 #[derive(Debug)]
 enum Stage {
+    /// Waiting in the queue for a node.
     Queued(GroupId, ArrivalNumber),
     /// Waiting for the scheduler to confirm that its preassigned node passes the filters.
     Unconfirmed,
-    /// Pending but no longer desired. Holds the service ID.
+    /// Told to stop while still pending. Holds the service ID.
     Withdrawn(Arc<str>),
-    Holding {
+    /// Holding resources on the node `index`.
+    Placed {
         index: NodeIndex,
         usage: TaskUsage,
         /// Placed by a decision whose event has not arrived yet.
@@ -65,8 +69,8 @@ enum Stage {
 pub struct Unconfirmed {
     tasks: HashMap<Arc<str>, Preassigned>,
     by_node: HashMap<String, BTreeSet<Arc<str>>>,
-    /// Tasks to evaluate in the next pass.
-    pub due: BTreeSet<Arc<str>>,
+    /// IDs of the tasks to check against their node in the next pass.
+    pub to_check: BTreeSet<Arc<str>>,
 }
 
 /// A task that awaits confirmation.
@@ -75,7 +79,7 @@ pub struct Preassigned {
     pub node_id: String,
     pub service: Arc<str>,
     pub requirements: Arc<Requirements>,
-    /// The rejection last written to its status.
+    /// The rejecting filter that was last written to the task's status, to avoid writing it again.
     pub reported_rejection: Option<Filter>,
 }
 
@@ -89,14 +93,14 @@ impl Unconfirmed {
         let Some(on_node) = self.by_node.get(node_id) else {
             return false;
         };
-        self.due.extend(on_node.iter().cloned());
+        self.to_check.extend(on_node.iter().cloned());
         true
     }
 
     fn insert(&mut self, task_id: &Arc<str>, task: Preassigned) {
         let on_node = self.by_node.entry(task.node_id.clone()).or_default();
         on_node.insert(Arc::clone(task_id));
-        self.due.insert(Arc::clone(task_id));
+        self.to_check.insert(Arc::clone(task_id));
         self.tasks.insert(Arc::clone(task_id), task);
     }
 
@@ -104,7 +108,7 @@ impl Unconfirmed {
         let Some(task) = self.tasks.remove(task_id) else {
             return;
         };
-        self.due.remove(task_id);
+        self.to_check.remove(task_id);
         if let Some(on_node) = self.by_node.get_mut(&task.node_id) {
             on_node.remove(task_id);
             if on_node.is_empty() {
@@ -116,7 +120,7 @@ impl Unconfirmed {
 
 impl State {
     /// Creates a state that tracks no individual tasks.
-    pub(super) fn new(nodes: Nodes, failures: Failures) -> State {
+    pub(super) fn new(nodes: Nodes, failures: RecentFailures) -> State {
         State {
             nodes,
             failures,
@@ -209,11 +213,11 @@ impl State {
                     }
                 }
             }
-            Stage::Holding { index, usage, .. } => {
+            Stage::Placed { index, usage, .. } => {
                 let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
                 self.nodes.remove_task(index, task_id, &usage);
-                let waiting = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
-                return waiting || !self.queue.is_empty();
+                let has_unconfirmed = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
+                return has_unconfirmed || !self.queue.is_empty();
             }
         }
         false
@@ -226,7 +230,7 @@ impl State {
         }
         let mut on_nodes: BTreeMap<NodeIndex, Vec<&TaskUsage>> = BTreeMap::new();
         for tracked in self.tasks.values() {
-            if let Stage::Holding { index, usage, .. } = &tracked.stage {
+            if let Stage::Placed { index, usage, .. } = &tracked.stage {
                 on_nodes.entry(*index).or_default().push(usage);
             }
         }
@@ -236,6 +240,7 @@ impl State {
         })
     }
 
+    /// Charges a task's usage and its `generic` resources to the node that a pass has chosen.
     pub(crate) fn place_tentatively(
         &mut self,
         task_id: &Arc<str>,
@@ -244,7 +249,7 @@ impl State {
         generic: &[GenericResource],
     ) {
         self.nodes.add_task(index, task_id, &usage, generic);
-        let stage = Stage::Holding {
+        let stage = Stage::Placed {
             index,
             usage,
             tentative: true,
@@ -268,7 +273,7 @@ impl State {
 
     fn is_tentative(&self, task_id: &str) -> bool {
         let stage = self.tasks.get(task_id).map(|tracked| &tracked.stage);
-        matches!(stage, Some(Stage::Holding { tentative, .. }) if *tentative)
+        matches!(stage, Some(Stage::Placed { tentative, .. }) if *tentative)
     }
 
     fn enqueue(&mut self, id: &Arc<str>, task: &Task) -> bool {
@@ -279,7 +284,7 @@ impl State {
         let key = group_key(task);
         let (group, arrival) = self.queue.push(id, &key, Requirements::of(task));
         let stage = Stage::Queued(group, arrival);
-        self.insert(id, stage, false);
+        self.insert(id, stage, /* preassigned */ false);
         true
     }
 
@@ -288,17 +293,18 @@ impl State {
             return false;
         }
         self.forget(id);
-        let waiting = Preassigned {
+        let preassigned = Preassigned {
             node_id: task.node_id.clone(),
             service: task.service_id.as_str().into(),
             requirements: Arc::new(Requirements::of(task)),
             reported_rejection: None,
         };
-        self.unconfirmed.insert(id, waiting);
-        self.insert(id, Stage::Unconfirmed, true);
+        self.unconfirmed.insert(id, preassigned);
+        self.insert(id, Stage::Unconfirmed, /* preassigned */ true);
         true
     }
 
+    /// Tracks a withdrawn task. A pass shuts it down if it has no node and an old spec version.
     fn withdraw(&mut self, id: &Arc<str>, task: &Task) -> bool {
         self.forget(id);
         let (service, version) = group_key(task);
@@ -312,25 +318,28 @@ impl State {
         self.is_outdated(&service, version)
     }
 
-    /// Returns whether the service has a newer spec version.
+    /// Returns whether the service has a spec version newer than `version`.
     pub(crate) fn is_outdated(&self, service: &str, version: u64) -> bool {
         let current = self.spec_versions.get(service).copied().flatten();
         current.is_some_and(|current| current > version)
     }
 
+    /// Tracks a task that the store shows on a node, which confirms a tentative placement there.
     fn track_assigned(&mut self, id: &Arc<str>, task: &Task) -> bool {
-        let on_node = self.nodes.find_or_allocate(&task.node_id);
-        if let Some(Stage::Holding {
-            index,
-            usage,
-            tentative,
-        }) = self.tasks.get_mut(id).map(|tracked| &mut tracked.stage)
-            && *index == on_node
+        let node_index = self.nodes.find_or_allocate(&task.node_id);
+        if let Some(tracked) = self.tasks.get_mut(id)
+            && let Stage::Placed {
+                index,
+                usage,
+                tentative,
+            } = &mut tracked.stage
+            && *index == node_index
         {
             *tentative = false;
             let deactivated = self
                 .nodes
-                .set_desired_state(on_node, usage, task.desired_state);
+                .set_desired_state(node_index, usage, task.desired_state);
+            // An inactive task no longer counts towards its service's limit of replicas per node.
             return deactivated && !self.queue.is_empty();
         }
         let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
@@ -340,7 +349,7 @@ impl State {
         let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
         self.nodes
             .add_task(index, id, &usage, &task.assigned_generic_resources);
-        let stage = Stage::Holding {
+        let stage = Stage::Placed {
             index,
             usage,
             tentative: false,
@@ -349,10 +358,11 @@ impl State {
         false
     }
 
+    /// Counts a failure against the task's node, unless the task was preassigned to it.
     fn record_failure(&mut self, task: &Task, now: Instant) {
         if let Some(tracked) = self.tasks.get(task.id.as_str())
             && !tracked.preassigned
-            && let Stage::Holding { index, usage, .. } = &tracked.stage
+            && let Stage::Placed { index, usage, .. } = &tracked.stage
             && let Some(info) = self.nodes.info(*index)
         {
             let version = task.spec_version.map_or(0, |version| version.index);

@@ -1,8 +1,9 @@
 //! Read-only queries on the scheduler's model of the cluster, for explanations and dry runs.
 //!
-//! [`SchedulerView::survey`] runs the filters on every node and groups the rejections.
-//! [`SchedulerView::copy_for_dry_run`] copies the model to run a real pass on it. Both hold the
-//! scheduler's lock for only one traversal of the nodes.
+//! [`SchedulerView::survey`] checks which nodes could take a task: it runs the filters on every
+//! node and groups the rejections by reason. [`SchedulerView::copy_for_dry_run`] copies the model
+//! so that tasks can be placed on the copy by the real scheduling code. Both hold the scheduler's
+//! lock for only one traversal of the nodes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,18 +38,20 @@ pub struct Survey {
 pub struct RejectionGroup {
     pub filter: Filter,
     pub reason: Reason,
+    /// Number of nodes rejected for this reason.
     pub nodes: u32,
     /// The nodes with the smallest shortage, then the lowest IDs.
-    pub examples: Vec<Example>,
+    pub examples: Vec<ExampleNode>,
 }
 
+/// A rejected node. `shortages` is empty unless it was rejected for its resources.
 #[derive(Debug)]
-pub struct Example {
+pub struct ExampleNode {
     pub node: Arc<Node>,
     pub shortages: Vec<Shortage>,
 }
 
-impl Example {
+impl ExampleNode {
     /// Returns the sort key: the missing amount of each resource, then the node ID.
     fn sort_key(&self) -> (Vec<i128>, &str) {
         let shortages = self.shortages.iter();
@@ -137,8 +140,8 @@ fn survey(
     let mut survey = Survey::default();
     let mut groups: BTreeMap<Reason, RejectionGroup> = BTreeMap::new();
     for index in nodes.ranking() {
-        let known = nodes.node_and_info(index);
-        let Some((node, info)) = known.filter(|(node, _)| !skip(&node.id)) else {
+        let known_node = nodes.node_and_info(index);
+        let Some((node, info)) = known_node.filter(|(node, _)| !skip(&node.id)) else {
             continue;
         };
         survey.nodes += 1;
@@ -154,7 +157,7 @@ fn survey(
             examples: Vec::new(),
         });
         group.nodes += 1;
-        group.add_example(Example {
+        group.add_example(ExampleNode {
             node: Arc::clone(node),
             shortages,
         });
@@ -167,8 +170,8 @@ fn survey(
 
 impl RejectionGroup {
     /// Adds an example, keeping only those with the smallest shortages.
-    fn add_example(&mut self, example: Example) {
-        let sorts_before = |other: &Example| other.sort_key() <= example.sort_key();
+    fn add_example(&mut self, example: ExampleNode) {
+        let sorts_before = |other: &ExampleNode| other.sort_key() <= example.sort_key();
         let at = self.examples.partition_point(sorts_before);
         if at < EXAMPLES_MAX {
             self.examples.insert(at, example);

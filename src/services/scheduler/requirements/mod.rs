@@ -1,7 +1,8 @@
 //! Task requirements and the node filters that check them.
 //!
 //! Filters are pure and run in a fixed order. A rejection is attributed to the first one that
-//! fails, so the order is visible in task statuses.
+//! fails, so the order determines which reason a pending task's status gives. A *static* filter
+//! depends only on the node object, not on the tasks that the node runs.
 
 pub mod rejection;
 #[cfg(test)]
@@ -29,7 +30,7 @@ use crate::services::orchestrator::task::reservations;
 /// costs memory per node.
 const SPREAD_LEVELS_MAX: usize = 16;
 
-/// The node filters, in evaluation order.
+/// The node filters, in evaluation order. A filter converts to its name in API responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
@@ -47,13 +48,8 @@ pub enum Filter {
 }
 
 impl Filter {
-    /// Returns the filter's name in machine-readable output.
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
-
     /// Describes `count` rejections. Clients depend on these texts.
-    fn describe(self, count: u32) -> String {
+    pub(super) fn describe(self, count: u32) -> String {
         let nodes = if count == 1 { "node" } else { "nodes" };
         let reason = match self {
             Filter::Ready => return format!("{count} {nodes} not available for new tasks"),
@@ -81,14 +77,6 @@ impl FilterCounts {
 
     pub fn remove(&mut self, filter: Filter) {
         self.0[filter as usize] = self.0[filter as usize].saturating_sub(1);
-    }
-}
-
-impl From<Filter> for FilterCounts {
-    fn from(filter: Filter) -> FilterCounts {
-        let mut filter_counts = FilterCounts::default();
-        filter_counts.add(filter);
-        filter_counts
     }
 }
 
@@ -122,9 +110,9 @@ pub struct Requirements {
     is_process: bool,
     plugins: Vec<Plugin>,
     constraints: Vec<Constraint>,
-    /// Normalized platforms.
+    /// The acceptable platforms, with architecture aliases resolved. Empty means any.
     platforms: Vec<Platform>,
-    /// 0 means unlimited.
+    /// The limit on the service's tasks per node, or 0 for none.
     max_replicas: u64,
 }
 
@@ -167,7 +155,8 @@ impl Requirements {
         }
     }
 
-    /// Returns a node's usage and the first filter that rejects it, or `None` for an unknown node.
+    /// Returns a node's usage and the first filter that rejects the node, if any does. Returns
+    /// `None` if the node was removed or has not been seen yet.
     pub(crate) fn run_filters<'a>(
         &self,
         nodes: &'a Nodes,
@@ -199,11 +188,12 @@ impl Requirements {
         })
     }
 
-    /// Returns the first rejecting filter among those that do not depend on the node's load.
+    /// Returns the first static filter that rejects the node.
     pub(crate) fn static_rejection(&self, node: &Node) -> Option<Filter> {
         first_failing_filter(|filter| self.passes_static(filter, node))
     }
 
+    /// Runs a filter if it is static. The other filters pass.
     fn passes_static(&self, filter: Filter, node: &Node) -> bool {
         match filter {
             Filter::Ready => is_ready_and_active(node),
@@ -325,11 +315,11 @@ fn has_plugin(node: &Node, (kind, name): &Plugin) -> bool {
         return true;
     };
     let plugins = engine.plugins.iter();
-    let mut of_kind = plugins.filter(|plugin| plugin.r#type == *kind).peekable();
-    if *kind == "Log" && of_kind.peek().is_none() {
+    let mut plugins_of_kind = plugins.filter(|plugin| plugin.r#type == *kind).peekable();
+    if *kind == "Log" && plugins_of_kind.peek().is_none() {
         return true;
     }
-    of_kind.any(|plugin| {
+    plugins_of_kind.any(|plugin| {
         plugin.name == *name || plugin.name.strip_suffix(":latest") == Some(name.as_str())
     })
 }

@@ -45,7 +45,9 @@ pub enum Reason {
     Constraint(usize),
     /// The node's operating system and architecture.
     Platform(String, String),
+    /// This port is in use.
     HostPort(HostPort),
+    /// The node already runs this many tasks of the service, which is the limit.
     MaxReplicas(u64),
 }
 

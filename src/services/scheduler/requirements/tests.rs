@@ -124,7 +124,7 @@ fn executor_must_match_the_image() {
 }
 
 #[test]
-fn volume_and_log_plugins() {
+fn plugin_filter_requires_named_volume_and_log_drivers() {
     let volume = |kind: mount::Type, driver: &str| {
         task_with_container(ContainerSpec {
             mounts: vec![Mount {
@@ -180,7 +180,7 @@ fn volume_and_log_plugins() {
 }
 
 #[test]
-fn host_ports_and_replicas_per_node() {
+fn used_host_port_and_replica_limit_reject_a_node() {
     let port = |protocol: i32, mode: PublishMode, published_port: u32| PortConfig {
         protocol,
         published_port,
@@ -276,9 +276,9 @@ fn spread_labels_are_validated_deduplicated_and_limited() {
         Requirements::of(&task_with_placement(placement)).spread,
         expected
     );
-    let hostile: Vec<String> = (0..10_000).map(|n| format!("node.labels.{n}")).collect();
+    let excessive: Vec<String> = (0..10_000).map(|n| format!("node.labels.{n}")).collect();
     let placement = Placement {
-        preferences: hostile.iter().map(|text| preference(text)).collect(),
+        preferences: excessive.iter().map(|text| preference(text)).collect(),
         ..Placement::default()
     };
     assert_eq!(
@@ -316,7 +316,8 @@ fn explanation_lists_the_most_frequent_filter_first() {
         text(&[Executor, Executor]),
         "needs another executor on 2 nodes"
     );
-    let mut filter_counts = FilterCounts::from(Ready);
+    let mut filter_counts = FilterCounts::default();
+    filter_counts.add(Ready);
     filter_counts.remove(Ready);
     filter_counts.remove(Ready);
     assert_eq!(filter_counts, FilterCounts::default());

@@ -103,7 +103,7 @@ async fn decision_for_drained_node_is_rejected() {
     assert_eq!(observed_state(&stored(&store, "t")), PENDING);
     assert!(
         state.debounce.due().is_some(),
-        "it is tried again without another event"
+        "the task must be retried without waiting for another event"
     );
 
     // Once the scheduler sees the drain, it writes the reason to the task's status. It places the
@@ -122,6 +122,7 @@ async fn decision_for_drained_node_is_rejected() {
 
 #[tokio::test]
 async fn rejected_decisions_release_resources() {
+    // The scheduler does not know yet that `t` was told to stop and `u` was deleted.
     let (store, mut state) = one_node_and_task().await;
     upsert(&store, task("u", "web", 1, &[])).await;
     state.observe_task(&task("u", "web", 1, &[]), Instant::now());
@@ -149,13 +150,13 @@ async fn same_pending_reason_is_written_once() {
     let store = TestStore::new();
     upsert(&store, objects::service("web")).await;
     upsert(&store, task("t", "web", 1, &[])).await;
-    let mut first = state(Vec::new(), vec![task("t", "web", 1, &[])]);
-    schedule_and_commit(&store, &mut first).await;
+    let mut old_leader = state(Vec::new(), vec![task("t", "web", 1, &[])]);
+    schedule_and_commit(&store, &mut old_leader).await;
     let explained = stored(&store, "t");
     assert_eq!(explained.status.as_ref().unwrap().err, "no suitable node");
     // A new leader derives the same reason and does not rewrite it.
-    let mut second = state(Vec::new(), vec![Task::clone(&explained)]);
-    schedule_and_commit(&store, &mut second).await;
+    let mut new_leader = state(Vec::new(), vec![Task::clone(&explained)]);
+    schedule_and_commit(&store, &mut new_leader).await;
     assert_eq!(stored(&store, "t").version(), explained.version());
     assert!(
         store

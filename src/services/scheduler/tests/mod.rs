@@ -76,6 +76,7 @@ fn task(id: &str, service_id: &str, cpus: i64, spread: &[&str]) -> Task {
     }
 }
 
+/// Returns the task as running on a node.
 fn running(mut task: Task, node_id: &str) -> Task {
     task.node_id = node_id.to_owned();
     task.status.get_or_insert_default().state = RUNNING;

@@ -1,4 +1,6 @@
-//! The decisions of a pass in specific scenarios.
+//! The decisions of a scheduling pass in specific scenarios.
+//!
+//! The numbers given to `node` and `task` are the CPUs that the node has and the task reserves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +16,19 @@ use crate::services::scheduler::commit::DecisionKind;
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 
+/// Runs a pass and returns the (task ID, node ID) of each placement.
+fn placements(state: &mut State, now: Instant) -> Vec<(String, String)> {
+    let (decisions, _) = state.pass(now);
+    summarize(&decisions).0
+}
+
 /// Runs a pass and returns, by task ID, the newly written reasons for staying pending.
 fn reasons(state: &mut State, now: Instant) -> BTreeMap<String, String> {
     summarize(&state.pass(now).0).1
 }
 
 #[test]
-fn two_services_share_five_nodes() {
+fn tasks_go_to_nodes_with_fewest_of_the_service_then_fewest_overall() {
     for version in [Some(Version { index: 1 }), None] {
         share_five_nodes(version);
     }
@@ -30,6 +38,7 @@ fn share_five_nodes(spec_version: Option<Version>) {
     let now = Instant::now();
     let ids = ["n1", "n2", "n3", "n4", "n5"];
     let mut state = state(ids.map(|id| node(id, 100, &[])).to_vec(), Vec::new());
+    // Places `count` new tasks of a service. `batch` only makes their IDs unique.
     let place = |state: &mut State, service: &str, count: usize, batch: &str| {
         for number in 0..count {
             let id = format!("{service}-{batch}-{number:02}");
@@ -39,7 +48,7 @@ fn share_five_nodes(spec_version: Option<Version>) {
             };
             state.observe_task(&pending, now);
         }
-        summarize(&state.pass(now).0).0
+        placements(state, now)
     };
     let counts = |placed: &[(String, String)]| -> Vec<(String, usize)> {
         count_per_node(placed).into_iter().collect()
@@ -78,11 +87,11 @@ fn unassigned_task_is_placed_again() {
     let pending = || task("t", "web", 1, &[]);
     let mut state = state(vec![node("n1", 1, &[])], vec![pending()]);
     let on_node = [("t".to_owned(), "n1".to_owned())];
-    assert_eq!(summarize(&state.pass(now).0).0, on_node);
+    assert_eq!(placements(&mut state, now), on_node);
     state.observe_task(&running(pending(), "n1"), now);
     assert!(state.observe_task(&pending(), now));
     // The node has room for only one task, so the first reservation must have been released.
-    assert_eq!(summarize(&state.pass(now).0).0, on_node);
+    assert_eq!(placements(&mut state, now), on_node);
 }
 
 #[test]
@@ -214,7 +223,8 @@ fn withdrawn_task_of_old_version_is_shut_down() {
     assert!(matches!(decisions[0].kind, DecisionKind::ShutDown));
 }
 
-/// Places and fails `count` tasks in a row, and returns one digit per task: "21" is n2, then n1.
+/// Places and fails `count` tasks in a row; `version` gives the spec version of the n-th task.
+/// Returns the chosen nodes as one digit per task: "21" is n2, then n1.
 fn place_and_fail(
     state: &mut State,
     now: Instant,
@@ -228,7 +238,7 @@ fn place_and_fail(
             index: version(number),
         });
         state.observe_task(&pending, now);
-        let placed = summarize(&state.pass(now).0).0;
+        let placed = placements(state, now);
         let node_id = placed[0].1.clone();
         fail(state, running(pending, &node_id), now);
         sequence += node_id.trim_start_matches('n');
@@ -276,6 +286,7 @@ fn preassigned_failures_do_not_count() {
         state.pass(now);
         fail(&mut state, running(preassigned, "n2"), now);
     }
+    // Despite nine failures, the empty n2 is still preferred.
     assert_eq!(place_and_fail(&mut state, now, 1, |_| 1), "2");
 }
 
@@ -291,13 +302,14 @@ fn evaluations_are_linear_in_nodes_and_tasks() {
         task.spec_version = None;
         state.observe_task(&task, now);
     }
-    assert_eq!(summarize(&state.pass(now).0).0.len(), TASKS);
+    assert_eq!(placements(&mut state, now).len(), TASKS);
     let evaluations = state.nodes.evaluations();
     assert!(evaluations <= (NODES + TASKS) as u64, "{evaluations}");
 }
 
 #[test]
 fn blocked_group_reevaluates_only_changed_nodes() {
+    // Every task reserves 2 CPUs and every node has 1, so the tasks fit nowhere.
     const NODES: usize = 100;
     const UPDATES: usize = 10_000;
     let now = Instant::now();
@@ -347,6 +359,7 @@ fn terminated_task_releases_everything() {
     let empty = state.nodes.counts();
     state.observe_task(&holder, now);
     let while_running = state.nodes.counts();
+    // The node has 5 of its 8 CPUs and 60 of its 100 bytes of memory left.
     assert!(
         while_running[0].contains("cpus=5000000000 memory=60 "),
         "{while_running:?}"

@@ -1,4 +1,6 @@
-//! Placement compared with a brute-force model.
+//! Placement in specific clusters, and in random ones compared with a brute-force model.
+//!
+//! The numbers given to `node` and `task` are the CPUs that the node has and the task reserves.
 
 use std::collections::BTreeMap;
 
@@ -109,11 +111,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn matches_model(model_nodes in model_nodes(), tasks in 0usize..25, levels in 0usize..=2) {
-        let named: Vec<(ModelNode, String)> =
-            model_nodes.into_iter().enumerate().map(|(number, model_node)| (model_node, format!("n{number}"))).collect();
+    fn placement_matches_model(model_nodes in model_nodes(), tasks in 0usize..25, levels in 0usize..=2) {
+        let nodes_with_ids: Vec<(ModelNode, String)> =
+            model_nodes.into_iter().zip((0..).map(|number| format!("n{number}"))).collect();
         let mut all_tasks = Vec::new();
-        for (model_node, id) in &named {
+        for (model_node, id) in &nodes_with_ids {
             for number in 0..model_node.own_tasks {
                 all_tasks.push(running(task(&format!("own-{id}-{number}"), "web", 1, &[]), id));
             }
@@ -124,17 +126,18 @@ proptest! {
         for number in 0..tasks {
             all_tasks.push(task(&format!("new-{number:02}"), "web", 1, &SPREAD_LABELS[..levels]));
         }
-        let nodes = named.iter().map(|(model_node, id)| to_node(model_node, id)).collect();
+        let nodes = nodes_with_ids.iter().map(|(model_node, id)| to_node(model_node, id)).collect();
         let (decisions, _) = state(nodes, all_tasks).pass(tokio::time::Instant::now());
         let (placed, reasons) = summarize(&decisions);
-        let expected = Model { nodes: named }.place(tasks, levels);
+        let expected = Model { nodes: nodes_with_ids }.place(tasks, levels);
         let placed: Vec<String> = placed.into_iter().map(|(_, node_id)| node_id).collect();
         prop_assert_eq!(reasons.len(), tasks - expected.len());
         prop_assert_eq!(placed, expected);
     }
 }
 
-/// Counts placements per node, checking that spec versions make no difference.
+/// Runs a pass and counts the placements per node. Also checks that the result is the same if the
+/// tasks have no spec version.
 fn place_and_count(nodes: Vec<Node>, tasks: Vec<Task>) -> BTreeMap<String, usize> {
     let place = |tasks: Vec<Task>| {
         let (decisions, _) = state(nodes.clone(), tasks).pass(tokio::time::Instant::now());
@@ -156,6 +159,7 @@ fn expected<const N: usize>(counts: [(&str, usize); N]) -> BTreeMap<String, usiz
         .collect()
 }
 
+/// Returns pending tasks of the service `web` that reserve nothing.
 fn pending_tasks(count: usize, spread: &[&str]) -> Vec<Task> {
     (0..count)
         .map(|number| task(&format!("new{number:03}"), "web", 0, spread))

@@ -35,6 +35,7 @@ enum Step {
         port: bool,
         /// Units of a generic resource to reserve.
         generic: u8,
+        /// The number of the node that the task is preassigned to.
         on_node: Option<u8>,
     },
     ReportState {
@@ -56,15 +57,18 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let states = prop::sample::select(vec![RUNNING, COMPLETE, FAILED, SHUTDOWN]);
     let desired_states = prop::sample::select(vec![SHUTDOWN, REMOVE]);
+    // There are up to 4 nodes and 3 services. The number before `=>` is the step's weight.
     prop_oneof![
         2 => (0u8..4, 0u8..8, prop::bool::weighted(0.8))
             .prop_map(|(number, cpus, ready)| Step::PutNode { number, cpus, ready }),
         1 => (0u8..4).prop_map(Step::RemoveNode),
-        6 => (0u8..3, 0u8..3, any::<bool>(), 0u8..2, prop::option::weighted(0.2, 0u8..4)).prop_map(
-            |(service, cpus, port, generic, on_node)| Step::CreateTask { service, cpus, port, generic, on_node }
-        ),
+        6 => (0u8..3, 0u8..3, any::<bool>(), 0u8..2, prop::option::weighted(0.2, 0u8..4))
+            .prop_map(|(service, cpus, port, generic, on_node)| {
+                Step::CreateTask { service, cpus, port, generic, on_node }
+            }),
         4 => (any::<u8>(), states).prop_map(|(task, state)| Step::ReportState { task, state }),
-        2 => (any::<u8>(), desired_states).prop_map(|(task, state)| Step::SetDesired { task, state }),
+        2 => (any::<u8>(), desired_states)
+            .prop_map(|(task, state)| Step::SetDesired { task, state }),
         1 => any::<u8>().prop_map(Step::UnassignTask),
         1 => any::<u8>().prop_map(Step::DeleteTask),
         6 => (1u8..6).prop_map(Step::Deliver),
@@ -77,7 +81,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct FakeStore {
     nodes: BTreeMap<String, Arc<Node>>,
     tasks: BTreeMap<String, Arc<Task>>,
-    created: usize,
+    tasks_created: usize,
     undelivered: VecDeque<Change>,
 }
 
@@ -137,8 +141,8 @@ impl FakeStore {
                 generic,
                 on_node,
             } => {
-                self.created += 1;
-                let id = format!("t{:04}", self.created);
+                self.tasks_created += 1;
+                let id = format!("t{:04}", self.tasks_created);
                 let mut task = task(&id, &format!("s{service}"), i64::from(*cpus), &[]);
                 let resources = task.spec.as_mut().unwrap().resources.as_mut().unwrap();
                 resources.reservations.as_mut().unwrap().generic =
@@ -309,12 +313,14 @@ proptest! {
         prop_assert_eq!(state.queue.is_empty(), fresh.queue.is_empty());
         // A new scheduler must find nothing left to place.
         let decisions = fresh.pass(now).0;
-        let placed = decisions.iter().filter(|decision| !matches!(decision.kind, DecisionKind::KeepPending { .. }));
+        let placed = decisions.iter().filter(|decision| {
+            !matches!(decision.kind, DecisionKind::KeepPending { .. })
+        });
         prop_assert_eq!(placed.count(), 0);
     }
 }
 
-/// Returns nano-CPUs by node ID.
+/// Returns the reserved and the total nano-CPUs of each node, by node ID.
 fn reserved_and_total_cpu(store: &FakeStore) -> BTreeMap<String, (i64, i64)> {
     let cpus = |resources: Option<&crate::api::types::Resources>| {
         resources.map_or(0, |resources| resources.nano_cpus)
@@ -361,8 +367,11 @@ proptest! {
                 let index = state.nodes.find(&id).expect("the scheduler knows the node");
                 let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
                 prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));
-                let grew = before.get(&id).is_some_and(|(before, _)| *before < reserved);
-                prop_assert!(!grew || reserved <= capacity, "{} has {} but reserves {}", id, capacity, reserved);
+                let reservations_grew = before.get(&id).is_some_and(|(before, _)| *before < reserved);
+                prop_assert!(
+                    !reservations_grew || reserved <= capacity,
+                    "{} has {} but reserves {}", id, capacity, reserved
+                );
             }
             store.drop_terminal_tasks();
         }

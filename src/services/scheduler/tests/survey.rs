@@ -1,5 +1,5 @@
-//! Tests that surveys (which nodes suit a task, and why others do not) and trials (dry runs of
-//! placement) agree with the scheduler.
+//! Tests that surveys (which nodes suit a task, and why others do not) and dry runs of placement
+//! agree with the scheduler.
 
 use tokio::time::Instant;
 
@@ -73,7 +73,7 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
 }
 
 #[test]
-fn trial_matches_scheduler_without_side_effects() {
+fn dry_run_matches_scheduler_without_side_effects() {
     let (_scheduler, shared_view) = scheduler_with(cluster());
     let before = shared_view.counts();
     let service = objects::service("web");
@@ -81,18 +81,18 @@ fn trial_matches_scheduler_without_side_effects() {
     let tasks: Vec<_> = (0..30)
         .map(|number| task(&format!("new{number:02}"), "web", 2, &["node.labels.zone"]))
         .collect();
-    let mut trial = shared_view
+    let mut dry_run = shared_view
         .copy_for_dry_run(&service)
         .expect("the scheduler has loaded");
     let now = Instant::now();
-    let trial_placements: Vec<(String, String)> = trial
+    let dry_run_placements: Vec<(String, String)> = dry_run
         .place(&tasks, now)
         .into_iter()
         .map(|(task, node)| (task.to_string(), node.to_string()))
         .collect();
     assert_eq!(shared_view.counts(), before);
-    let after_trial = trial.survey("web", &Requirements::of(&tasks[0]), |_| false);
-    assert_eq!((after_trial.nodes, after_trial.suitable), (8, 0));
+    let after_dry_run = dry_run.survey("web", &Requirements::of(&tasks[0]), |_| false);
+    assert_eq!((after_dry_run.nodes, after_dry_run.suitable), (8, 0));
 
     let mut real = cluster();
     real.observe_service(&service);
@@ -102,5 +102,5 @@ fn trial_matches_scheduler_without_side_effects() {
     let (decisions, _) = real.pass(now);
     let (placed, _) = summarize(&decisions);
     assert!(!placed.is_empty() && placed.len() < tasks.len());
-    assert_eq!(trial_placements, placed);
+    assert_eq!(dry_run_placements, placed);
 }
