@@ -32,8 +32,7 @@ struct Scenario {
 impl Scenario {
     /// Runs the scenario with a leader change at each listed step. Returns the number of steps.
     fn run(&self, leader_changes: &[usize]) -> usize {
-        // The task history limit is 5.
-        let mut world = World::with_nodes(&["n1", "n2", "n3"], 5);
+        let mut world = World::with_nodes(&["n1", "n2", "n3"], /* history_limit */ 5);
         let mut service = service("web");
         service.spec_version = Some(Version::default());
         let spec = service.spec.get_or_insert_default();

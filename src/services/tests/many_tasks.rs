@@ -84,10 +84,11 @@ fn with_mode(id: String, mode: Mode) -> Service {
 
 #[test]
 fn long_pass_leaves_services_to_later_passes() {
-    // Each job takes a log entry per task, and one pass is limited to 200 entries.
+    // Creating each job's first task takes one log entry, and an orchestrator pass stops after 200
+    // entries, so one pass cannot reach all jobs.
     const JOBS: usize = 300;
     let mut fixture = Fixture::new(JobOrchestrator::default());
-    let two_tasks_in_turn = ReplicatedJob {
+    let two_sequential_tasks = ReplicatedJob {
         max_concurrent: 1,
         total_completions: 2,
     };
@@ -95,7 +96,7 @@ fn long_pass_leaves_services_to_later_passes() {
         job_status: Some(JobStatus::default()),
         ..with_mode(
             format!("job{number}"),
-            Mode::ReplicatedJob(two_tasks_in_turn),
+            Mode::ReplicatedJob(two_sequential_tasks),
         )
     });
     fixture.put(jobs.collect());
@@ -131,6 +132,7 @@ fn job_cost_per_task_is_constant() {
     );
     job.job_status = Some(JobStatus::default());
     fixture.put(vec![job]);
+    // In each round, the orchestrator creates up to 100 tasks and the test completes them.
     let mut reads_per_round = Vec::new();
     loop {
         let mut events = fixture.store.watch(&[Interest::Table(Table::Task)]);
@@ -187,9 +189,9 @@ fn global_services_get_one_task_per_node_at_scale() {
             started.elapsed()
         );
         let started = Instant::now();
-        fixture.put(vec![node("one more")]);
+        fixture.put(vec![node("additional")]);
         fixture.settle();
-        println!("one node more: {:?}", started.elapsed());
+        println!("one additional node: {:?}", started.elapsed());
         let tasks = fixture.tasks(By::All);
         assert_eq!(tasks.len(), services * (nodes + 1));
         assert!(tasks.iter().all(|task| task::observed_state(task) == NEW));
@@ -231,8 +233,8 @@ fn crash_loop_history_is_bounded() {
     assert!(peak <= HISTORY_LIMIT + 2, "{peak} tasks");
 }
 
-/// Several restarts fit between two passes of the reaper. Every stored task may be sent to the
-/// node, so this also bounds the node's assignments.
+/// Several restarts happen between two passes of the reaper. The dispatcher may send every stored
+/// task to the node, so the bound on tasks also bounds the node's assignments.
 #[test]
 fn fast_crash_loop_history_is_bounded() {
     let peak = peak_tasks_in_crash_loop(Duration::from_millis(40), scaled(2_000));

@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tonic::Request;
+
 use crate::api::admin::ListUpdatesRequest;
+use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::defaults::update_config;
 use crate::api::time;
 use crate::api::types::assignment::Item;
@@ -31,9 +34,9 @@ use crate::storage::{By, StoreError};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Starts a cluster with one service and a task history limit of 5.
+/// Starts a cluster with one service, and runs it for a second.
 fn start_world(nodes: &[&str], service: Service) -> World {
-    let mut world = World::with_nodes(nodes, 5);
+    let mut world = World::with_nodes(nodes, /* history_limit */ 5);
     world.put(service);
     world.advance(SECOND);
     world
@@ -90,7 +93,7 @@ impl DependencySource for NoDependencies {
     }
 }
 
-/// Returns the runnable tasks that the node would be sent if it registered now.
+/// Returns the IDs of the tasks that the node would be told to run if it registered now.
 fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
     let tasks = world
         .store
@@ -119,7 +122,7 @@ fn flapping_node_runs_no_duplicates() {
         assert_eq!(
             running_on(&world, "n1"),
             before_outage.len(),
-            "a down node cannot stop them"
+            "a down node cannot report that its tasks have stopped"
         );
         let assigned = assigned_tasks(&world, "n1");
         assert!(
@@ -145,7 +148,7 @@ fn flapping_node_runs_no_duplicates() {
 fn rollback_reason_outlives_the_failed_tasks() {
     let mut world = start_world(&["n1"], replicated(2));
     // Keep no task history, so that the failed task is deleted.
-    world.put_cluster(0);
+    world.put_cluster(/* history_limit */ 0);
     world.update_service_spec("web", |spec| {
         spec.update = Some(UpdateConfig {
             failure_action: FailureAction::Rollback as i32,
@@ -160,6 +163,7 @@ fn rollback_reason_outlives_the_failed_tasks() {
     world.settle();
     let tasks = world.tasks();
     let is_updated = |task: &&Arc<Task>| crate::services::testutil::image(task) == Some("v2");
+    // Let the first old task stop, and then fail its replacement.
     let stopping = tasks.iter().find(|task| task.desired_state > RUNNING);
     world.report(
         &stopping.expect("an old task is stopping").id,
@@ -170,7 +174,7 @@ fn rollback_reason_outlives_the_failed_tasks() {
     let tasks = world.tasks();
     let new = tasks.iter().find(is_updated).expect("a new task exists");
     world.report(&new.id, task::FAILED, "exit code 3: no configuration");
-    world.agents = Agents::Obedient;
+    world.agents = Agents::Normal;
     world.advance(60 * SECOND);
     assert!(!world.tasks().iter().any(|task| task.id == new.id));
 
@@ -178,8 +182,10 @@ fn rollback_reason_outlives_the_failed_tasks() {
     let request = ListUpdatesRequest {
         service_id: "web".to_owned(),
     };
-    let updates = world.runtime.block_on(explainer.updates(request));
-    let updates = updates.unwrap_or_else(|error| panic!("{error}")).updates;
+    let updates = world
+        .runtime
+        .block_on(explainer.list_updates(Request::new(request)));
+    let updates = updates.unwrap().into_inner().updates;
     let outcomes: Vec<&str> = updates
         .iter()
         .map(|update| update.outcome.as_str())
@@ -200,7 +206,8 @@ fn rollback_reason_outlives_the_failed_tasks() {
     );
 }
 
-/// The task reserves the node's only CPU and exits immediately.
+/// The task reserves the node's only CPU and exits immediately, so each restart can be scheduled
+/// only if its predecessor has released the CPU.
 #[test]
 fn terminated_tasks_release_resources() {
     const CPU: i64 = 1_000_000_000;
@@ -313,7 +320,8 @@ fn paused_nodes_catch_up_with_an_update() {
     assert_eq!(running_with_image(&world, None), 0);
 }
 
-/// `n1` has no CPU to reserve. It gets the latest image once it has one, even under a new leader.
+/// Each task reserves a CPU, and `n1` has none. The other nodes are updated regardless. When `n1`
+/// gains a CPU, it runs the latest image, even under a new leader.
 #[test]
 fn full_node_does_not_block_global_update() {
     const CPU: i64 = 1_000_000_000;
@@ -333,7 +341,7 @@ fn full_node_does_not_block_global_update() {
         }),
         ..ResourceRequirements::default()
     });
-    let mut world = World::with_nodes(&["n1", "n2", "n3"], 5);
+    let mut world = World::with_nodes(&["n1", "n2", "n3"], /* history_limit */ 5);
     for id in ["n2", "n3"] {
         add_capacity(&world, id);
     }
@@ -367,7 +375,7 @@ fn full_node_does_not_block_global_update() {
 /// Losing the node of a just-updated task is not an update failure.
 #[test]
 fn update_survives_node_removal() {
-    for is_down in [false, true] {
+    for is_down_before_removal in [false, true] {
         let mut world = start_world(&["n1", "n2", "n3"], replicated(3));
         world.agents = Agents::Silent;
         world.update_service_spec("web", |spec| {
@@ -380,7 +388,7 @@ fn update_survives_node_removal() {
         let mut tasks = world.tasks();
         tasks.retain(|task| crate::services::testutil::image(task) == Some("v2"));
         let lost_node = tasks[0].node_id.clone();
-        if is_down {
+        if is_down_before_removal {
             set_node_state(&mut world, &lost_node, NodeState::Down);
             world.advance(SECOND);
         }
@@ -395,7 +403,7 @@ fn update_survives_node_removal() {
             }
             tx.delete::<Node>(&lost_node)
         });
-        world.agents = Agents::Obedient;
+        world.agents = Agents::Normal;
         world.advance(60 * SECOND);
         let service = world.get::<Service>("web").expect("the service exists");
         let state = service.update_status.map(|status| status.state());
@@ -441,7 +449,7 @@ fn late_starting_task_replaces_old_task() {
     }
     world.advance(20 * SECOND);
     assert_eq!(running_with_image(&world, None), 1, "{}", world.trace);
-    world.agents = Agents::Obedient;
+    world.agents = Agents::Normal;
     world.advance(30 * SECOND);
     assert_eq!(running_with_image(&world, Some("v2")), 1, "{}", world.trace);
     assert_eq!(running_with_image(&world, None), 0, "{}", world.trace);
@@ -466,7 +474,7 @@ fn update_waits_until_missing_image_is_available() {
     let service = world.get::<Service>("web").expect("the service exists");
     let state = service.update_status.map(|status| status.state());
     assert_eq!(state, Some(UpdateState::Updating), "{}", world.trace);
-    world.agents = Agents::Obedient;
+    world.agents = Agents::Normal;
     world.advance(60 * SECOND);
     assert_eq!(running_with_image(&world, Some("v2")), 1, "{}", world.trace);
     assert_eq!(running_with_image(&world, None), 0, "{}", world.trace);
@@ -532,6 +540,7 @@ fn node_loss_does_not_consume_restart_attempts() {
         tasks.retain(|task| task::is_runnable(task) && task::observed_state(task) == RUNNING);
         tasks.pop().expect("a task is running")
     };
+    // Use up the only restart attempt. The task must still be replaced after each node failure.
     let first = running(&world).id.clone();
     world.report(&first, task::FAILED, "");
     world.advance(10 * SECOND);
@@ -575,7 +584,7 @@ fn task_completed_elsewhere_is_not_rerun() {
 /// itself replaced, by a drain or another update, before it runs.
 #[test]
 fn replacement_waits_for_slow_stopping_task() {
-    for (by_update, leader_changes) in [(false, false), (true, false), (false, true), (true, true)]
+    for (by_update, changes_leader) in [(false, false), (true, false), (false, true), (true, true)]
     {
         let mut world = start_world(&["n1", "n2", "n3"], replicated(1));
         world.agents = Agents::Silent;
@@ -605,7 +614,7 @@ fn replacement_waits_for_slow_stopping_task() {
         replace(&mut world, &first, "v2");
         let second = runnable_task(&world);
         replace(&mut world, &second, "v3");
-        if leader_changes {
+        if changes_leader {
             world.change_leader();
         }
         world.report(&second.id, task::SHUTDOWN, "");

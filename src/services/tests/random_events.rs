@@ -36,7 +36,8 @@ impl EventGenerator {
         items.choose(&mut self.0)
     }
 
-    /// Applies a random event and returns its description.
+    /// Applies a random event and returns its description. The width of each match arm is the
+    /// event's weight.
     fn apply_random_event(&mut self, world: &mut World) -> String {
         match self.0.random_range(0..20) {
             0..=3 => self.change_node(world),
@@ -130,19 +131,20 @@ impl EventGenerator {
         }));
         let resources = task.resources.get_or_insert_default();
         resources.reservations.get_or_insert_default().nano_cpus = CPU;
-        let mut changed = stored.unwrap_or_else(|| Service {
+        let mut service = stored.unwrap_or_else(|| Service {
             id: id.to_owned(),
             spec: Some(spec.clone()),
             spec_version: Some(Version::default()),
             job_status: (id == "import").then(JobStatus::default),
             ..Service::default()
         });
-        if changed.meta.is_some() {
-            let version = changed.meta.unwrap_or_default().version;
-            rerun_if_job(&mut changed);
-            replace_spec(&mut changed, spec, version.unwrap_or_default());
+        // Only a stored service has metadata. Update it as the Control API would.
+        if service.meta.is_some() {
+            let version = service.meta.unwrap_or_default().version;
+            rerun_if_job(&mut service);
+            replace_spec(&mut service, spec, version.unwrap_or_default());
         }
-        world.put(changed);
+        world.put(service);
         format!("service {id}: {replicas} of {image}")
     }
 
@@ -165,7 +167,8 @@ impl EventGenerator {
 /// Checks index lookups against a full scan.
 fn check_indexes(world: &World) {
     let all = world.tasks();
-    let mut by: BTreeMap<String, (By, BTreeSet<&str>)> = BTreeMap::new();
+    // Each selector with the task IDs that it should find, keyed by its debug text.
+    let mut expected_by_selector: BTreeMap<String, (By, BTreeSet<&str>)> = BTreeMap::new();
     for task in &all {
         let state = |state| TaskState::try_from(state).expect("a known state");
         for selector in [
@@ -181,16 +184,16 @@ fn check_indexes(world: &World) {
             if matches!(&selector, By::NodeId(id) if id.is_empty()) {
                 continue;
             }
-            let entry = by.entry(format!("{selector:?}"));
+            let entry = expected_by_selector.entry(format!("{selector:?}"));
             let (_, ids) = entry.or_insert_with(|| (selector, BTreeSet::new()));
             ids.insert(&task.id);
         }
     }
-    for (name, (selector, expected)) in by {
-        let found: Result<_, StoreError> = world.store.view(|view| view.find::<Task>(selector));
-        let found = found.expect("tasks");
-        let found: BTreeSet<&str> = found.iter().map(|task| task.id.as_str()).collect();
-        assert_eq!(found, expected, "{name}");
+    for (name, (selector, expected)) in expected_by_selector {
+        let actual: Result<_, StoreError> = world.store.view(|view| view.find::<Task>(selector));
+        let actual = actual.expect("tasks");
+        let actual: BTreeSet<&str> = actual.iter().map(|task| task.id.as_str()).collect();
+        assert_eq!(actual, expected, "{name}");
     }
 }
 
@@ -213,7 +216,7 @@ fn check_convergence(world: &mut World) {
     world.run_with_leader_changes(&[], |_, _| {});
     let tasks = world.tasks();
     for id in SERVICES {
-        let live = tasks
+        let running = tasks
             .iter()
             .filter(|task| task.service_id == id && task::observed_state(task) == RUNNING);
         let desired = world.get::<Service>(id).map_or(0, |service| match id {
@@ -221,16 +224,16 @@ fn check_convergence(world: &mut World) {
             "import" => 0,
             _ => task::replicas(&service),
         });
-        let live = live.filter(|task| task::is_runnable(task)).count();
+        let running = running.filter(|task| task::is_runnable(task)).count();
         if id != "import" {
-            assert_eq!(live as u64, desired, "{id}");
+            assert_eq!(running as u64, desired, "{id}");
         }
     }
     // Discard the changes traced so far.
-    world.trace();
+    world.take_trace();
     world.change_leader();
     world.settle();
-    assert_eq!(world.trace(), "");
+    assert_eq!(world.take_trace(), "");
 }
 
 /// Makes a node ready and active, with ample resources.
@@ -247,7 +250,7 @@ fn with_ample_resources(mut node: Node) -> Node {
 fn in_memory_state_matches_store_under_random_events() {
     let mut generator = EventGenerator(StdRng::seed_from_u64(6));
     let mut world = World::new();
-    world.put_cluster(/* task history limit */ 2);
+    world.put_cluster(/* history_limit */ 2);
     world.start(&ALL_LEADER_SERVICES);
     let events = scaled(10_000);
     let mut event_log = EventLog::default();

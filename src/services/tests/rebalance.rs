@@ -1,7 +1,10 @@
-//! Rebalancing tasks onto a new node.
+//! Moving running tasks on request: onto a new node to even out the load, or off a paused node.
 
 use std::time::Duration;
 
+use tonic::Request;
+
+use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{RebalanceRequest, RebalanceResponse};
 use crate::api::defaults::update_config;
 use crate::api::types::node_spec::Availability;
@@ -18,8 +21,7 @@ const REPLICAS: usize = 12;
 
 /// Starts twelve tasks on two nodes and adds an empty third node.
 fn start_world(update: Option<UpdateConfig>) -> World {
-    // The second argument is the task history limit.
-    let mut world = World::with_nodes(&["n1", "n2"], 5);
+    let mut world = World::with_nodes(&["n1", "n2"], /* history_limit */ 5);
     let mut service = service("web");
     let spec = service.spec.get_or_insert_default();
     spec.update = update;
@@ -51,19 +53,21 @@ fn request_rebalance(world: &World, parallelism_max: u32, dry_run: bool) -> Reba
         dry_run,
         ..RebalanceRequest::default()
     };
-    let response = world.runtime.block_on(explainer.rebalance(request));
-    response.unwrap_or_else(|error| panic!("{error}"))
+    let response = world
+        .runtime
+        .block_on(explainer.rebalance(Request::new(request)));
+    response.unwrap().into_inner()
 }
 
-/// Requests a rebalance before each turn (one step of the simulation) until done, changing leaders
-/// at the given turns. Returns the minimum and maximum running task counts and the number of turns.
+/// Requests a rebalance before each step of the simulation until done, changing leaders
+/// at the given steps. Returns the minimum and maximum running task counts and the number of steps.
 fn rebalance_until_done(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usize) {
     let (mut fewest, mut most) = (REPLICAS, REPLICAS);
-    for turn in 0..10_000 {
-        if leader_changes.contains(&turn) {
+    for step in 0..10_000 {
+        if leader_changes.contains(&step) {
             world.change_leader();
         }
-        let response = request_rebalance(world, 2, false);
+        let response = request_rebalance(world, 2, /* dry_run */ false);
         assert!(response.in_progress <= 2, "{response:?}");
         let busy = world.step_all();
         let running = running_per_node(world).iter().sum();
@@ -76,7 +80,7 @@ fn rebalance_until_done(world: &mut World, leader_changes: &[usize]) -> (usize, 
                 world.elapsed = world.elapsed.max(due);
             }
             _ if response.moves.is_empty() && response.in_progress == 0 => {
-                return (fewest, most, turn);
+                return (fewest, most, step);
             }
             _ => {}
         }
@@ -95,7 +99,7 @@ fn a_new_node_gets_its_share() {
     // Two concurrent moves run at most two extra tasks, or with stop-first at most two too few.
     for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
         let mut world = start_world(update);
-        let plan = request_rebalance(&world, 2, true);
+        let plan = request_rebalance(&world, 2, /* dry_run */ true);
         assert_eq!(
             (plan.moves.len(), plan.started, plan.in_progress),
             (4, 0, 0)
@@ -104,7 +108,7 @@ fn a_new_node_gets_its_share() {
         world.settle();
         assert_eq!(running_per_node(&world), [6, 6, 0]);
 
-        let (fewest, most, turns) = rebalance_until_done(&mut world, &[]);
+        let (fewest, most, steps) = rebalance_until_done(&mut world, &[]);
         assert_eq!(running_per_node(&world), [4, 4, 4], "{}", world.trace);
         assert!(
             fewest >= fewest_allowed && most <= most_allowed,
@@ -118,8 +122,8 @@ fn a_new_node_gets_its_share() {
             .and_then(|service| service.update_status);
         assert_eq!(status, None, "a rebalance must not start a service update");
 
-        // Repeat with two successive leader changes, starting at every other turn to save time.
-        for first in (0..turns).step_by(2) {
+        // Repeat with two successive leader changes, starting at every other step to save time.
+        for first in (0..steps).step_by(2) {
             let mut world = start_world(update);
             let (fewest, most, _) = rebalance_until_done(&mut world, &[first, first + 1]);
             assert_eq!(
@@ -147,7 +151,7 @@ fn moves_respect_new_constraints() {
     });
     world.advance(Duration::from_secs(1));
     assert_eq!(running_per_node(&world), [6, 6, 0]);
-    let plan = request_rebalance(&world, 2, true);
+    let plan = request_rebalance(&world, 2, /* dry_run */ true);
     assert!(plan.moves.is_empty(), "{plan:?}");
 }
 
@@ -155,10 +159,10 @@ fn moves_respect_new_constraints() {
 fn failed_move_keeps_old_task() {
     let mut world = start_world(None);
     world.agents = Agents::Silent;
-    assert_eq!(request_rebalance(&world, 1, false).started, 1);
+    assert_eq!(request_rebalance(&world, 1, /* dry_run */ false).started, 1);
     world.advance(Duration::from_secs(1));
     assert_eq!(
-        request_rebalance(&world, 1, false).started,
+        request_rebalance(&world, 1, /* dry_run */ false).started,
         0,
         "one at a time"
     );
@@ -168,10 +172,13 @@ fn failed_move_keeps_old_task() {
         .find(|task| task.node_id == "n3" && task::is_runnable(task));
     let new = new.expect("the move created a task on n3");
     world.report(&new.id, task::FAILED, "no such image");
-    world.agents = Agents::Obedient;
+    world.agents = Agents::Normal;
     world.advance(Duration::from_secs(30));
     assert_eq!(running_per_node(&world), [6, 6, 0]);
-    assert_eq!(request_rebalance(&world, 1, true).moves.len(), 4);
+    assert_eq!(
+        request_rebalance(&world, 1, /* dry_run */ true).moves.len(),
+        4
+    );
 }
 
 fn pause(world: &mut World, id: &str) {
@@ -183,6 +190,7 @@ fn pause(world: &mut World, id: &str) {
     world.settle();
 }
 
+/// Asks for the tasks of `n1` to be moved off it, two at a time.
 fn request_drain(world: &World) -> RebalanceResponse {
     let explainer = Explainer::new(world.store.store(), world.scheduler.clone());
     let request = RebalanceRequest {
@@ -192,17 +200,19 @@ fn request_drain(world: &World) -> RebalanceResponse {
     };
     world
         .runtime
-        .block_on(explainer.rebalance(request))
+        .block_on(explainer.rebalance(Request::new(request)))
         .unwrap()
+        .into_inner()
 }
 
 #[test]
 fn start_first_drain_keeps_all_replicas_across_leader_changes() {
-    for turn in 0..12 {
+    // Change leaders at each of the first twelve steps in turn.
+    for step in 0..12 {
         let mut world = start_world(Some(update_config()));
         pause(&mut world, "n1");
         request_drain(&world);
-        world.run_with_leader_changes(&[turn], |world, _| {
+        world.run_with_leader_changes(&[step], |world, _| {
             assert!(request_drain(world).in_progress <= 2);
             assert!(running_per_node(world).iter().sum::<usize>() >= REPLICAS);
         });
@@ -212,7 +222,7 @@ fn start_first_drain_keeps_all_replicas_across_leader_changes() {
 }
 
 #[test]
-fn start_first_drain_keeps_and_names_tasks_that_cannot_move() {
+fn drain_reports_tasks_that_cannot_move_and_leaves_them_running() {
     let mut world = start_world(None);
     for id in ["n1", "n2", "n3"] {
         pause(&mut world, id);

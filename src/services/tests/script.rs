@@ -9,8 +9,8 @@
 //! |---|---|
 //! | `start [NAME...]` | starts a leadership term with these leader services, or all |
 //! | `stop` | ends the leadership term |
-//! | `agents obedient` | makes agents start and stop tasks immediately |
-//! | `agents stubborn` | makes agents start tasks but never stop them |
+//! | `agents normal` | makes agents start and stop tasks immediately |
+//! | `agents never-stop` | makes agents start tasks but never stop them |
 //! | `agents silent` | makes agents report nothing |
 //! | `cluster history=N` | sets the cluster's task history limit |
 //! | `node ID [STATE] [AVAILABILITY] [KEY=VALUE...]` | creates or updates a node |
@@ -23,6 +23,11 @@
 //! | `status ID` | prints the update status and the explanation of a service |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
+//!
+//! The keys are defined in [`crate::services::testutil::objects`]. Among them, `mode=2/3` makes a
+//! job of 3 completions that runs 2 at a time, and `condition`, `delay`, `attempts` and `window`
+//! set the restart policy. The images `fails`, `crashes`, `completes` and `odd` make tasks exit;
+//! see [`crate::services::testutil::task_outcome`]. A command in parentheses prints nothing.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -31,6 +36,7 @@ use std::time::Duration;
 use goldenscript::{Command, Runner};
 
 use crate::api::admin::ExplainServiceRequest;
+use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::types::{
     Annotations, Cluster, ClusterSpec, Node, OrchestrationConfig, Service, ServiceSpec, Task,
     TaskStatus, Version,
@@ -79,8 +85,8 @@ impl Runner for World {
             "stop" => self.stop(),
             "agents" => {
                 self.agents = match next_arg()?.as_str() {
-                    "obedient" => Agents::Obedient,
-                    "stubborn" => Agents::Stubborn,
+                    "normal" => Agents::Normal,
+                    "never-stop" => Agents::NeverStop,
                     "silent" => Agents::Silent,
                     other => return Err(format!("unknown agent behaviour: {other}").into()),
                 }
@@ -127,19 +133,19 @@ impl Runner for World {
             "status" => return self.status(next_arg()?),
             "show" => {
                 self.settle();
-                return Ok(self.trace() + &self.show());
+                return Ok(self.take_trace() + &self.show());
             }
             other => return Err(format!("unknown command: {other}").into()),
         }
         self.settle();
-        Ok(self.trace())
+        Ok(self.take_trace())
     }
 }
 
 impl World {
     pub(crate) fn get<T: StoreObject>(&self, id: &str) -> Option<T> {
-        let found = self.store.view(|view| view.get::<T>(id)).expect("read");
-        found.map(|object| T::clone(&object))
+        let object = self.store.view(|view| view.get::<T>(id)).expect("read");
+        object.map(|object| T::clone(&object))
     }
 
     pub(crate) fn put<T: StoreObject>(&self, object: T) {
@@ -178,7 +184,7 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn put_cluster(&self, history: i64) {
+    pub(crate) fn put_cluster(&self, history_limit: i64) {
         let id = "cluster";
         let mut cluster = self.get::<Cluster>(id).unwrap_or_default();
         cluster.id = id.to_owned();
@@ -188,7 +194,7 @@ impl World {
                 ..Annotations::default()
             }),
             orchestration: Some(OrchestrationConfig {
-                task_history_retention_limit: history,
+                task_history_retention_limit: history_limit,
             }),
             ..ClusterSpec::default()
         });
@@ -244,11 +250,12 @@ impl World {
         Ok(())
     }
 
+    /// Formats the service's explanation, with display names in place of task IDs.
     fn status(&self, service_id: String) -> ScriptResult<String> {
         let explainer = Explainer::new(self.store.store(), self.scheduler.clone());
-        let response = self
-            .runtime
-            .block_on(explainer.service(ExplainServiceRequest { service_id }))?;
+        let request = tonic::Request::new(ExplainServiceRequest { service_id });
+        let response = self.runtime.block_on(explainer.explain_service(request))?;
+        let response = response.into_inner();
         let mut text = format!("{}\n", response.summary);
         if !response.update_state.is_empty() {
             writeln!(
@@ -268,6 +275,7 @@ impl World {
             .fold(text, |text, (id, name)| text.replace(id, name)))
     }
 
+    /// Formats all tasks, one per line, sorted by display name.
     fn show(&mut self) -> String {
         let mut lines = Vec::new();
         for task in self.tasks() {
@@ -275,7 +283,7 @@ impl World {
             if !task.node_id.is_empty() {
                 let _ = write!(line, " on {}", task.node_id);
             }
-            // "given" is the prefix of the variables that list the assigned generic resources.
+            // Show the assigned generic resources as variables, such as `GIVEN_GPU=a`.
             for variable in generic::environment(&task.assigned_generic_resources, "given") {
                 let _ = write!(line, " {variable}");
             }

@@ -21,20 +21,20 @@ use crate::api::types::{
 };
 use crate::services::control::service::update::roll_back;
 use crate::services::orchestrator::task::{self, ASSIGNED, FAILED, RUNNING, SHUTDOWN, SlotKey};
-use crate::services::orchestrator::updater::{is_dirty, is_paused};
+use crate::services::orchestrator::updater::{is_outdated, is_paused};
 use crate::services::testutil::{Agents, World, objects, scaled};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const MONITOR_PERIOD: Duration = Duration::from_secs(10);
-const STEPS_LIMIT: usize = 120;
+const ACTIONS_MAX: usize = 120;
 
 struct Simulation {
     seed: u64,
     rng: StdRng,
     world: World,
     start_first: bool,
-    /// Tasks that the manager has told to run.
-    started: HashSet<String>,
+    /// IDs of the tasks that the manager has told to run.
+    started_tasks: HashSet<String>,
     /// The slot and `force_update` value of each task that has run for the monitor period. That
     /// value identifies the update that created the task.
     passed_monitoring: HashSet<(SlotKey, u64)>,
@@ -68,8 +68,8 @@ impl Simulation {
         if rng.random_bool(0.3) {
             spec.mode = Some(Mode::Global(GlobalService {}));
         }
-        // The second argument is the task history limit.
-        let mut world = World::with_nodes(&NODES, rng.random_range(0..4));
+        let history_limit = rng.random_range(0..4);
+        let mut world = World::with_nodes(&NODES, history_limit);
         world.interleave = true;
         world.agents = Agents::Silent;
         world.put(service);
@@ -78,7 +78,7 @@ impl Simulation {
             rng,
             world,
             start_first,
-            started: HashSet::new(),
+            started_tasks: HashSet::new(),
             passed_monitoring: HashSet::new(),
             was_complete: false,
             changed_nodes: HashSet::new(),
@@ -123,7 +123,7 @@ impl Simulation {
 
     /// Performs one random action and lets the leader services run. The width of each match arm is
     /// the action's weight.
-    fn step(&mut self) {
+    fn perform_random_action(&mut self) {
         let node = NODES[self.rng.random_range(0..NODES.len())];
         match self.rng.random_range(0..34) {
             0 | 1 => self.update(),
@@ -154,6 +154,7 @@ impl Simulation {
             14 => self.set_node(node, State::Ready, Availability::Pause),
             _ => self.report_random_task_states(),
         }
+        // Either advance by a few steps, which may leave a pass unfinished, or let time pass.
         if self.rng.random_bool(0.5) {
             for _ in 0..self.rng.random_range(1..10) {
                 self.world.step_all();
@@ -161,6 +162,7 @@ impl Simulation {
             }
             return;
         }
+        // These durations fall on both sides of the restart delay (5 s) and the monitor period.
         let millis = [1, 100, 3_000, 7_000, 90_000][self.rng.random_range(0..5)];
         self.run_for(Duration::from_millis(millis));
     }
@@ -198,6 +200,7 @@ impl Simulation {
         self.require(false, "the orchestrator does not settle");
     }
 
+    /// Fails the test with the trace, the seed and the `violation` unless `holds` is true.
     fn require(&self, holds: bool, violation: &str) {
         assert!(holds, "{}seed {}: {violation}", self.world.trace, self.seed);
     }
@@ -230,10 +233,10 @@ impl Simulation {
                 "too many tasks in a slot",
             );
             for task in runnable {
-                if task.desired_state == RUNNING && self.started.insert(task.id.clone()) {
+                if task.desired_state == RUNNING && self.started_tasks.insert(task.id.clone()) {
                     let others = tasks.iter().filter(|other| {
                         other.id != task.id
-                            && self.started.contains(&other.id)
+                            && self.started_tasks.contains(&other.id)
                             && self.is_active(other)
                     });
                     self.require(
@@ -254,7 +257,7 @@ impl Simulation {
                 );
                 if just_completed && !self.updater_may_skip(&key) {
                     self.require(
-                        !is_dirty(&service, task, None),
+                        !is_outdated(&service, task, None),
                         "completed with an outdated task",
                     );
                     self.require(
@@ -280,7 +283,8 @@ impl Simulation {
     fn check_liveness(&mut self) {
         for id in NODES {
             let node: Node = self.world.get(id).unwrap();
-            // A needless write could mask a lost wakeup.
+            // Leave healthy nodes alone. A needless write would wake the leader services and could
+            // hide that they had missed an earlier event.
             if task::is_down_drained_or_removed(Some(&node))
                 || task::is_disconnected(&node)
                 || task::is_paused(&node)
@@ -288,7 +292,7 @@ impl Simulation {
                 self.set_node(id, State::Ready, Availability::Active);
             }
         }
-        self.world.agents = Agents::Obedient;
+        self.world.agents = Agents::Normal;
         self.run_for(Duration::from_secs(120));
         let is_waiting =
             |task: &Arc<Task>| task::is_runnable(task) && task::observed_state(task) != RUNNING;
@@ -314,7 +318,7 @@ impl Simulation {
             NODES.len()
         };
         let updated = |task: &Arc<Task>| {
-            task::observed_state(task) == RUNNING && !is_dirty(&service, task, None)
+            task::observed_state(task) == RUNNING && !is_outdated(&service, task, None)
         };
         self.require(
             tasks.len() == desired && tasks.iter().all(updated),
@@ -332,9 +336,9 @@ fn invariants_hold_under_random_events() {
     let first = std::env::var("SWARM_TEST_SEED").map_or(0, |seed| seed.parse().unwrap());
     for seed in first..first + scaled(1_000) as u64 {
         let mut simulation = Simulation::new(seed);
-        // Later events can mask a lost wakeup, so short runs matter too.
-        for _ in 0..simulation.rng.random_range(1..STEPS_LIMIT) {
-            simulation.step();
+        // Vary the length: in a long run, later events can hide that a leader service missed one.
+        for _ in 0..simulation.rng.random_range(1..ACTIONS_MAX) {
+            simulation.perform_random_action();
         }
         simulation.check_liveness();
     }

@@ -22,7 +22,7 @@ const REPLICAS: usize = 3;
 /// The limits that must hold throughout.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
-    /// Slots without a running task.
+    /// Replicas (slots) without a running task.
     down: usize,
     /// Running tasks beyond the replica count.
     extra: usize,
@@ -39,8 +39,7 @@ struct Scenario {
 
 impl Scenario {
     fn start_update(&self) -> World {
-        // 5 is the task history limit.
-        let mut world = World::with_nodes(&["n1", "n2"], 5);
+        let mut world = World::with_nodes(&["n1", "n2"], /* history_limit */ 5);
         world.put(self.service("v1"));
         world.advance(Duration::from_secs(1));
         world.update_service_spec("web", |spec| {
@@ -96,11 +95,11 @@ impl Scenario {
             .iter()
             .filter(|task| task::observed_state(task) == RUNNING);
         let slots: BTreeSet<u64> = running.clone().map(|task| task.slot).collect();
-        let (up, all) = (slots.len(), running.count());
+        let (slots_up, tasks_running) = (slots.len(), running.count());
         let Limits { down, extra } = self.limits;
         assert!(
-            up + down >= REPLICAS && all <= REPLICAS + extra,
-            "{} {leader_changes:?}, step {step}: {up} slots up, {all} tasks run\n{}",
+            slots_up + down >= REPLICAS && tasks_running <= REPLICAS + extra,
+            "{} {leader_changes:?}, step {step}: {slots_up} slots up, {tasks_running} tasks run\n{}",
             self.image,
             world.trace
         );
@@ -139,7 +138,7 @@ impl Scenario {
 }
 
 #[test]
-fn stop_first_update() {
+fn stop_first_update_stays_within_limits() {
     Scenario {
         order: UpdateOrder::StopFirst,
         image: "v2",
@@ -151,7 +150,7 @@ fn stop_first_update() {
 }
 
 #[test]
-fn start_first_update() {
+fn start_first_update_stays_within_limits() {
     Scenario {
         order: UpdateOrder::StartFirst,
         image: "v2",
@@ -163,7 +162,7 @@ fn start_first_update() {
 }
 
 #[test]
-fn stop_first_rollback() {
+fn stop_first_rollback_stays_within_limits() {
     Scenario {
         order: UpdateOrder::StopFirst,
         image: "fails",
@@ -175,7 +174,7 @@ fn stop_first_rollback() {
 }
 
 #[test]
-fn start_first_rollback() {
+fn start_first_rollback_stays_within_limits() {
     Scenario {
         order: UpdateOrder::StartFirst,
         image: "fails",
@@ -186,10 +185,11 @@ fn start_first_rollback() {
     .run_with_leader_change_at_every_step();
 }
 
-/// The task history limit is zero, but the reaper must keep the task that marks the slot as done.
+/// The task history limit is zero, but the reaper must keep the completed task. Otherwise a new
+/// leader would see an empty slot and fill it.
 #[test]
 fn new_leader_does_not_rerun_completed_task() {
-    let mut world = World::with_nodes(&["n1"], 0);
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 0);
     let mut once = service("once");
     once.spec.get_or_insert_default().task = Some(TaskSpec {
         runtime: Some(Runtime::Container(ContainerSpec {

@@ -2,6 +2,10 @@
 //!
 //! The services and simulated agents run in sequence against a test store until all are idle; the
 //! clock then jumps to the next deadline. Nothing runs concurrently, so every run is reproducible.
+//!
+//! [`World`] is the simulated cluster, and one *step* of it is a call to [`World::step_all`]. A
+//! *pass* is one round of a leader service's work; see [`Reconciler`]. The *trace* is a log of all
+//! task changes, which golden scripts compare and failing tests print.
 
 pub mod objects;
 
@@ -33,8 +37,8 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
 };
 
-/// Number of calls to `World::step_all` after which a scenario is considered not to converge.
-const TURNS_MAX: usize = 10_000;
+/// Number of steps after which a scenario is considered not to converge.
+const STEPS_MAX: usize = 10_000;
 
 /// A scenario ends when nothing is due for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -61,14 +65,17 @@ pub fn next_id() -> String {
 
 /// A leader service under test.
 pub trait SimulatedService {
+    /// Delivers the queued store events to the service.
     fn drain_events(&mut self, now: Now);
+    /// Returns when the service next has work.
     fn due(&self) -> Option<Instant>;
-    /// Plans, performs or settles a pass. Returns true if the pass is unfinished.
-    fn step(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool;
+    /// Runs the next phase of a pass: planning, performing or settling. Returns true if the pass is
+    /// unfinished.
+    fn run_phase(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool;
 
     /// Runs a pass to its end.
     fn run_pass(&mut self, store: &Store, runtime: &Runtime, now: Now) {
-        while self.step(store, runtime, now) {}
+        while self.run_phase(store, runtime, now) {}
     }
 }
 
@@ -82,6 +89,7 @@ enum Phase<R: Reconciler> {
 pub struct ReconcilerDriver<R: Reconciler> {
     reconciler: R,
     events: Subscription,
+    /// The time at which the pass last advanced, and its phase. `None` between passes.
     pass: Option<(Instant, Phase<R>)>,
 }
 
@@ -112,7 +120,7 @@ impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
             .or_else(|| self.reconciler.next_due())
     }
 
-    fn step(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool {
+    fn run_phase(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool {
         let next = match self.pass.take() {
             None => self.reconciler.plan(now).map(Phase::Planned),
             Some((_, Phase::Planned(work))) => Some(Phase::Performed(
@@ -136,9 +144,9 @@ impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Agents {
     /// Start and stop tasks immediately; see `task_outcome`.
-    Obedient,
+    Normal,
     /// Start tasks but never stop them.
-    Stubborn,
+    NeverStop,
     /// Report nothing.
     Silent,
 }
@@ -165,7 +173,7 @@ pub fn task_outcome(task: &Task) -> TaskOutcome {
     }
 }
 
-/// Returns a task's image, or `None` for the placeholder named `image`.
+/// Returns a task's image, or `None` if it has the default image of [`objects::service`].
 pub fn image(task: &Task) -> Option<&str> {
     match task.spec().runtime.as_ref()? {
         TaskRuntime::Container(container) if container.image != "image" => Some(&container.image),
@@ -180,7 +188,7 @@ pub struct World {
     pub services: Vec<Box<dyn SimulatedService>>,
     pub scheduler: SchedulerView,
     pub agents: Agents,
-    /// Spreads each pass over several turns, so that other writes can interleave with it.
+    /// Spreads each pass over several steps, so that other writes can interleave with it.
     pub interleave: bool,
     pub started: Instant,
     /// Virtual time since `started`.
@@ -204,7 +212,7 @@ impl World {
                 .expect("build the runtime"),
             services: Vec::new(),
             scheduler: SchedulerView::default(),
-            agents: Agents::Obedient,
+            agents: Agents::Normal,
             interleave: false,
             started: Instant::now(),
             elapsed: Duration::ZERO,
@@ -290,9 +298,9 @@ impl World {
             .expect("list the tasks")
     }
 
-    /// Runs leader services and agents until all are idle.
+    /// Runs leader services and agents until all are idle, without advancing the clock.
     pub fn settle(&mut self) {
-        for _ in 0..TURNS_MAX {
+        for _ in 0..STEPS_MAX {
             if !self.step_all() {
                 return;
             }
@@ -310,7 +318,7 @@ impl World {
             if service.due().is_some_and(|due| due <= now.instant) {
                 idle = false;
                 if self.interleave {
-                    service.step(&self.store, &self.runtime, now);
+                    service.run_phase(&self.store, &self.runtime, now);
                 } else {
                     service.run_pass(&self.store, &self.runtime, now);
                 }
@@ -326,19 +334,19 @@ impl World {
         due.min().map(|due| due.duration_since(self.started))
     }
 
-    /// Runs until nothing is due for ten minutes, changing leaders at the given turns. Returns the
-    /// number of turns.
+    /// Runs until nothing is due for ten minutes, changing leaders before the given steps and
+    /// calling `check` after every step. Returns the number of steps.
     pub fn run_with_leader_changes(
         &mut self,
         leader_changes: &[usize],
         mut check: impl FnMut(&World, usize),
     ) -> usize {
-        for turn in 0.. {
-            if leader_changes.contains(&turn) {
+        for step in 0.. {
+            if leader_changes.contains(&step) {
                 self.change_leader();
             }
             let busy = self.step_all();
-            check(self, turn);
+            check(self, step);
             if busy {
                 continue;
             }
@@ -346,7 +354,7 @@ impl World {
                 Some(due) if due < self.elapsed + IDLE_TIMEOUT => {
                     self.elapsed = self.elapsed.max(due)
                 }
-                _ => return turn,
+                _ => return step,
             }
         }
         unreachable!("the loop only ends by returning")
@@ -392,7 +400,7 @@ impl World {
             return None;
         }
         match task.desired_state {
-            desired if desired >= SHUTDOWN => (self.agents == Agents::Obedient).then_some(SHUTDOWN),
+            desired if desired >= SHUTDOWN => (self.agents == Agents::Normal).then_some(SHUTDOWN),
             RUNNING | COMPLETE => match task_outcome(task) {
                 TaskOutcome::Runs => (state < RUNNING).then_some(RUNNING),
                 TaskOutcome::Crashes => Some(if state < RUNNING { RUNNING } else { FAILED }),
@@ -420,12 +428,13 @@ impl World {
         });
     }
 
-    /// Returns the trace of task changes since the last call.
-    pub fn trace(&mut self) -> String {
+    /// Returns the trace since the last call, and clears it.
+    pub fn take_trace(&mut self) -> String {
         self.record_trace();
         std::mem::take(&mut self.trace)
     }
 
+    /// Appends the changes since the last call to the trace.
     pub fn record_trace(&mut self) {
         let mut trace = std::mem::take(&mut self.trace);
         while let Some(batch) = self.trace_events.try_recv().expect("trace events") {
@@ -492,8 +501,9 @@ impl World {
         Some(format!("{} {state} {message:?}", service.id))
     }
 
-    /// Returns a task's display name: service, slot or node, and a letter that counts the slot's
-    /// tasks. For example, `web.1b` is the second task in slot 1 of `web`.
+    /// Returns a task's display name, assigning one on first use: service, slot or node, and a
+    /// letter that counts the slot's tasks. For example, `web.1b` is the second task in slot 1 of
+    /// `web`.
     pub fn name(&mut self, task: &Task) -> String {
         if let Some(name) = self.names.get(&task.id) {
             return name.clone();
@@ -510,6 +520,7 @@ impl World {
         name
     }
 
+    /// Returns the ID of the task with this display name.
     pub fn task_id(&self, name: &str) -> Option<String> {
         let mut names = self.names.iter();
         names
@@ -527,7 +538,7 @@ pub fn format_states(task: &Task) -> String {
     )
 }
 
-/// Describes a task change.
+/// Describes a changed task: its states, and its node, error and stop reason if they are new.
 pub fn describe_change(old: &Task, task: &Task) -> String {
     let mut description = format_states(task);
     if task.node_id != old.node_id {

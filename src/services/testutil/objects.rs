@@ -36,7 +36,7 @@ pub fn parse_state(text: &str) -> ScriptResult<i32> {
     Ok(state.ok_or_else(|| format!("unknown task state: {text}"))? as i32)
 }
 
-/// Applies script arguments to a node.
+/// Applies script arguments to a node. A bare word sets its availability or state.
 pub fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
     for word in args.rest_pos() {
         let availability = match word.value.as_str() {
@@ -49,7 +49,7 @@ pub fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> Scrip
                     "ready" => node_status::State::Ready,
                     "down" => node_status::State::Down,
                     "unknown" => node_status::State::Unknown,
-                    "silent" => node_status::State::Disconnected,
+                    "disconnected" => node_status::State::Disconnected,
                     _ => return Err(format!("unknown node state: {other}").into()),
                 } as i32;
                 continue;
@@ -120,7 +120,7 @@ pub fn node(id: &str) -> Node {
     }
 }
 
-/// Creates a replicated container service.
+/// Creates a service with one replica of the container image `image`.
 pub fn service(id: &str) -> Service {
     Service {
         id: id.to_owned(),
@@ -171,7 +171,7 @@ fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<(
                 service.job_status.get_or_insert_default();
             }
         }
-        "run" => {
+        "iteration" => {
             let job = service.job_status.get_or_insert_default();
             job.job_iteration = Some(Version {
                 index: value.parse()?,
@@ -198,6 +198,7 @@ fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<(
         "delay" => restart_policy_mut(task).delay = Some(time::from_std(parse_duration(value)?)),
         "attempts" => restart_policy_mut(task).max_attempts = value.parse()?,
         "window" => restart_policy_mut(task).window = Some(time::from_std(parse_duration(value)?)),
+        // Sets a service label with an empty value.
         "label" => {
             let annotations = spec.annotations.get_or_insert_default();
             annotations.labels.insert(value.to_owned(), String::new());
