@@ -1,6 +1,7 @@
 //! End-to-end tests from stored objects to rendered explanations.
 
 use super::*;
+use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, ExplainTaskRequest, SimulateServiceRequest};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{
@@ -15,6 +16,7 @@ use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use prost::Message as _;
+use tonic::Request;
 
 const NOW: Timestamp = Timestamp {
     seconds: 1_700_000_012,
@@ -101,7 +103,12 @@ impl Fixture {
         let request = ExplainTaskRequest {
             task_id: task_id.to_owned(),
         };
-        let output = self.explainer.task(request).await.unwrap();
+        let output = self
+            .explainer
+            .explain_task(Request::new(request))
+            .await
+            .unwrap()
+            .into_inner();
         super::task(&output.explanation.unwrap(), &NOW)
     }
 
@@ -109,7 +116,12 @@ impl Fixture {
         let request = ExplainServiceRequest {
             service_id: service_id.to_owned(),
         };
-        let output = self.explainer.service(request).await.unwrap();
+        let output = self
+            .explainer
+            .explain_service(Request::new(request))
+            .await
+            .unwrap()
+            .into_inner();
         super::service(&output, &NOW)
     }
 
@@ -117,7 +129,12 @@ impl Fixture {
         let spec = service.spec.as_ref().unwrap().encode_to_vec();
         let request = SimulateServiceRequest { spec };
         let before = self.store.applied();
-        let output = self.explainer.simulate(request).await.unwrap();
+        let output = self
+            .explainer
+            .simulate_service(Request::new(request))
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(self.store.applied(), before, "something was written");
         simulation(&output)
     }
@@ -159,7 +176,7 @@ NODES  REASON                                 EXAMPLES
 1      drained                                worker-4
 
 Suggestions:
-  a node with 1.5 GiB of memory free, or smaller reservations
+  add a node with 1.5 GiB of memory free, or lower the reservations
   swarmctl node activate worker-4
 ";
     assert_eq!(fixture.explain_task("db1").await, task_text);
@@ -222,11 +239,12 @@ NODES  REASON                                  EXAMPLES
     let request = SimulateServiceRequest {
         spec: service_spec.encode_to_vec(),
     };
-    let error = fixture.explainer.simulate(request).await.unwrap_err();
-    assert!(
-        error.to_string().contains("expected one operator"),
-        "{error}"
-    );
+    let error = fixture
+        .explainer
+        .simulate_service(Request::new(request))
+        .await
+        .unwrap_err();
+    assert!(error.message().contains("expected one operator"), "{error}");
 }
 
 #[tokio::test]
@@ -326,6 +344,10 @@ async fn each_stage_is_explained() {
     let missing = ExplainTaskRequest {
         task_id: "ghost".to_owned(),
     };
-    let error = fixture.explainer.task(missing).await.unwrap_err();
-    assert_eq!(error.to_string(), "task ghost not found");
+    let error = fixture
+        .explainer
+        .explain_task(Request::new(missing))
+        .await
+        .unwrap_err();
+    assert_eq!(error.message(), "task ghost not found");
 }
