@@ -1,7 +1,7 @@
 //! The causes of task exits, and the failure count of a crash loop.
 //!
-//! A restart stores the count and the last error in the labels of the replacement task, so both
-//! survive leader changes and any task history limit.
+//! When the orchestrator restarts a task, it stores the count and the last error in the labels of
+//! the replacement task, so both survive leader changes and the deletion of old tasks.
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// Returns the failures that preceded `task`, but only until it reaches `RUNNING`.
+    /// Returns the failures that preceded `task`, or `None` once `task` has reached `RUNNING`.
     pub fn before_unstarted(task: &Task) -> Option<Failures> {
         let state = task.status.as_ref()?.state;
         Failures::before(task).filter(|_| state < TaskState::Running as i32)

@@ -35,6 +35,7 @@ fn id_from_bytes(mut bytes: [u8; RANDOM_BYTES]) -> String {
 
 /// Encodes a big-endian number in lowercase base 36, zero-padded to `width` digits.
 pub(crate) fn to_base36(number: &[u8], width: usize) -> String {
+    // A limb is one 32-bit digit of the number.
     let limb = |part: &[u8]| {
         part.iter()
             .fold(0, |limb, byte| limb << 8 | u32::from(*byte))
@@ -42,10 +43,10 @@ pub(crate) fn to_base36(number: &[u8], width: usize) -> String {
     let mut limbs: Vec<u32> = number.rchunks(4).rev().map(limb).collect();
     let mut digits = vec![0; width];
     for part in digits.rchunks_mut(CHUNK_DIGITS) {
-        let mut rest = divide(&mut limbs);
+        let mut remainder = divide(&mut limbs);
         for digit in part.iter_mut().rev() {
-            *digit = ALPHABET[(rest % 36) as usize];
-            rest /= 36;
+            *digit = ALPHABET[(remainder % 36) as usize];
+            remainder /= 36;
         }
     }
     digits.into_iter().map(char::from).collect()

@@ -2,7 +2,7 @@
 //!
 //! [`ImageRef::parse`] accepts `busybox`, `team/app:1` or `host:5000/app@sha256:…` and normalizes
 //! it by adding the default registry and its `library/` prefix. It does not contact a registry.
-//! `oci-spec` has a similar parser, but it rejects registries with an IPv6 address.
+//! The `oci-spec` crate has a similar parser, but it rejects registries with an IPv6 address.
 
 use std::fmt;
 

@@ -18,7 +18,8 @@ use super::types::*;
 /// Request metadata that asks for a paged response. Its value is ignored.
 pub(crate) const METADATA_PAGED: &str = "swarm-paged";
 
-/// Maximum size of a page, which is the entire list if the manager does not page.
+/// Maximum size of a received page. It is large because a manager that does not page sends the
+/// entire list as one.
 const PAGE_BYTES_MAX: usize = 1 << 30;
 
 /// The pages of a list. There is at least one, and an error means that the list is incomplete.

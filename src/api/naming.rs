@@ -6,8 +6,8 @@
 use super::types::task_spec::Runtime;
 use super::types::{Node, NodeRole, Task, TaskSpec};
 
-/// Returns true if the image selects a host process. The Docker CLI turns `host` into
-/// `host:latest`.
+/// Returns true for the pseudo-image `host`, with which a task runs as a plain process on the node.
+/// The Docker CLI turns that name into `host:latest`.
 pub fn is_host_image(image: &str) -> bool {
     matches!(image, "host" | "host:latest")
 }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn task_names() {
+    fn task_name_is_explicit_or_derived_from_service_and_slot() {
         assert_eq!(
             task_name(&task(None, 10, "thenodeID")),
             "theservice.10.taskID"

@@ -140,8 +140,8 @@ pub(crate) fn is_predefined(network: &Network) -> bool {
     label(network, PREDEFINED_LABEL) == Some("true")
 }
 
-/// Returns whether the network is allocated. Engines crash on an attachment whose network lacks the
-/// driver state or the IPAM driver.
+/// Returns whether the allocator has filled in the network's driver state and IPAM driver. Both are
+/// required, because Engines crash on an attachment whose network lacks either.
 pub fn is_allocated(network: &Network) -> bool {
     network.driver_state.is_some() && network.ipam().driver.is_some()
 }
@@ -178,7 +178,8 @@ pub(crate) fn needs_ingress(endpoint: Option<&EndpointSpec>) -> bool {
     endpoint.is_some_and(|endpoint| endpoint.ports.iter().any(is_ingress_port))
 }
 
-/// Returns the `appdata` that makes `GetNetwork` and `ListNetworks` report a [`status`].
+/// Returns the value for the `appdata` field of `GetNetwork` and `ListNetworks` that makes them
+/// report each network's [`status`].
 pub fn status_request() -> Any {
     Any {
         type_url: STATUS_REQUEST_TYPE.to_owned(),

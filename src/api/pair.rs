@@ -66,7 +66,7 @@ pub fn link(swarmd: &mut Node, engine: &mut Node) {
 }
 
 /// Returns the address through which a paired Engine joined. If promoted, the Engine dials only
-/// this address, unless `dockerd` has restarted since the join; then it dials any known manager.
+/// this address. `None` if `dockerd` has restarted since the join; it then dials any known manager.
 pub fn join_addr(engine: &Node) -> Option<&str> {
     entry_value(engine, JOIN_ADDR_KEY)
 }
@@ -80,8 +80,8 @@ pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
 }
 
 /// Gives a new Engine the labels and availability of the `previous` Engine of its host. Without
-/// one, it gets the labels of `swarmd` and the initial availability of that node, which a migration
-/// may have drained since.
+/// one, it gets the labels of `swarmd` and `initial_availability`, which is the availability that
+/// `swarmd` had before a migration could drain it.
 pub(crate) fn inherit_placement(
     engine: &mut Node,
     previous: Option<&Node>,

@@ -41,10 +41,11 @@ pub struct MethodAuth {
     pub roles: &'static [Role],
     /// True if the method may be called without any certificate.
     pub insecure: bool,
-    /// True if followers forward calls on the remote port to the leader.
+    /// True if followers forward calls on the remote (TCP) port to the leader.
     pub forward_remote: bool,
-    /// True if followers forward calls on the control socket to the leader.
+    /// True if followers forward calls on the local control socket to the leader.
     pub forward_local: bool,
+    /// Whether the requests, and the responses, are streams.
     pub client_stream: bool,
     pub server_stream: bool,
 }
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn units_and_roles_match() {
+    fn organizational_units_round_trip() {
         for role in [Role::Worker, Role::Manager] {
             assert_eq!(
                 Role::from_organizational_unit(role.organizational_unit()),

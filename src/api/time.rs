@@ -153,7 +153,7 @@ fn saturate(seconds: i128) -> i64 {
 mod tests {
     use super::*;
 
-    fn at(seconds: i64, nanos: i32) -> Timestamp {
+    fn timestamp(seconds: i64, nanos: i32) -> Timestamp {
         Timestamp { seconds, nanos }
     }
 
@@ -162,29 +162,29 @@ mod tests {
     }
 
     #[test]
-    fn rfc3339_formatting() {
-        assert_eq!(rfc3339_nano(&at(0, 0)), "1970-01-01T00:00:00Z");
+    fn timestamps_format_as_rfc3339_without_trailing_zeros() {
+        assert_eq!(rfc3339_nano(&timestamp(0, 0)), "1970-01-01T00:00:00Z");
         assert_eq!(
-            rfc3339_nano(&at(1_709_208_000, 500_000_000)),
+            rfc3339_nano(&timestamp(1_709_208_000, 500_000_000)),
             "2024-02-29T12:00:00.5Z"
         );
         assert_eq!(
-            rfc3339_nano(&at(1_709_208_000, 1)),
+            rfc3339_nano(&timestamp(1_709_208_000, 1)),
             "2024-02-29T12:00:00.000000001Z"
         );
         assert_eq!(
-            rfc3339_nano(&at(-1, 999_000_000)),
+            rfc3339_nano(&timestamp(-1, 999_000_000)),
             "1969-12-31T23:59:59.999Z"
         );
         assert_eq!(
-            rfc3339_nano(&at(-62_135_596_800, 0)),
+            rfc3339_nano(&timestamp(-62_135_596_800, 0)),
             "0001-01-01T00:00:00Z"
         );
         assert_eq!(
-            rfc3339_nano(&at(253_402_300_799, 0)),
+            rfc3339_nano(&timestamp(253_402_300_799, 0)),
             "9999-12-31T23:59:59Z"
         );
-        for extreme in [at(i64::MIN, i32::MIN), at(i64::MAX, i32::MAX)] {
+        for extreme in [timestamp(i64::MIN, i32::MIN), timestamp(i64::MAX, i32::MAX)] {
             assert!(rfc3339_nano(&extreme).ends_with('Z'));
         }
     }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_durations() {
+    fn negative_durations_have_no_std_equivalent() {
         assert_eq!(to_std(&duration(-1, 0)), None);
         assert_eq!(to_std(&duration(0, -1)), None);
         assert_eq!(
@@ -229,15 +229,15 @@ mod tests {
     }
 
     #[test]
-    fn arithmetic() {
-        let start = at(10, 900_000_000);
+    fn arithmetic_carries_nanoseconds_and_saturates() {
+        let start = timestamp(10, 900_000_000);
         let end = add(&start, &duration(0, 200_000_000));
-        assert_eq!(end, at(11, 100_000_000));
+        assert_eq!(end, timestamp(11, 100_000_000));
         assert_eq!(between(&start, &end), duration(0, 200_000_000));
         assert_eq!(between(&end, &start), duration(0, -200_000_000));
         assert_eq!(add(&end, &between(&end, &start)), start);
         assert_eq!(
-            add(&at(i64::MAX, 0), &duration(i64::MAX, 0)).seconds,
+            add(&timestamp(i64::MAX, 0), &duration(i64::MAX, 0)).seconds,
             i64::MAX
         );
     }

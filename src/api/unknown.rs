@@ -1,6 +1,6 @@
 //! Detection of fields that a newer Docker Engine wrote and this release does not know.
 //!
-//! The store keeps such fields until a `swarmd` leader updates the object.
+//! The store keeps such fields until a `swarmd` leader updates the object, which drops them.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -69,8 +69,8 @@ impl UnknownFields {
         report
     }
 
-    /// Scans a message and its sub-messages. No message type contains itself, which bounds the
-    /// recursion.
+    /// Scans a message and its sub-messages. `object` is the stored object that contains it, once
+    /// its ID is known. No message type contains itself, which bounds the recursion.
     fn scan_message<'a>(
         &mut self,
         message: &'a MessageDescriptor,

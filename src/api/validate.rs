@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dns_names() {
+    fn dns_name_allows_inner_dashes_and_underscores() {
         for good in [
             "name",
             "n-me",
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_names() {
+    fn secret_name_also_allows_inner_dots() {
         for good in [
             "0",
             "a",
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn malformed_and_negative_durations_are_rejected() {
         let duration = |seconds, nanos| Duration { seconds, nanos };
         assert_eq!(duration_nanos("delay", &duration(1, 5)), Ok(1_000_000_005));
         assert_eq!(

@@ -85,6 +85,7 @@ pub fn unknown_key_warning(expression: &str) -> Option<String> {
     }
     // Truncated because the edit distance takes quadratic time.
     let key = format!("{:.100}", expression.split(['=', '!']).next()?.trim());
+    // The part that would be the label name, such as `zone` in `node.label.zone`.
     let label = key.splitn(3, '.').last()?;
     let attributes = [
         "id",
@@ -237,6 +238,7 @@ fn fold(c: char) -> char {
     single_char_or(upper, upper.to_lowercase())
 }
 
+/// Returns the result of a case mapping if it is one character, or else `original`.
 fn single_char_or(original: char, mut mapped: impl Iterator<Item = char>) -> char {
     match (mapped.next(), mapped.next()) {
         (Some(only), None) => only,

@@ -166,6 +166,7 @@ fn ip_matches_addresses_and_networks() {
         node.status.as_mut().unwrap().addr = addr.to_owned();
         node
     };
+    // The node's address, the constraint's value, and whether `==` and `!=` match.
     for (addr, value, eq_matches, ne_matches) in [
         ("186.17.9.41", "186.17.9.41", true, false),
         ("186.17.9.41", "186.17.9.42", false, true),

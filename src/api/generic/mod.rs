@@ -1,8 +1,8 @@
 //! Generic resources: user-defined node resources, such as GPUs, that tasks can reserve.
 //!
-//! A *discrete* resource is a kind and an amount (`ssd=3`); a *named* resource is a kind and one
-//! member (`gpu=UUID1`). A node may advertise either. A task reserves an amount and is assigned
-//! that amount, or that many named members.
+//! A *discrete* resource is a kind and an amount (`ssd=3`). A *named* resource is one *member* of a
+//! kind (`gpu=UUID1`), and a node lists one entry per member. A node may advertise either form. A
+//! task reserves an amount and is assigned that amount, or that many named members.
 //!
 //! The scheduler keeps a list of each node's available resources and uses these functions to move
 //! entries to and from tasks, in list order.
@@ -59,7 +59,7 @@ pub fn kind(entry: &GenericResource) -> &str {
 /// Validates a task's limits or reservations. Amounts must be non-negative, since a
 /// negative reservation would add capacity to the node.
 pub(crate) fn validate_task(entries: &[GenericResource]) -> Result<(), Invalid> {
-    // Docker accepts a reservation by name, although no node can satisfy it.
+    // Named entries are skipped: Docker accepts such a reservation, although no node satisfies it.
     for entry in entries.iter().filter(|entry| as_named(entry).is_none()) {
         let Some(requested) = as_discrete(entry) else {
             return Err(Invalid(format!("resources: {}", GenericError::NotDiscrete)));

@@ -116,7 +116,7 @@ fn claim_moves_resources_to_task() {
 }
 
 #[test]
-fn parse_resource_list() {
+fn only_well_formed_resource_lists_parse() {
     for (text, parsed) in [
         ("apple=3", "apple=3"),
         (" apple = 3 , orange=red", "apple=3 orange=red"),

@@ -100,8 +100,8 @@ impl Evaluation<'_, '_> {
                         self.write(&format_value(&value)?)?;
                     }
                 }
-                Node::If(branch) => self.eval_branch(branch, dot, false)?,
-                Node::With(branch) => self.eval_branch(branch, dot, true)?,
+                Node::If(branch) => self.eval_branch(branch, dot, /* rebinds_dot */ false)?,
+                Node::With(branch) => self.eval_branch(branch, dot, /* rebinds_dot */ true)?,
                 Node::Range(branch) => self.eval_range(branch, dot)?,
                 Node::Unsupported => return Err(EvalError::Unsupported),
             }
@@ -109,7 +109,7 @@ impl Evaluation<'_, '_> {
         Ok(())
     }
 
-    /// Deducts `bytes` from the expander's work budget.
+    /// Deducts `bytes` from the expander's work budget ([`WORK_MAX`]), or fails if it is used up.
     fn charge(&mut self, bytes: usize) -> EvalResult<()> {
         let Some(work_left) = self.expander.work_left.checked_sub(bytes) else {
             self.expander.work_left = 0;
@@ -127,20 +127,21 @@ impl Evaluation<'_, '_> {
         self.charge(text.len())
     }
 
+    /// Evaluates an `if` or, with `rebinds_dot`, a `with`.
     fn eval_branch(&mut self, branch: &Branch, dot: &Value, rebinds_dot: bool) -> EvalResult<()> {
-        let outer_len = self.variables.len();
+        let outer_variable_count = self.variables.len();
         let value = self.eval_pipeline(&branch.pipeline, dot)?;
         match (is_true(&value), rebinds_dot) {
             (true, true) => self.eval_nodes(&branch.then, &value)?,
             (true, false) => self.eval_nodes(&branch.then, dot)?,
             (false, _) => self.eval_nodes(&branch.otherwise, dot)?,
         }
-        self.variables.truncate(outer_len);
+        self.variables.truncate(outer_variable_count);
         Ok(())
     }
 
     fn eval_range(&mut self, branch: &Branch, dot: &Value) -> EvalResult<()> {
-        let outer_len = self.variables.len();
+        let outer_variable_count = self.variables.len();
         let value = self.eval_pipeline(&branch.pipeline, dot)?;
         let text = |text: &String| Value::Str(text.clone());
         let entries: Vec<(Value, Value)> = match value {
@@ -171,11 +172,11 @@ impl Evaluation<'_, '_> {
             if let Some(value_name) = branch.pipeline.variables.last() {
                 self.set_variable(value_name, value.clone());
             }
-            let len_before_body = self.variables.len();
+            let variable_count = self.variables.len();
             self.eval_nodes(&branch.then, &value)?;
-            self.variables.truncate(len_before_body);
+            self.variables.truncate(variable_count);
         }
-        self.variables.truncate(outer_len);
+        self.variables.truncate(outer_variable_count);
         Ok(())
     }
 
@@ -203,6 +204,7 @@ impl Evaluation<'_, '_> {
         }
     }
 
+    /// Evaluates one stage of a pipeline. `piped` is the previous stage's result, if there is one.
     fn eval_command(
         &mut self,
         command: &[Operand],
@@ -385,11 +387,11 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
         ("join", _) => join(values),
         ("print" | "println", _) => print(values, name == "println"),
         ("eq", [first, others @ ..]) if !others.is_empty() => {
-            let mut found = false;
+            let mut equals_any = false;
             for other in others {
-                found |= equal(first, other)?;
+                equals_any |= equal(first, other)?;
             }
-            Ok(Value::Bool(found))
+            Ok(Value::Bool(equals_any))
         }
         ("ne", [left, right]) => equal(left, right).map(|equal| Value::Bool(!equal)),
         ("lt", [left, right]) => less(left, right).map(Value::Bool),

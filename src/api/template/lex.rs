@@ -89,6 +89,7 @@ fn strip_right_delimiter(text: &str) -> Option<(&str, bool)> {
     Some((marker.strip_prefix(RIGHT_DELIMITER)?, true))
 }
 
+/// Skips a comment and its closing delimiter. Returns the remaining input and whether to trim it.
 fn skip_comment(text: &str) -> Result<(&str, bool), TemplateError> {
     let (_, after) = text
         .split_once("*/")
@@ -111,8 +112,9 @@ fn lex_action(action: &str) -> Result<(Vec<Token>, &str, bool), TemplateError> {
     }
 }
 
+/// Lexes one token. Like the other `lex_` functions, it also returns the remaining input.
 fn lex_token(text: &str) -> Result<(Token, &str), TemplateError> {
-    for (mark, token) in [
+    for (symbol, token) in [
         (":=", Token::Declare),
         ("=", Token::Assign),
         ("|", Token::Pipe),
@@ -120,7 +122,7 @@ fn lex_token(text: &str) -> Result<(Token, &str), TemplateError> {
         ("(", Token::LeftParen),
         (")", Token::RightParen),
     ] {
-        if let Some(rest) = text.strip_prefix(mark) {
+        if let Some(rest) = text.strip_prefix(symbol) {
             return Ok((token, rest));
         }
     }
@@ -205,17 +207,22 @@ fn lex_number(text: &str) -> Result<(Token, &str), TemplateError> {
     if sign_len > 1 {
         return Err(syntax_error());
     }
-    let plain = number.replace('_', "").to_ascii_lowercase();
-    if let Some(value) = parse_integer(&plain) {
+    let normalized = number.replace('_', "").to_ascii_lowercase();
+    if let Some(value) = parse_integer(&normalized) {
         return Ok((Token::Int(value), rest));
     }
-    let real = plain.strip_suffix('i').unwrap_or(&plain);
-    if real.parse::<f64>().is_ok_and(f64::is_finite) || real.contains("0x") {
+    let without_imaginary_suffix = normalized.strip_suffix('i').unwrap_or(&normalized);
+    if without_imaginary_suffix
+        .parse::<f64>()
+        .is_ok_and(f64::is_finite)
+        || without_imaginary_suffix.contains("0x")
+    {
         return Ok((Token::OtherConstant, rest));
     }
     Err(syntax_error())
 }
 
+/// Parses a lower-case Go integer literal. A leading zero means octal.
 fn parse_integer(text: &str) -> Option<i64> {
     let (negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),

@@ -25,8 +25,8 @@ const NESTING_MAX: usize = 64;
 /// Maximum number of variables in scope. Lookup is linear.
 const VARIABLES_MAX: usize = 256;
 
-/// Work budget per expander: bytes produced plus [`STEP_WORK`] per step. Far more than any real
-/// spec needs, yet well under a second of CPU time.
+/// Work budget per expander, in bytes: each byte produced costs one, and each evaluation step costs
+/// [`STEP_WORK`]. Far more than any real spec needs, yet well under a second of CPU time.
 const WORK_MAX: usize = 32 * 1_048_576;
 
 /// Fixed cost of evaluating a syntax tree node or argument.
@@ -90,7 +90,9 @@ pub trait Functions {
 pub struct Expander<'a> {
     context: &'a Context,
     functions: Option<&'a dyn Functions>,
+    /// The context's service labels, shared so that evaluation does not copy them.
     labels: Arc<BTreeMap<String, String>>,
+    /// The unspent part of [`WORK_MAX`].
     work_left: usize,
 }
 

@@ -7,6 +7,7 @@ use super::{NESTING_MAX, TemplateError, VARIABLES_MAX};
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Node {
     Text(String),
+    /// A pipeline in `{{ }}`, whose result is printed unless it is assigned to a variable.
     Action(Pipeline),
     If(Branch),
     With(Branch),
@@ -29,7 +30,8 @@ pub(super) struct Pipeline {
     pub variables: Vec<String>,
     /// True for a declaration (`:=`), false for an assignment (`=`).
     pub declares: bool,
-    /// Non-empty. Each command receives the previous result as its last argument.
+    /// The stages between `|` signs, at least one. Each is a function with its arguments or a
+    /// single value, and receives the previous stage's result as its last argument.
     pub commands: Vec<Vec<Operand>>,
 }
 
@@ -95,7 +97,7 @@ struct Parser<'m> {
     depth: usize,
 }
 
-/// The terminator of a node list.
+/// The construct that ends a list of nodes.
 enum Terminator {
     EndOfInput,
     End,
@@ -173,7 +175,7 @@ impl Parser<'_> {
 
     fn branch(&mut self, keyword: &str, mut action: Action) -> Result<Node, TemplateError> {
         self.enter_nested()?;
-        let outer_len = self.variables.len();
+        let outer_variable_count = self.variables.len();
         let pipeline = self.pipeline(&mut action, keyword)?;
         self.range_depth += usize::from(keyword == "range");
         let (then, end) = self.node_list()?;
@@ -183,7 +185,7 @@ impl Parser<'_> {
             Terminator::Else(rest) => self.else_branch(keyword, rest)?,
             Terminator::EndOfInput => return Err(error(format!("unclosed {{{{{keyword}}}}}"))),
         };
-        self.variables.truncate(outer_len);
+        self.variables.truncate(outer_variable_count);
         self.depth -= 1;
         let branch = Branch {
             pipeline,
@@ -391,9 +393,9 @@ impl Action {
     /// Skips whitespace, then consumes `token` if it is next.
     fn consume(&mut self, token: &Token) -> bool {
         self.skip_spaces();
-        let found = self.peek() == Some(token);
-        self.pos += usize::from(found);
-        found
+        let is_next = self.peek() == Some(token);
+        self.pos += usize::from(is_next);
+        is_next
     }
 
     fn keyword(&self) -> Option<&str> {

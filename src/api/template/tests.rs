@@ -185,6 +185,7 @@ fn work_is_bounded() {
     // Too many variables.
     let error = expand(&"{{$x := 1}}".repeat(1_000)).unwrap_err();
     assert!(error.0.starts_with("more than"), "{error}");
+    // A string that doubles 30 times would take 2 GiB.
     let doubling = format!("{{{{$x := \"ab\"}}}}{}", "{{$x = print $x $x}}".repeat(30));
     let error = expand(&doubling).unwrap_err();
     assert!(error.0.starts_with("expands to more than"), "{error}");
@@ -193,8 +194,8 @@ fn work_is_bounded() {
     let context = Context::placeholder("s", labels);
     let mut expander = Expander::new(&context);
     let nested_ranges = "{{range .Service.Labels}}{{range $.Service.Labels}}{{end}}{{end}}";
-    // One expansion fits the work budget, but an expander's expansions share it, so a few exhaust
-    // it.
+    // One expansion fits the work budget. All expansions of one expander share that budget, so it
+    // runs out after a few.
     let mut expansions = 0;
     let error = loop {
         match expander.expand(nested_ranges) {
