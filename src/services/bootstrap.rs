@@ -29,14 +29,17 @@ const TASK_HISTORY_LIMIT: i64 = 5;
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 /// Raft log entries between compactions.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
+/// Raft log entries that a compaction keeps, so that a slow follower needs no snapshot.
 const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
 
 /// The settings of a new cluster.
 pub struct BootstrapConfig {
     /// This node's credentials, which include the CA key on the first manager.
     pub credentials: Arc<Credentials>,
+    /// The initial availability of this node.
     pub availability: Availability,
     pub network: NetworkConfig,
+    /// The raft heartbeat interval and election timeout, in ticks.
     pub heartbeat_ticks: u32,
     pub election_ticks: u32,
     /// Passphrases that encrypt the CA key in the store.
@@ -58,9 +61,9 @@ pub enum BootstrapError {
 
 /// Returns the cluster object, if there is exactly one.
 pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
-    let mut found = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    let cluster = found.pop();
-    Ok(cluster.filter(|_| found.is_empty()))
+    let mut clusters = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
+    let cluster = clusters.pop();
+    Ok(cluster.filter(|_| clusters.is_empty()))
 }
 
 /// Creates the cluster object, its network keys, this node and the `bridge` and `host` networks if
@@ -70,11 +73,11 @@ pub async fn ensure_initial_objects(
     store: &Store,
     config: &BootstrapConfig,
 ) -> Result<bool, BootstrapError> {
-    store.update(|tx| config.apply(tx)).await
+    store.update(|tx| config.create_missing_objects(tx)).await
 }
 
 impl BootstrapConfig {
-    fn apply(&self, tx: &mut Tx) -> Result<bool, BootstrapError> {
+    fn create_missing_objects(&self, tx: &mut Tx) -> Result<bool, BootstrapError> {
         let is_new = self.ensure_cluster(tx)?;
         if is_new {
             tx.create(ingress_network(&self.network))?;
@@ -142,8 +145,10 @@ impl BootstrapConfig {
 
     fn root_ca(&self) -> Result<RootCa, BootstrapError> {
         let root = self.credentials.root();
-        let token =
-            || JoinToken::generate(root.digest(), false).map(|token| token.as_str().to_owned());
+        let token = || {
+            JoinToken::generate(root.digest(), /* fips */ false)
+                .map(|token| token.as_str().to_owned())
+        };
         let ca_key = match root.signing_pem() {
             Some((_, key)) => self.ca_passphrases.protect_new(key)?.to_vec(),
             None => Vec::new(),
@@ -160,8 +165,8 @@ impl BootstrapConfig {
         })
     }
 
-    /// Creates this node with the manager role already set. Otherwise a renewal before the role
-    /// manager's first pass would issue a worker certificate.
+    /// Creates this node with the manager role already set. If only the desired role were set, a
+    /// certificate renewal before the role manager has applied it would yield a worker certificate.
     fn ensure_node(&self, tx: &mut Tx) -> Result<(), BootstrapError> {
         let node_id = self.credentials.node_id();
         if tx.get::<Node>(node_id)?.is_some() {

@@ -30,7 +30,7 @@ pub struct Member {
     pub leader: bool,
     /// True for this manager itself and for members it has contact with.
     pub reachable: bool,
-    /// The member is still catching up and does not count towards the quorum.
+    /// Whether the member is still catching up and so does not count towards the quorum.
     pub learner: bool,
 }
 
@@ -74,13 +74,14 @@ pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), QuorumShort
     raft::check_removal(voters, raft_id)
 }
 
-/// Returns the ID of a Docker Engine among the `managers`. Features that an Engine leader would
-/// break stay off while there is one.
+/// Returns the ID of a Docker Engine among the `managers`. Such an Engine could become the leader,
+/// so callers use this to refuse features that Engines do not support.
 pub(super) fn find_engine_manager(managers: &[Arc<Node>]) -> Option<String> {
     let engine = managers.iter().find(|node| is_docker_engine(node))?;
     Some(engine.id.clone())
 }
 
+/// Returns the member that runs on a node.
 pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Member> {
     members.iter().find(|member| member.node_id == node_id)
 }

@@ -27,7 +27,7 @@ pub trait Record: Message + Default {
     const DESCRIPTION: &'static str;
 }
 
-/// Decodes the record in `resource`, if it is of this kind and valid.
+/// Decodes the record in `resource`, if it is valid and has the kind of `R`.
 pub fn read<R: Record>(resource: &Resource) -> Option<R> {
     let payload = resource.payload.as_ref();
     let payload = payload.filter(|_| resource.kind == R::KIND)?;
@@ -56,7 +56,7 @@ pub fn resource<R: Record>(id: &str, record: &R) -> Resource {
     }
 }
 
-/// Creates the extension for this kind if it does not exist.
+/// Creates the extension that declares the kind of `R` if it does not exist.
 pub fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
     if tx.count::<Extension>(By::Name(R::KIND.to_owned()))? == 0 {
         tx.create(Extension {
@@ -86,7 +86,7 @@ pub fn put<R: Record>(tx: &mut Tx, id: &str, record: &R) -> Result<(), StoreErro
     Ok(())
 }
 
-/// Deletes the record with this ID, if one of this kind exists.
+/// Deletes the record with this ID, if it exists and has the kind of `R`.
 pub fn delete<R: Record>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Resource>(id)? {
         Some(resource) if resource.kind == R::KIND => tx.delete::<Resource>(id),

@@ -1,8 +1,9 @@
 //! A client for Docker secret plugins (`secretprovider`).
 //!
-//! A secret with a driver has no stored value. The leader fetches it from the plugin whenever it
-//! assigns a task, so the plugin must run on every manager. A plugin is found by its Unix socket,
-//! `NAME.sock` or `NAME/NAME.sock` in the plugin directory.
+//! A secret's *driver* is the name of such a plugin. A secret with a driver has no stored value.
+//! The leader fetches the value from the plugin whenever it assigns a task, so the plugin must run
+//! on every manager. A plugin is found by its Unix socket, `NAME.sock` or `NAME/NAME.sock` in the
+//! plugin directory.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -48,6 +49,7 @@ pub struct SecretValue {
 #[derive(Default, serde::Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct PluginResponse {
+    /// The secret in base64.
     value: Option<String>,
     err: Option<String>,
     do_not_reuse: bool,
@@ -155,6 +157,7 @@ async fn post(socket: PathBuf, body: String) -> Result<PluginResponse, DriverErr
         .await
         .map_err(failed)?
         .into_parts();
+    // Twice the limit leaves room for base64 and the surrounding JSON.
     let body = Limited::new(body, 2 * SECRET_BYTES_LIMIT)
         .collect()
         .await

@@ -3,10 +3,10 @@
 //! An attachment is a task without a service, bound to the calling node. The Engine learns the
 //! container's address when the dispatcher delivers that task.
 //!
-//! An Engine rejects the task unless it already knows its node's address in the network, but the
-//! task and that address reach it on different streams. The task therefore starts with the desired
-//! state ACCEPTED. The allocator raises that to RUNNING once the node has its address and has
-//! accepted the task.
+//! A node has an address of its own in each network that it uses, and an Engine rejects the task
+//! unless it already knows that address. The task and the address reach the Engine on different
+//! streams, in either order. The task therefore starts with the desired state ACCEPTED. The
+//! allocator raises that to RUNNING once the node has its address and has accepted the task.
 
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -49,6 +49,7 @@ impl ResourceAllocator for ControlService {
     }
 }
 
+/// Creates the attachment task and returns its ID.
 fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> ControlResult<String> {
     if request.encoded_len() > REQUEST_BYTES_MAX {
         return Err(ControlError::invalid(format!(
@@ -66,7 +67,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
     }
     let network = match tx.get::<Network>(target)? {
         None => tx.find::<Network>(By::Name(target.to_owned()))?.pop(),
-        found => found,
+        by_id => by_id,
     };
     let network = network.ok_or_else(|| ControlError::not_found("network", target))?;
     if !network.spec().attachable {

@@ -1,7 +1,7 @@
 //! Cluster RPCs, including rotation of the join tokens, the unlock key and the root CA.
 //!
 //! A root CA change is computed before the transaction, because it may need to contact an external
-//! CA. The version in the request guarantees that the cluster has not changed in between.
+//! CA. If the cluster changes in between, the transaction fails the check of the request's version.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ use crate::services::members::find_engine_manager;
 use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::storage::{By, ReadTx, StoreObject as _, Tx};
 
-const LISTED_NODES_MAX: usize = 10;
+const NODES_IN_ERROR_MAX: usize = 10;
 
 impl ControlService {
     pub(super) async fn get_cluster(
@@ -147,15 +147,16 @@ fn without_signing_ca(mut spec: ClusterSpec) -> ClusterSpec {
 
 /// Returns whether `new_root` starts a root CA rotation that is not already in progress.
 fn starts_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
-    let next = |root: &RootCa| Some(root.root_rotation.as_ref()?.ca_cert.clone());
-    let target = new_root.and_then(next);
-    target.is_some() && target != cluster.root_ca.as_ref().and_then(next)
+    let target_cert = |root: &RootCa| Some(root.root_rotation.as_ref()?.ca_cert.clone());
+    let target = new_root.and_then(target_cert);
+    target.is_some() && target != target_cert(cluster.root_ca())
 }
 
+/// Fails if a node runs a Docker Engine that predates root CA rotation.
 fn reject_if_engines_too_old(tx: &Tx) -> ControlResult<()> {
-    let mut outdated = tx.find::<Node>(By::All)?;
-    outdated.retain(|node| lacks_rotation_support(node));
-    if outdated.is_empty() {
+    let mut old_nodes = tx.find::<Node>(By::All)?;
+    old_nodes.retain(|node| lacks_rotation_support(node));
+    if old_nodes.is_empty() {
         return Ok(());
     }
     let name = |node: &Arc<Node>| {
@@ -163,19 +164,23 @@ fn reject_if_engines_too_old(tx: &Tx) -> ControlResult<()> {
         let engine = &description.engine().engine_version;
         format!("{} ({}, engine {engine})", description.hostname, node.id)
     };
-    let mut names: Vec<String> = outdated.iter().take(LISTED_NODES_MAX).map(name).collect();
-    if outdated.len() > LISTED_NODES_MAX {
-        names.push(format!("{} more", outdated.len() - LISTED_NODES_MAX));
+    let mut names: Vec<String> = old_nodes
+        .iter()
+        .take(NODES_IN_ERROR_MAX)
+        .map(name)
+        .collect();
+    if old_nodes.len() > NODES_IN_ERROR_MAX {
+        names.push(format!("{} more", old_nodes.len() - NODES_IN_ERROR_MAX));
     }
     Err(ControlError::precondition(format!(
         "cannot rotate the root CA: {} nodes run an Engine that is too old and would be \
          disconnected: {}; upgrade or remove them, or use `swarmctl ca rotate --force`",
-        outdated.len(),
+        old_nodes.len(),
         names.join(", ")
     )))
 }
 
-/// Rejects encrypted CA keys while a Docker Engine could become the leader.
+/// Rejects encrypted CA keys while a Docker Engine is a manager and could become the leader.
 fn check_key_encryption(tx: &Tx, mut root: RootCa) -> ControlResult<()> {
     if ca_keys_mut(&mut root).any(|key| ca_key::is_encrypted(key))
         && let Some(id) = find_engine_manager(&tx.find(By::Role(NodeRole::Manager))?)
@@ -189,7 +194,8 @@ fn check_key_encryption(tx: &Tx, mut root: RootCa) -> ControlResult<()> {
 }
 
 /// Cancels a root rotation. Nodes with a certificate from the new root remain trusted, because
-/// their chain includes the cross-signed certificate.
+/// their chain includes the cross-signed certificate. The spec's `force_rotate` counter is recorded
+/// as handled, so that it does not start another rotation.
 fn abort_rotation(cluster: &mut Cluster, force_rotate: u64) {
     let stored = cluster.root_ca.get_or_insert_default();
     stored.root_rotation = None;
@@ -218,8 +224,8 @@ fn rotate_requested_tokens(
 }
 
 /// Returns a copy with the network defaults filled in and no secrets other than the join tokens.
-/// The signing certificate is omitted too, so that a read-modify-write of the spec leaves the CA
-/// unchanged.
+/// The signing certificate is omitted along with its key. Otherwise a client that wrote the spec
+/// back would appear to request a root without a key.
 fn redacted(cluster: &Cluster) -> Cluster {
     let spec = cluster.spec.clone().map(without_signing_ca);
     let root_ca = cluster.root_ca.clone().map(|mut root_ca| {

@@ -17,7 +17,8 @@ pub struct DirectReader {
 }
 
 impl DirectReader {
-    /// Creates a reader. It keeps the store open, so clients must hold only a `Weak` to it.
+    /// Creates a reader. The reader keeps the store open, so clients must hold it as a `Weak`, or
+    /// they would keep a stopped manager's database open.
     pub(crate) fn new(service: ControlService, leader: LeaderLookup) -> Arc<DirectReader> {
         Arc::new(DirectReader { service, leader })
     }
@@ -28,8 +29,8 @@ impl DirectReader {
             .await
     }
 
-    /// Returns the response of a read RPC if it succeeds and is linearizable. Otherwise the caller
-    /// must use the control socket, which finds the leader.
+    /// Returns the response of a read RPC if it succeeds and is linearizable. On `None` the
+    /// caller must repeat the call on the control socket, which forwards it to the leader.
     pub(crate) async fn read<'a, T, F>(
         &'a self,
         rpc: impl FnOnce(&'a ControlService) -> F,

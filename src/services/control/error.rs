@@ -1,7 +1,7 @@
 //! Control API errors and their gRPC status codes.
 //!
-//! Clients match on SwarmKit's codes and texts. In particular, most store errors keep their text
-//! and the code Unknown, because clients match both code and text of `update out of sequence`.
+//! Clients match on SwarmKit's codes and texts. Most store errors therefore keep their text and get
+//! the code Unknown, as in SwarmKit. Clients recognize `update out of sequence` by both.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -71,8 +71,8 @@ impl ControlError {
         ControlError::Unimplemented(format!("{feature}: not available yet"))
     }
 
-    /// Returns whether the error may depend on the stored state, so that a stale manager could be
-    /// wrong about it.
+    /// Returns whether the error may depend on the stored state, in which case a manager whose
+    /// store is stale could return it wrongly.
     pub(super) fn depends_on_state(&self) -> bool {
         match self {
             ControlError::Internal(_) | ControlError::Unimplemented(_) => false,

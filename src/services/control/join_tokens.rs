@@ -1,4 +1,5 @@
-//! RPCs for join tokens other than the cluster's two default ones. See [`tokens`].
+//! RPCs for scoped join tokens, which have an expiry, a use limit and node labels, unlike the
+//! cluster's worker and manager tokens. [`tokens`] describes how they are stored and checked.
 
 use std::sync::Arc;
 
@@ -109,6 +110,7 @@ fn validate(request: &CreateJoinTokenRequest) -> ControlResult<()> {
     Ok(())
 }
 
+/// Stores a new token. `now`, here and below, is in Unix seconds.
 fn create(
     tx: &mut Tx,
     cluster_id: &str,
@@ -152,6 +154,7 @@ fn create(
 /// tokens. Fails if there is still no space for a new token.
 fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
     let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
+    // Each token with the time at which it became unusable.
     let mut unusable: Vec<(i64, &Arc<Resource>)> = Vec::new();
     for resource in &resources {
         match tokens::read(resource) {
@@ -159,7 +162,7 @@ fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
                 unusable.push((unusable_since(&stored), resource));
             }
             Some(_) => {}
-            // An unreadable record cannot admit a node.
+            // An unreadable record cannot admit a node. Time 0 makes it the first to be deleted.
             None => unusable.push((0, resource)),
         }
     }
@@ -185,10 +188,11 @@ fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
 fn unusable_since(stored: &StoredJoinToken) -> i64 {
     let token = stored.token.clone().unwrap_or_default();
     let last_use = token.joined.last().map(|node| node.joined_unix_seconds);
-    match (token.revoked_unix_seconds, last_use) {
-        (0, Some(since)) if token.uses_max != 0 && token.uses >= token.uses_max => since,
-        (0, _) => token.expires_unix_seconds,
-        (since, _) => since,
+    let is_used_up = token.uses_max != 0 && token.uses >= token.uses_max;
+    match last_use {
+        _ if token.revoked_unix_seconds != 0 => token.revoked_unix_seconds,
+        Some(last_use) if is_used_up => last_use,
+        _ => token.expires_unix_seconds,
     }
 }
 

@@ -51,6 +51,7 @@ pub(super) fn services_using(
     Ok(users)
 }
 
+/// Returns whether `spec` refers to the secret, config or network `id`.
 fn references(spec: &ServiceSpec, id: &str) -> bool {
     let Some(task) = &spec.task else { return false };
     let (secrets, configs) = (&task.container().secrets, &task.container().configs);

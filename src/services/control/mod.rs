@@ -70,8 +70,8 @@ pub const METADATA_FORCE: &str = "swarm-force";
 /// Request metadata of `ListConfigs` whose presence leaves the data out of the response.
 pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
 
-/// Request metadata of `UpdateCluster` whose presence cancels a root rotation. SwarmKit's
-/// API can express this only with the current root key, which clients do not have.
+/// Request metadata of `UpdateCluster` whose presence cancels a root rotation. In SwarmKit's API
+/// the only way to cancel one is to submit the current root with its key, which clients lack.
 pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
 
 /// Settings of the Control API.
@@ -79,9 +79,9 @@ pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
 pub struct ControlOptions {
     /// Maximum estimated size in memory of a List response that is not paged.
     pub list_bytes_max: usize,
-    /// Maximum number of concurrent List requests. Further requests wait.
-    pub lists_max: usize,
-    /// Whether Docker Engines may be promoted.
+    /// Maximum number of List requests that scan the store at once. Further requests wait.
+    pub scans_max: usize,
+    /// Whether Docker Engines may be promoted to managers.
     pub allow_engine_managers: bool,
 }
 
@@ -90,7 +90,7 @@ impl Default for ControlOptions {
     fn default() -> Self {
         ControlOptions {
             list_bytes_max: 256 * 1_048_576,
-            lists_max: 4,
+            scans_max: 4,
             allow_engine_managers: false,
         }
     }
@@ -104,8 +104,10 @@ pub struct ControlService {
     security: Arc<SecurityConfig>,
     members: Arc<dyn MembershipView>,
     options: ControlOptions,
+    /// Held while a List request reads the store.
     scan_permits: Arc<Semaphore>,
-    paged_lists: Arc<Semaphore>,
+    /// Held for as long as a paged list is open, including while it waits for its client.
+    paged_list_permits: Arc<Semaphore>,
     allocator: Allocator,
     ports: service::ports::PortIndex,
 }
@@ -119,8 +121,8 @@ impl ControlService {
     ) -> ControlService {
         ControlService {
             allocator: Allocator::default(),
-            scan_permits: Arc::new(Semaphore::new(options.lists_max)),
-            paged_lists: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
+            scan_permits: Arc::new(Semaphore::new(options.scans_max)),
+            paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
             store,
             security,
@@ -231,10 +233,10 @@ impl ControlService {
     }
 }
 
-fn with_read_metadata<R>(message: R, applied: u64, from: ReadFrom) -> Response<R> {
+fn with_read_metadata<R>(message: R, applied_index: u64, from: ReadFrom) -> Response<R> {
     let mut response = Response::new(message);
     let metadata = response.metadata_mut();
-    metadata.insert(METADATA_APPLIED_INDEX, applied.into());
+    metadata.insert(METADATA_APPLIED_INDEX, applied_index.into());
     metadata.insert(METADATA_READ, MetadataValue::from_static(from.as_str()));
     response
 }

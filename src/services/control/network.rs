@@ -136,7 +136,8 @@ fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
     Ok(ipam.configs.iter().try_for_each(validate_ipam_config)?)
 }
 
-/// Stores a network unallocated, after a trial allocation that reports conflicts to the caller.
+/// Stores a network, which the allocator gives its subnets later. A trial allocation, whose result
+/// is discarded, first checks that this can succeed, so that the client learns of any conflict.
 fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     let name = network::name(&network);
     if tx.count::<Network>(By::Name(name.to_owned()))? > 0 {
@@ -180,8 +181,8 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
             }
         }
     }
-    let in_use = |kind: &str, user: &str| {
-        ControlError::precondition(format!("network {id} is in use by {kind} {user}"))
+    let in_use = |kind: &str, user_id: &str| {
+        ControlError::precondition(format!("network {id} is in use by {kind} {user_id}"))
     };
     if let Some(service) = super::lookup::services_using(tx, By::ReferencedNetwork, id)?.first() {
         return Err(in_use("service", &service.id));
@@ -199,7 +200,8 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
     Ok(())
 }
 
-/// Returns the network's address usage if `appdata` requests it, in our format or Docker Engine's.
+/// Returns the network's address usage if the request's `appdata` field asks for it. The result has
+/// the format of the request: this project's or the Docker Engine's.
 fn ipam_status(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -> Option<Any> {
     let appdata = appdata?;
     let status = allocator.network_status(network_id)?;
@@ -209,7 +211,7 @@ fn ipam_status(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -
             value: status.encode_to_vec(),
         });
     }
-    let requested = appdata
+    let is_requested = appdata
         .type_url
         .ends_with("docker.engine.netextra.GetNetworkExtraOptions")
         && EngineExtraOptions::decode(appdata.value.as_slice())
@@ -220,7 +222,7 @@ fn ipam_status(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -
         .iter()
         .filter_map(EngineSubnetStatus::of)
         .collect();
-    (requested && !subnets.is_empty()).then(|| Any {
+    (is_requested && !subnets.is_empty()).then(|| Any {
         type_url: "type.googleapis.com/docker.engine.netextra.Extra".to_owned(),
         value: EngineExtra { subnets }.encode_to_vec(),
     })

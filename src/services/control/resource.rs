@@ -1,4 +1,5 @@
-//! The RPCs for `Resource` objects, which hold user data, and the extensions that name their kinds.
+//! RPCs for `Resource` objects, which hold user data, and for `Extension` objects, each of which
+//! declares a kind of resource.
 //!
 //! The manager stores its own records, such as join tokens, as resources of reserved kinds (see
 //! [`records`]). These RPCs can read such records but not change them.

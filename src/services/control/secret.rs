@@ -125,7 +125,7 @@ pub(super) fn check_immutable(kind: &str, same_name: bool, same_data: bool) -> C
     )))
 }
 
-/// Fails with the names of `services` if there are any.
+/// Rejects the removal of a secret or config unless `services`, the ones that use it, is empty.
 pub(super) fn reject_in_use(
     kind: &str,
     name: &str,

@@ -81,9 +81,9 @@ impl Scan for ListTasksRequest {
                 .map_or(By::All, By::DesiredState),
             (by, _) => by,
         };
-        let mut services = HashMap::new();
+        let mut service_cache = HashMap::new();
         tx.try_each(by, |task: Arc<Task>| {
-            let name = names.filters_by_name().then(|| task_name(&task));
+            let name = names.has_name_filter().then(|| task_name(&task));
             let runtime = || runtime_name(task.spec());
             if names.all_match(&task.id, &name.unwrap_or_default())
                 && service_ids.matches(&task.service_id)
@@ -91,7 +91,7 @@ impl Scan for ListTasksRequest {
                 && node_ids.matches(&task.node_id)
                 && enum_matches(&filters.desired_states, task.desired_state)
                 && labels_match(&filters.labels, &task.service_annotations().labels)
-                && (!filters.up_to_date || is_up_to_date(tx, &mut services, &task)?)
+                && (!filters.up_to_date || is_up_to_date(tx, &mut service_cache, &task)?)
             {
                 emit(Arc::unwrap_or_clone(task))?;
             }
@@ -101,8 +101,8 @@ impl Scan for ListTasksRequest {
 }
 
 /// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since
-/// any of them may have belonged to the stack. `docker stack rm` lists them in a tight loop, so
-/// this must not read every task.
+/// any of those services may have belonged to the stack. `docker stack rm` lists a stack's tasks in
+/// a tight loop, so this must not read every task.
 fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     let in_stack = |service: Arc<Service>| {
         let labels = &service.spec().annotations().labels;
@@ -117,7 +117,8 @@ fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     Ok(By::Or(selectors))
 }
 
-/// Returns whether the task's service exists and the task needs no update. `services` is a cache.
+/// Returns whether the task's service exists and the task needs no update. `services` caches the
+/// lookups by service ID, with `None` for a removed service.
 fn is_up_to_date(
     tx: &ReadTx,
     services: &mut HashMap<String, Option<Arc<Service>>>,

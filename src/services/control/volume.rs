@@ -38,13 +38,14 @@ impl Scan for ListVolumesRequest {
         let by = first_or_all([by_name, by_id_prefix, by_group, by_driver, by_name_prefix]);
         for volume in tx.find::<Volume>(by)? {
             let spec = volume.spec();
-            let matches = names.all_match(&volume.id, &spec.annotations().name)
+            let is_match = names.all_match(&volume.id, &spec.annotations().name)
                 && groups.matches(&spec.group)
                 && spec.driver.is_some()
                 && drivers.matches(&spec.driver().name)
                 && labels_match(&filters.labels, &spec.annotations().labels);
-            // A volume without a driver is listed only if `filters` is absent, not just empty.
-            if !has_filters || matches {
+            // A volume without a driver never matches, even if all filters are empty. It is listed
+            // only if the request has no `filters` message at all.
+            if !has_filters || is_match {
                 emit(Arc::unwrap_or_clone(volume))?;
             }
         }

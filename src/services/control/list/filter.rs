@@ -1,9 +1,11 @@
 //! Filters of the List RPCs.
 //!
 //! The values of one filter are ORed. For nodes, tasks, services, networks, clusters and volumes,
-//! different filters are ANDed; the first non-empty one selects the index and thus the result
-//! order. For secrets, configs and `Resource` objects, the name, name prefix and ID prefix filters
-//! are ORed, and names are case-insensitive.
+//! different filters are ANDed; the first non-empty one chooses the store index to scan, and thus
+//! the result order. For secrets, configs and `Resource` objects, the name, name prefix and ID
+//! prefix filters are ORed, and names are case-insensitive.
+//!
+//! A *selector* is a [`By`]: the store query that finds the candidates for a filter.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -77,8 +79,8 @@ pub fn enum_matches(filter: &[i32], value: i32) -> bool {
 /// Returns whether every label in the filter is present. An empty filter value matches any value.
 pub fn labels_match(filter: &BTreeMap<String, String>, actual: &BTreeMap<String, String>) -> bool {
     filter.iter().all(|(key, value)| {
-        let found = actual.get(key);
-        found.is_some_and(|found| value.is_empty() || found == value)
+        let actual_value = actual.get(key);
+        actual_value.is_some_and(|actual_value| value.is_empty() || actual_value == value)
     })
 }
 
@@ -102,11 +104,11 @@ impl<'a> NameFilters<'a> {
         })
     }
 
-    pub fn filters_by_name(&self) -> bool {
+    pub fn has_name_filter(&self) -> bool {
         !(self.names.is_empty() && self.name_prefixes.is_empty())
     }
 
-    /// Returns whether all three filters match. Unlike the index, this is case-sensitive.
+    /// Returns whether all three filters match. Unlike a selector, this is case-sensitive.
     pub fn all_match(&self, id: &str, name: &str) -> bool {
         self.names.matches(name)
             && self.name_prefixes.matches_prefix(name)

@@ -29,7 +29,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// Time limit for a client to accept a page, and for a request to get a paged-list permit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The receiver of a scan's objects. An error stops the scan.
+/// The callback that receives a scan's objects. If it returns an error, the scan stops.
 pub(crate) type Emit<'a, T> = &'a mut dyn FnMut(T) -> ControlResult<()>;
 
 /// The server side of a [`ListRequest`].
@@ -43,7 +43,7 @@ pub(crate) trait Scan: ListRequest {
     ) -> ControlResult<()>;
 }
 
-/// Serves the method of `R`, with pages for clients that request them.
+/// Adds the List RPC of `R` to `routes`. It responds with pages to clients that request them.
 pub(super) fn route<R: Scan>(routes: Routes, control: &ControlService) -> Routes {
     let handler = |control, request: Request<R>| async move {
         if request.metadata().contains_key(METADATA_PAGED) {
@@ -86,7 +86,8 @@ pub(super) async fn paged<R: Scan>(
     control: ControlService,
     request: Request<R>,
 ) -> ControlResult<Response<Pages<R::Object>>> {
-    if control.paged_lists.available_permits() == 0 {
+    if control.paged_list_permits.available_permits() == 0 {
+        // A list that fits into one page needs no permit, so try that before waiting for one.
         let mut one_page = control.clone();
         one_page.options.list_bytes_max = PAGE_BYTES;
         let mut copy = Request::new(request.get_ref().clone());
@@ -95,23 +96,24 @@ pub(super) async fn paged<R: Scan>(
             return Ok(response.map(|page| stream::iter([Ok(R::objects(page))]).boxed()));
         }
     }
-    let list_permit = tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_lists)).await;
+    let list_permit =
+        tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_list_permits)).await;
     let list_permit = list_permit
         .map_err(|_| ControlError::ResourceExhausted("too many large lists are open".into()))??;
     let read_from = control.members.prepare_read().await?;
     let mut scan_permit = Some(acquire(&control.scan_permits).await?);
     let tx = control.store.view(ReadTx::clone);
-    let applied = tx.applied();
+    let applied_index = tx.applied();
     let (sender, full_pages) = mpsc::channel(1);
     let scan = tokio::task::spawn_blocking(move || -> ControlResult<_> {
         let _list_permit = list_permit;
         let (mut page, mut bytes) = (Vec::new(), 0);
         R::scan(&control, &tx, request, &mut |object| {
             if bytes >= PAGE_BYTES {
-                // A slow client must not block other scans.
+                // Release the permit while sending, so that a slow client cannot block other scans.
                 drop(scan_permit.take());
-                let sent = send(&control, &sender, std::mem::take(&mut page));
-                scan_permit = Some(Handle::current().block_on(sent)?);
+                let sending = send_and_reacquire(&control, &sender, std::mem::take(&mut page));
+                scan_permit = Some(Handle::current().block_on(sending)?);
                 bytes = 0;
             }
             bytes += estimated_bytes(&object);
@@ -128,11 +130,11 @@ pub(super) async fn paged<R: Scan>(
     let pages = ReceiverStream::new(full_pages)
         .map(Ok)
         .chain(stream::once(last_page));
-    Ok(with_read_metadata(pages.boxed(), applied, read_from))
+    Ok(with_read_metadata(pages.boxed(), applied_index, read_from))
 }
 
-/// Sends a page and waits for a permit to continue the scan.
-async fn send<T>(
+/// Sends a page and returns a new scan permit, with which the scan can continue.
+async fn send_and_reacquire<T>(
     control: &ControlService,
     sender: &mpsc::Sender<T>,
     page: T,

@@ -77,7 +77,7 @@ pub(crate) async fn sweep(
     let down_retention = cluster.as_deref().and_then(down_retention);
     let is_stale = |node: &Node| {
         registration_timed_out(node, now)
-            || down_retention.is_some_and(|limit| is_expired_worker(node, limit, now))
+            || down_retention.is_some_and(|retention| is_expired_worker(node, retention, now))
     };
     nodes.retain(|node| is_stale(node) && members::of_node(&members, &node.id).is_none());
     let removal = Removal {
@@ -108,18 +108,20 @@ pub(crate) async fn sweep(
 /// Returns the cluster's retention for down workers, if set.
 fn down_retention(cluster: &Cluster) -> Option<Duration> {
     let annotations = cluster.spec.as_ref()?.annotations.as_ref();
-    time::duration_label(annotations, DOWN_NODE_RETENTION_LABEL).filter(|limit| !limit.is_zero())
+    time::duration_label(annotations, DOWN_NODE_RETENTION_LABEL)
+        .filter(|retention| !retention.is_zero())
 }
 
-/// Returns whether the node is a worker that is down and was last updated at least `limit` ago.
-fn is_expired_worker(node: &Node, limit: Duration, now: Timestamp) -> bool {
+/// Returns whether the node is a worker that is down and was last updated at least `retention` ago.
+fn is_expired_worker(node: &Node, retention: Duration, now: Timestamp) -> bool {
     let is_worker = pair::effective_role(node) == NodeRole::Worker as i32
         && node.spec.is_some()
         && !is_desired_manager(node);
     let is_down = node.status().state() == State::Down;
-    let since = node.meta().updated_at;
-    let down_for = since.and_then(|since| u64::try_from(now.seconds - since.seconds).ok());
-    is_worker && is_down && down_for.is_some_and(|seconds| seconds >= limit.as_secs())
+    let updated_at = node.meta().updated_at;
+    let down_for =
+        updated_at.and_then(|updated_at| u64::try_from(now.seconds - updated_at.seconds).ok());
+    is_worker && is_down && down_for.is_some_and(|seconds| seconds >= retention.as_secs())
 }
 
 fn has_runnable_tasks(tx: &Tx, node_id: &str) -> ControlResult<bool> {

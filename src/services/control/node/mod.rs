@@ -2,7 +2,8 @@
 //!
 //! Nodes are created by joining, not through this API. A role change only sets the desired role,
 //! which the role manager then applies. A demotion that would lose the quorum is rejected unless
-//! forced. Requests with `METADATA_MERGE` see a `swarmd` and its Engine as one node ([`pairs`]).
+//! forced. Requests with [`pair::METADATA_MERGE`] get the *merged view*, which shows a `swarmd`
+//! node and the Docker Engine on its host as one node with the Engine's ID ([`pairs`]).
 
 pub(super) mod gc;
 pub(super) mod orphans;
@@ -65,7 +66,8 @@ impl ControlService {
         let desired_role = check_spec(&spec)?;
         let members = self.members.members();
         let allow_engines = self.options.allow_engine_managers;
-        // Set the force flag before the role manager can observe the demotion.
+        // For a forced demotion, allow the member's removal without a quorum check. This must
+        // precede the write, because the role manager acts as soon as it sees the new role.
         let forced_raft_id =
             members::of_node(members.as_deref().unwrap_or_default(), &request.node_id)
                 .filter(|_| force && desired_role == NodeRole::Worker)
@@ -112,7 +114,8 @@ impl ControlService {
         request: Request<RemoveNodeRequest>,
     ) -> ControlResult<Response<RemoveNodeResponse>> {
         let removal = Removal {
-            by: Caller::of(&request).map_or_else(|_| String::new(), |caller| caller.node_id),
+            requested_by: Caller::of(&request)
+                .map_or_else(|_| String::new(), |caller| caller.node_id),
             unix_seconds: self.security.clock().unix_secs(),
             force: request.get_ref().force,
         };
@@ -124,13 +127,13 @@ impl ControlService {
         self.write(async move {
             let id = request.node_id.as_str();
             let remove = |tx: &mut Tx, id: &str| remove(tx, id, members.as_deref(), &removal);
-            let orphaned = store.update(|tx: &mut Tx| {
+            let orphan_outcome = store.update(|tx: &mut Tx| {
                 if merge_pairs {
                     pairs::remove_swarmd(tx, id, remove)?;
                 }
                 remove(tx, id)
             });
-            if orphaned.await? == OrphanOutcome::NeedsBatches {
+            if orphan_outcome.await? == OrphanOutcome::NeedsBatches {
                 orphans::orphan_with_retries(&store, id).await?;
             }
             Ok(())
@@ -165,7 +168,7 @@ impl Scan for ListNodesRequest {
             } else {
                 Some(node)
             };
-            if let Some(mut node) = node.filter(|node| matches(&names, &filters, node)) {
+            if let Some(mut node) = node.filter(|node| matches_filters(&names, &filters, node)) {
                 members::fill_manager_status(&members, &mut node);
                 emit(node)?;
             }
@@ -186,8 +189,8 @@ fn membership_unknown() -> ControlError {
     ControlError::precondition("raft membership is unknown: this manager is not a raft member")
 }
 
-/// Rejects the promotion of an Engine that could not join the raft group or sign certificates. Such
-/// an Engine would stop working while it tries to join.
+/// Rejects the promotion of a Docker Engine if it could not join the raft group, or could not sign
+/// certificates as the leader. An Engine that cannot join stops working while it keeps trying.
 pub(in crate::services) fn check_engine_promotion(
     tx: &Tx,
     node: &Node,
@@ -213,6 +216,8 @@ pub(in crate::services) fn check_engine_promotion(
     )))
 }
 
+/// Rejects the demotion of the last manager and, unless forced, one that would lose the quorum.
+/// `members` is `None` if this manager is not a raft member.
 fn check_demotion(
     tx: &Tx,
     node: &Node,
@@ -240,7 +245,8 @@ fn check_demotion(
     })
 }
 
-/// Removes a node: revokes its certificate, orphans its tasks, deletes it.
+/// Removes a node: revokes its certificate, orphans its tasks, deletes it. `members` is `None` if
+/// this manager is not a raft member.
 pub(super) fn remove(
     tx: &mut Tx,
     id: &str,
@@ -283,13 +289,17 @@ pub(super) fn remove(
         removed::revoke(tx, &mut cluster, &node, removal)?;
     }
     tx.update(cluster)?;
-    let orphaned = orphans::orphan_in_tx(tx, id)?;
+    let orphan_outcome = orphans::orphan_in_tx(tx, id)?;
     tx.delete::<Node>(id)?;
-    Ok(orphaned)
+    Ok(orphan_outcome)
 }
 
-fn matches(names: &NameFilters<'_>, filters: &list_nodes_request::Filters, node: &Node) -> bool {
-    (node.description.is_some() || !names.filters_by_name())
+fn matches_filters(
+    names: &NameFilters<'_>,
+    filters: &list_nodes_request::Filters,
+    node: &Node,
+) -> bool {
+    (node.description.is_some() || !names.has_name_filter())
         && names.all_match(&node.id, &node.description().hostname)
         && labels_match(&filters.labels, &node.description().engine().labels)
         && labels_match(&filters.node_labels, &node.spec().annotations().labels)

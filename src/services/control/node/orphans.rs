@@ -23,6 +23,8 @@ use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 const INLINE_TASKS_MAX: usize = 200;
 const INLINE_BYTES_MAX: usize = 768 * 1024;
 
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The result of orphaning tasks in the node's removal transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OrphanOutcome {
@@ -34,20 +36,20 @@ pub(crate) enum OrphanOutcome {
 
 /// Orphans the live tasks of a node if they are few enough for one log entry.
 pub(super) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> ControlResult<OrphanOutcome> {
-    let mut live = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
-    live.retain(|task| is_live(task));
-    let bytes: usize = live.iter().map(|task| task.encoded_len()).sum();
-    if live.len() > INLINE_TASKS_MAX || bytes > INLINE_BYTES_MAX {
+    let mut live_tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
+    live_tasks.retain(|task| is_live(task));
+    let bytes: usize = live_tasks.iter().map(|task| task.encoded_len()).sum();
+    if live_tasks.len() > INLINE_TASKS_MAX || bytes > INLINE_BYTES_MAX {
         return Ok(OrphanOutcome::NeedsBatches);
     }
-    for task in live {
+    for task in live_tasks {
         tx.update(orphaned_copy(&task))?;
     }
     Ok(OrphanOutcome::All)
 }
 
 /// Orphans any number of live tasks of a removed node.
-pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlResult<()> {
+async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlResult<()> {
     let tasks = store.view(|tx| tx.find::<Task>(By::NodeId(node_id.to_owned())))?;
     let mut batch = store.batch();
     for candidate in tasks.iter().filter(|task| is_live(task)) {
@@ -104,8 +106,6 @@ fn orphaned_copy(task: &Task) -> Task {
 /// It runs in the background and retries on failure.
 pub struct OrphanSweep;
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
 impl LeaderService for OrphanSweep {
     fn name(&self) -> &'static str {
         "orphan-sweep"
@@ -129,9 +129,10 @@ async fn sweep_until_done(store: Store) {
     }
 }
 
+/// Orphans the live tasks of all nodes that no longer exist.
 pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
-    let reader = store.clone();
-    for node_id in blocking(move || reader.view(missing_nodes)).await? {
+    let store_handle = store.clone();
+    for node_id in blocking(move || store_handle.view(missing_nodes)).await? {
         tracing::info!(node = %node_id, "orphaning tasks of removed node");
         orphan_in_batches(store, &node_id).await?;
     }

@@ -26,8 +26,9 @@ pub(super) fn create(
         pair::JOIN_ADDR_UNKNOWN if stored_addr.is_some() => stored_addr.as_deref(),
         addr => Some(addr),
     };
-    // If they are already paired, only update the join address. Check both links, because a Docker
-    // Engine that leads the cluster erases a node's link when it updates that node.
+    // If they are already paired, only update the join address. Each node stores its partner's ID.
+    // Check both, because a Docker Engine that leads the cluster erases that ID from any node that
+    // it updates.
     if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
     {
         if pair::join_addr(&engine) != join_addr {
@@ -47,8 +48,9 @@ pub(super) fn create(
             engine.id
         )));
     }
-    // An Engine that joins again has a new ID, so it inherits the labels and availability of its
-    // previous node (or else of `swarmd`) to keep satisfying placement constraints.
+    // `activate` marks an Engine that has just joined. One that joins again has a new ID, so it
+    // inherits the labels and availability of its previous node (or else of the `swarmd` node) to
+    // keep satisfying placement constraints.
     if request.activate {
         let previous = match pair::engine_id(&swarmd) {
             Some(id) => tx.get::<Node>(id)?,

@@ -1,11 +1,11 @@
 //! The `swarmmanager.v1.Nodes` service: removed nodes, certificate renewal and Engine pairing.
 //!
 //! A removed node's certificate is revoked until it expires. The cluster's revocation list holds
-//! only the expiry, so each entry has a [`StoredRemovedNode`] record with the time and origin of
-//! the removal and the data needed to restore the node.
+//! only the expiry, so each entry has a [`StoredRemovedNode`] record with the time of the removal,
+//! the node that requested it, and the data needed to restore the removed node.
 //!
 //! The cluster object must fit into one log entry. Once its list is full, a revocation *overflows*:
-//! it is stored only in the record. Docker Engine managers enforce only the list.
+//! it is stored only in the record. Docker Engine managers do not enforce such a revocation.
 
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -52,7 +52,7 @@ impl Record for StoredRemovedNode {
 #[derive(Default)]
 pub(crate) struct Removal {
     /// The requesting node's ID. Empty for an automatic removal.
-    pub by: String,
+    pub requested_by: String,
     pub unix_seconds: i64,
     /// Whether to remove the node even if it is ready.
     pub force: bool,
@@ -77,7 +77,7 @@ pub(super) fn revoke(
             node_id: node.id.clone(),
             name: node_name(node),
             removed_unix_seconds: removal.unix_seconds,
-            removed_by: removal.by.clone(),
+            removed_by: removal.requested_by.clone(),
             // Zero means that the revocation list has the expiry.
             certificate_expires_unix_seconds: if overflows { expiry.seconds } else { 0 },
         }),
@@ -124,8 +124,8 @@ fn read_if_overflowed(resource: &Resource) -> Option<RemovedNode> {
     (info.certificate_expires_unix_seconds != 0).then_some(info)
 }
 
-/// Returns a predicate that tests whether a node is revoked. It runs for every request, so it
-/// caches the cluster object, which can be too large for the store's cache.
+/// Returns a predicate that tests whether a node is revoked. The predicate runs for every request,
+/// so it keeps its own copy of the cluster object, which can be too large for the store's cache.
 ///
 /// A read error yields `UNAVAILABLE` rather than a denial, which the node would treat as final.
 pub(crate) fn removed_node_predicate(
@@ -134,7 +134,7 @@ pub(crate) fn removed_node_predicate(
     let store = store.clone();
     let interests = [Interest::Table(Table::Cluster)];
     let load = move |store: &Store| store.view_and_watch(&interests, bootstrap::default_cluster);
-    let loaded = Mutex::new(load(&store));
+    let cache = Mutex::new(load(&store));
     let unavailable = |error: &StoreError| {
         Status::unavailable(format!("cannot check certificate revocation: {error}"))
     };
@@ -145,7 +145,8 @@ pub(crate) fn removed_node_predicate(
         {
             return Ok(true);
         }
-        let (cluster, changes) = &mut *loaded.lock();
+        let (cluster, changes) = &mut *cache.lock();
+        // Reload after a failed read, a change to the cluster, or the loss of the subscription.
         if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
             (*cluster, *changes) = load(&store);
         }
@@ -167,8 +168,8 @@ pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> C
     let is_expired = |node: &RemovedNode| {
         node.certificate_expires_unix_seconds <= now.seconds - REVOCATION_GRACE_SECONDS
     };
-    let reader = store.clone();
-    let nodes = blocking(move || reader.view(list_overflowed_revocations)).await?;
+    let store_handle = store.clone();
+    let nodes = blocking(move || store_handle.view(list_overflowed_revocations)).await?;
     let mut batch = store.batch();
     for node in nodes.into_iter().filter(is_expired) {
         let purge = |tx: &mut Tx| -> Result<(), StoreError> {
@@ -187,7 +188,7 @@ pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> C
 /// Returns the fields that are needed to restore a node.
 fn restorable_fields(node: &Node) -> Node {
     let certificate = node.certificate.as_ref();
-    // A pending certificate request is not resumed.
+    // Keep only an issued certificate: a pending request is not resumed after a restore.
     let certificate = certificate.filter(|certificate| !certificate.certificate.is_empty());
     let certificate = certificate.map(|issued| Certificate {
         csr: Vec::new(),
@@ -246,10 +247,10 @@ impl Nodes for ControlService {
         let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
             let mut nodes = list_overflowed_revocations(tx)?;
-            for (id, revoked) in &cluster.blacklisted_certificates {
+            for (id, revocation) in &cluster.blacklisted_certificates {
                 let resource = tx.get::<Resource>(id)?;
                 let stored = resource.and_then(|resource| records::read(&resource));
-                nodes.push(describe(id, revoked, stored));
+                nodes.push(describe(id, revocation, stored));
             }
             nodes.sort_by_cached_key(|node| (node.removed_unix_seconds, node.node_id.clone()));
             nodes.reverse();
@@ -275,13 +276,13 @@ impl Nodes for ControlService {
 /// Combines a revocation with its removal record.
 fn describe(
     id: &str,
-    revoked: &BlacklistedCertificate,
+    revocation: &BlacklistedCertificate,
     stored: Option<StoredRemovedNode>,
 ) -> RemovedNode {
     let info = stored.and_then(|stored| stored.info).unwrap_or_default();
     RemovedNode {
         node_id: id.to_owned(),
-        certificate_expires_unix_seconds: revoked.expiry.map_or(0, |expiry| expiry.seconds),
+        certificate_expires_unix_seconds: revocation.expiry.map_or(0, |expiry| expiry.seconds),
         ..info
     }
 }
@@ -293,7 +294,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let resource = tx.get::<Resource>(id)?;
     let stored: Option<StoredRemovedNode> = resource.as_deref().and_then(records::read);
     let removed = match cluster.blacklisted_certificates.remove(id) {
-        Some(revoked) => Some(describe(id, &revoked, stored.clone())),
+        Some(revocation) => Some(describe(id, &revocation, stored.clone())),
         None => resource.as_deref().and_then(read_if_overflowed),
     };
     let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;

@@ -1,4 +1,4 @@
-//! Service RPCs.
+//! RPCs that create, read, list and remove services. [`update`] has updates and rollbacks.
 
 pub(super) mod ports;
 mod status;
@@ -71,7 +71,7 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveServiceResponse>> {
         let cleanup = |tx: &mut Tx, service: &Service| Ok(delete_history(tx, &service.id)?);
         self.remove_object(request.service_id, cleanup).await?;
-        self.ports.catch_up();
+        self.ports.apply_events();
         Ok(Response::new(RemoveServiceResponse {}))
     }
 }
@@ -109,15 +109,15 @@ fn new_job_status() -> JobStatus {
     }
 }
 
-/// Adds an endpoint's published ports to the port index. Uses the blocking pool unless there are
-/// none, because the index may have to load all services.
+/// Adds an endpoint's published ports to the port index. The index may first have to load all
+/// services, so this runs on the blocking pool unless the endpoint publishes no ports.
 pub(super) async fn claim_ports(
     ports: PortIndex,
     service_id: &str,
     endpoint: Option<&EndpointSpec>,
 ) -> ControlResult<PortClaim> {
     let Some(endpoint) = endpoint.filter(|e| e.ports.iter().any(|p| p.published_port != 0)) else {
-        ports.catch_up();
+        ports.apply_events();
         return ports.claim(service_id, &[]);
     };
     let (service_id, endpoint) = (service_id.to_owned(), endpoint.clone());

@@ -5,8 +5,9 @@
 //!
 //! To avoid scanning all services on every write, an index lists the services that *may* use each
 //! port, and the transaction checks only those. The index allows false positives but no false
-//! negatives: a service is added before its transaction starts, and the store sends the event of a
-//! write before acknowledging it. Of two concurrent writes, the second always sees the first.
+//! negatives: a write adds its ports to the index (a [`PortClaim`]) before its transaction starts,
+//! and keeps them there until the store has sent the write's event, which updates the index for
+//! good. Of two concurrent writes, the second therefore always sees the first.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -30,14 +31,15 @@ pub(crate) struct PortIndex {
 
 #[derive(Default)]
 struct State {
-    /// Loaded on first use, and reloaded after the subscription lags.
+    /// `None` until first use, and again after the subscription has lost events.
     stored: Option<StoredPorts>,
-    /// Ports of services that are being written.
+    /// For each port, the IDs of the services that are being written with it.
     pending: HashMap<PortKey, Vec<Arc<str>>>,
 }
 
 /// Ports of stored services.
 struct StoredPorts {
+    /// For each port, the IDs of the services that use it.
     owners: HashMap<PortKey, BTreeSet<Arc<str>>>,
     events: Subscription,
 }
@@ -77,24 +79,24 @@ impl PortIndex {
         })
     }
 
-    /// Applies queued events, so that they do not accumulate. Does nothing if the index is locked,
-    /// since loading it can take long.
-    pub fn catch_up(&self) {
+    /// Applies queued events, so that they do not accumulate. Does not wait for the lock, because
+    /// its holder may be loading all services.
+    pub fn apply_events(&self) {
         if let Some(mut state) = self.state.try_lock() {
-            state.catch_up();
+            state.apply_events();
         }
     }
 }
 
 impl State {
     /// Applies queued events, or discards the stored ports if events were lost.
-    fn catch_up(&mut self) {
-        self.stored.take_if(|stored| stored.catch_up().is_err());
+    fn apply_events(&mut self) {
+        self.stored.take_if(|stored| stored.apply_events().is_err());
     }
 
     /// Brings the ports of stored services up to date, loading them if needed, and returns them.
     fn refresh_stored(&mut self, store: &Store) -> Result<&StoredPorts, StoreError> {
-        self.catch_up();
+        self.apply_events();
         match &mut self.stored {
             Some(stored) => Ok(stored),
             empty => Ok(empty.insert(StoredPorts::load(store)?)),
@@ -116,7 +118,7 @@ impl StoredPorts {
         Ok(stored)
     }
 
-    fn catch_up(&mut self) -> Result<(), crate::storage::RecvError> {
+    fn apply_events(&mut self) -> Result<(), crate::storage::RecvError> {
         while let Some(batch) = self.events.try_recv()? {
             batch.changes.iter().for_each(|change| self.apply(change));
         }
@@ -249,16 +251,16 @@ mod tests {
         let store = TestStore::new();
         let index = PortIndex::new(store.store());
         let index_lock = index.state.lock();
-        let (done, is_done) = mpsc::channel();
+        let (done, done_receiver) = mpsc::channel();
         let other = index.clone();
-        let calls = std::thread::spawn(move || {
-            other.catch_up();
+        let caller = std::thread::spawn(move || {
+            other.apply_events();
             drop(other.claim("s", &[]));
             let _ = done.send(());
         });
-        let result = is_done.recv_timeout(Duration::from_secs(10));
+        let result = done_receiver.recv_timeout(Duration::from_secs(10));
         drop(index_lock);
-        calls.join().unwrap();
+        caller.join().unwrap();
         assert_eq!(result, Ok(()));
     }
 }

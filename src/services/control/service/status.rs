@@ -37,7 +37,8 @@ impl ControlService {
     }
 }
 
-/// Counts a service's tasks. Uses the store's counters, except for jobs, which count per iteration.
+/// Counts a service's tasks. Uses the store's counters, except for a job, whose tasks are scanned
+/// because only those of its current iteration (run) count.
 fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
     let service = tx.get::<Service>(id)?.unwrap_or_default();
     let counts = tx.task_counts_of_service(id);
@@ -55,6 +56,7 @@ fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
     } else {
         running = counts.observed(TaskState::Running);
     }
+    // The store counts these by service ID and job iteration.
     let on_down_nodes = tx.running_on_down_nodes()?.get(&(id.to_owned(), iteration));
     Ok(ServiceStatus {
         service_id: id.to_owned(),

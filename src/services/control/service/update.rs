@@ -28,6 +28,7 @@ struct ServiceUpdate {
     id: String,
     version: Version,
     spec: ServiceSpec,
+    /// Whether to restore the previous spec instead of storing `spec`.
     rollback: bool,
 }
 
@@ -137,7 +138,8 @@ pub(in crate::services) fn rerun_if_job(service: &mut Service) {
     }
 }
 
-/// Sets the spec, keeping the old one for rollback. Clears the update status to resume if paused.
+/// Sets the spec, keeping the old one for rollback. Also clears the update status, so that a paused
+/// update does not hold back the new spec.
 pub(in crate::services) fn replace_spec(
     service: &mut Service,
     spec: ServiceSpec,

@@ -148,7 +148,7 @@ async fn network_defaults_are_shown_and_not_stored() {
 }
 
 #[tokio::test]
-async fn list_filters() {
+async fn clusters_are_filtered_by_name_id_and_label() {
     let env = Fixture::new();
     env.put([cluster()]).await;
     let list = async |f: fn(&mut list_clusters_request::Filters)| {
@@ -349,7 +349,7 @@ async fn unlock_key_exists_only_with_autolock() {
 #[tokio::test]
 async fn update_purges_expired_revocations() {
     let env = Fixture::new();
-    let revoked = |days: i64| {
+    let revocation = |days: i64| {
         let seconds = crate::api::time::now().seconds + days * 86_400;
         BlacklistedCertificate {
             expiry: Some(prost_types::Timestamp { seconds, nanos: 0 }),
@@ -357,7 +357,7 @@ async fn update_purges_expired_revocations() {
     };
     // Days until each certificate expires. A revocation is kept for 7 days after the expiry.
     let list = [("old", -8), ("recent", -6), ("valid", 6)];
-    let blacklisted = list.map(|(id, days)| (id.to_owned(), revoked(days)));
+    let blacklisted = list.map(|(id, days)| (id.to_owned(), revocation(days)));
     env.put([Cluster {
         blacklisted_certificates: blacklisted.into(),
         ..cluster()

@@ -29,14 +29,14 @@ fn node_with_labels(
 }
 
 /// Returns the space-separated IDs of the matching nodes.
-async fn nodes(env: &Fixture, f: impl FnOnce(&mut list_nodes_request::Filters)) -> String {
+async fn list_node_ids(env: &Fixture, f: impl FnOnce(&mut list_nodes_request::Filters)) -> String {
     let mut filters = list_nodes_request::Filters::default();
     f(&mut filters);
     let request = Request::new(ListNodesRequest {
         filters: Some(filters),
     });
-    let found = ok(Control::list_nodes(&env.control, request).await).nodes;
-    found
+    let listed = ok(Control::list_nodes(&env.control, request).await).nodes;
+    listed
         .iter()
         .map(|node| node.id.as_str())
         .collect::<Vec<_>>()
@@ -44,7 +44,7 @@ async fn nodes(env: &Fixture, f: impl FnOnce(&mut list_nodes_request::Filters)) 
 }
 
 #[tokio::test]
-async fn node_filters() {
+async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
     let env = Fixture::new();
     let mut manager = node_with_labels(
         "b2",
@@ -55,7 +55,7 @@ async fn node_filters() {
     manager.role = NodeRole::Manager as i32;
     let mut pending = node_with_labels("c3", "beta2", &[], &[("disk", "hdd")]);
     pending.spec.as_mut().unwrap().membership = node_spec::Membership::Pending as i32;
-    let blank = Node {
+    let without_description = Node {
         id: "d4".into(),
         ..Default::default()
     };
@@ -68,92 +68,102 @@ async fn node_filters() {
 
     first.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
     manager.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
-    env.put([first, manager, pending, blank]).await;
+    env.put([first, manager, pending, without_description])
+        .await;
 
     // Results are ordered by filter value, then by index key, so not always by ID.
-    assert_eq!(nodes(&env, |_| {}).await, "a1 b2 c3 d4");
-    let none = Request::new(ListNodesRequest { filters: None });
+    assert_eq!(list_node_ids(&env, |_| {}).await, "a1 b2 c3 d4");
+    let without_filters = Request::new(ListNodesRequest { filters: None });
     assert_eq!(
-        ok(Control::list_nodes(&env.control, none).await)
+        ok(Control::list_nodes(&env.control, without_filters).await)
             .nodes
             .len(),
         4
     );
 
     // Name filters are case-sensitive, although the index is not.
-    assert_eq!(nodes(&env, |f| f.names = strings(&["Beta"])).await, "b2");
-    assert_eq!(nodes(&env, |f| f.names = strings(&["beta"])).await, "");
     assert_eq!(
-        nodes(&env, |f| f.names = strings(&["beta2", "alpha"])).await,
+        list_node_ids(&env, |f| f.names = strings(&["Beta"])).await,
+        "b2"
+    );
+    assert_eq!(
+        list_node_ids(&env, |f| f.names = strings(&["beta"])).await,
+        ""
+    );
+    assert_eq!(
+        list_node_ids(&env, |f| f.names = strings(&["beta2", "alpha"])).await,
         "c3 a1"
     );
     assert_eq!(
-        nodes(&env, |f| f.name_prefixes = strings(&["b", "B"])).await,
+        list_node_ids(&env, |f| f.name_prefixes = strings(&["b", "B"])).await,
         "b2 c3"
     );
     assert_eq!(
-        nodes(&env, |f| f.name_prefixes = strings(&[""])).await,
+        list_node_ids(&env, |f| f.name_prefixes = strings(&[""])).await,
         "a1 b2 c3"
     );
     assert_eq!(
-        nodes(&env, |f| f.id_prefixes = strings(&["a", "d", "x"])).await,
+        list_node_ids(&env, |f| f.id_prefixes = strings(&["a", "d", "x"])).await,
         "a1 d4"
     );
 
     // Engine labels and node labels have separate filters. An empty value matches any value.
     assert_eq!(
-        nodes(&env, |f| f.labels = map(&[("disk", "hdd")])).await,
+        list_node_ids(&env, |f| f.labels = map(&[("disk", "hdd")])).await,
         "a1"
     );
     assert_eq!(
-        nodes(&env, |f| f.labels = map(&[("disk", "")])).await,
+        list_node_ids(&env, |f| f.labels = map(&[("disk", "")])).await,
         "a1 b2"
     );
-    assert_eq!(nodes(&env, |f| f.labels = map(&[("zone", "")])).await, "");
     assert_eq!(
-        nodes(&env, |f| f.node_labels = map(&[("disk", "")])).await,
+        list_node_ids(&env, |f| f.labels = map(&[("zone", "")])).await,
+        ""
+    );
+    assert_eq!(
+        list_node_ids(&env, |f| f.node_labels = map(&[("disk", "")])).await,
         "c3"
     );
     assert_eq!(
-        nodes(&env, |f| f.labels = map(&[("disk", "hdd"), ("cpu", "new")])).await,
+        list_node_ids(&env, |f| f.labels = map(&[("disk", "hdd"), ("cpu", "new")])).await,
         ""
     );
     let both = |f: &mut list_nodes_request::Filters| {
         f.labels = map(&[("disk", "")]);
         f.node_labels = map(&[("zone", "1")]);
     };
-    assert_eq!(nodes(&env, both).await, "b2");
+    assert_eq!(list_node_ids(&env, both).await, "b2");
 
     // A node must match one of the roles and one of the memberships.
     let (worker, manager) = (NodeRole::Worker as i32, NodeRole::Manager as i32);
-    assert_eq!(nodes(&env, |f| f.roles = vec![manager]).await, "b2");
+    assert_eq!(list_node_ids(&env, |f| f.roles = vec![manager]).await, "b2");
     assert_eq!(
-        nodes(&env, |f| f.roles = vec![manager, worker]).await,
+        list_node_ids(&env, |f| f.roles = vec![manager, worker]).await,
         "b2 a1 c3 d4"
     );
     // An unknown role matches nothing.
-    assert_eq!(nodes(&env, |f| f.roles = vec![7]).await, "");
+    assert_eq!(list_node_ids(&env, |f| f.roles = vec![7]).await, "");
     let accepted = node_spec::Membership::Accepted as i32;
     assert_eq!(
-        nodes(&env, |f| f.memberships = vec![accepted]).await,
+        list_node_ids(&env, |f| f.memberships = vec![accepted]).await,
         "a1 b2"
     );
     let accepted_workers = |f: &mut list_nodes_request::Filters| {
         f.roles = vec![worker];
         f.memberships = vec![accepted];
     };
-    assert_eq!(nodes(&env, accepted_workers).await, "a1");
+    assert_eq!(list_node_ids(&env, accepted_workers).await, "a1");
 }
 
 /// Returns the space-separated IDs of the matching tasks.
-async fn tasks(env: &Fixture, f: impl FnOnce(&mut list_tasks_request::Filters)) -> String {
+async fn list_task_ids(env: &Fixture, f: impl FnOnce(&mut list_tasks_request::Filters)) -> String {
     let mut filters = list_tasks_request::Filters::default();
     f(&mut filters);
     let request = Request::new(ListTasksRequest {
         filters: Some(filters),
     });
-    let found = ok(Control::list_tasks(&env.control, request).await).tasks;
-    found
+    let listed = ok(Control::list_tasks(&env.control, request).await).tasks;
+    listed
         .iter()
         .map(|task| task.id.as_str())
         .collect::<Vec<_>>()
@@ -178,14 +188,14 @@ async fn stack_filter_includes_tasks_of_removed_services() {
     .await;
     for (stack, expected) in [("live", "t1"), ("removed", "t2"), ("other", "")] {
         assert_eq!(
-            tasks(&env, |f| f.labels = map(&label(stack))).await,
+            list_task_ids(&env, |f| f.labels = map(&label(stack))).await,
             expected
         );
     }
 }
 
 #[tokio::test]
-async fn task_filters() {
+async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     let env = Fixture::new();
     let service = env.create(replicated_spec("web")).await;
     let web_task = |id: &str, node: &str, slot| Task {
@@ -216,49 +226,55 @@ async fn task_filters() {
     .await;
     let id = service.id.as_str();
 
-    assert_eq!(tasks(&env, |_| {}).await, "t1 t2 t3 u1");
+    assert_eq!(list_task_ids(&env, |_| {}).await, "t1 t2 t3 u1");
     // A task without a name of its own is named `service.slot.id`, or `service.node.id` in slot 0.
-    assert_eq!(tasks(&env, |f| f.names = strings(&["own"])).await, "u1");
     assert_eq!(
-        tasks(&env, |f| f.names = strings(&["Web.1.t1", "Web.n2.t2"])).await,
+        list_task_ids(&env, |f| f.names = strings(&["own"])).await,
+        "u1"
+    );
+    assert_eq!(
+        list_task_ids(&env, |f| f.names = strings(&["Web.1.t1", "Web.n2.t2"])).await,
         "t1 t2"
     );
-    assert_eq!(tasks(&env, |f| f.names = strings(&["web.1.t1"])).await, "");
     assert_eq!(
-        tasks(&env, |f| f.name_prefixes = strings(&["Web."])).await,
+        list_task_ids(&env, |f| f.names = strings(&["web.1.t1"])).await,
+        ""
+    );
+    assert_eq!(
+        list_task_ids(&env, |f| f.name_prefixes = strings(&["Web."])).await,
         "t1 t3 t2"
     );
     assert_eq!(
-        tasks(&env, |f| f.id_prefixes = strings(&["t", "u"])).await,
+        list_task_ids(&env, |f| f.id_prefixes = strings(&["t", "u"])).await,
         "t1 t2 t3 u1"
     );
     assert_eq!(
-        tasks(&env, |f| f.labels = map(&[("tier", "front")])).await,
+        list_task_ids(&env, |f| f.labels = map(&[("tier", "front")])).await,
         "t1 t2 t3"
     );
     assert_eq!(
-        tasks(&env, |f| f.service_ids = strings(&[id])).await,
+        list_task_ids(&env, |f| f.service_ids = strings(&[id])).await,
         "t1 t2 t3"
     );
     assert_eq!(
-        tasks(&env, |f| f.service_ids = strings(&[id, "gone"])).await,
+        list_task_ids(&env, |f| f.service_ids = strings(&[id, "gone"])).await,
         "t1 t2 t3 u1"
     );
     assert_eq!(
-        tasks(&env, |f| f.node_ids = strings(&["n1"])).await,
+        list_task_ids(&env, |f| f.node_ids = strings(&["n1"])).await,
         "t1 u1"
     );
     assert_eq!(
-        tasks(&env, |f| f.runtimes = strings(&["container"])).await,
+        list_task_ids(&env, |f| f.runtimes = strings(&["container"])).await,
         "t1 t2"
     );
     assert_eq!(
-        tasks(&env, |f| f.runtimes = strings(&["custom"])).await,
+        list_task_ids(&env, |f| f.runtimes = strings(&["custom"])).await,
         "t3"
     );
     let shutdown = TaskState::Shutdown as i32;
     assert_eq!(
-        tasks(&env, |f| f.desired_states = vec![shutdown]).await,
+        list_task_ids(&env, |f| f.desired_states = vec![shutdown]).await,
         "t3"
     );
     let on_n2 = |f: &mut list_tasks_request::Filters| {
@@ -266,8 +282,8 @@ async fn task_filters() {
         f.node_ids = strings(&["n2"]);
         f.desired_states = vec![TaskState::Running as i32];
     };
-    assert_eq!(tasks(&env, on_n2).await, "t2");
-    assert_eq!(tasks(&env, |f| f.up_to_date = true).await, "t1 t2");
+    assert_eq!(list_task_ids(&env, on_n2).await, "t2");
+    assert_eq!(list_task_ids(&env, |f| f.up_to_date = true).await, "t1 t2");
 }
 
 #[tokio::test]
@@ -297,13 +313,13 @@ async fn secret_name_filters_form_a_union() {
         let request = Request::new(ListSecretsRequest {
             filters: Some(filters),
         });
-        let found = ok(Control::list_secrets(&env.control, request).await).secrets;
+        let listed = ok(Control::list_secrets(&env.control, request).await).secrets;
         assert!(
-            found
+            listed
                 .iter()
                 .all(|secret| secret.spec.as_ref().unwrap().data.is_empty())
         );
-        let mut ids: Vec<String> = found.into_iter().map(|secret| secret.id).collect();
+        let mut ids: Vec<String> = listed.into_iter().map(|secret| secret.id).collect();
         ids.sort_unstable();
         ids.join(" ")
     };
@@ -350,8 +366,8 @@ async fn config_name_filters_form_a_union() {
     let request = Request::new(ListConfigsRequest {
         filters: Some(filters),
     });
-    let found = ok(Control::list_configs(&env.control, request).await).configs;
-    let returned: Vec<_> = found
+    let listed = ok(Control::list_configs(&env.control, request).await).configs;
+    let returned: Vec<_> = listed
         .iter()
         .map(|config| {
             (
@@ -364,7 +380,7 @@ async fn config_name_filters_form_a_union() {
 }
 
 #[tokio::test]
-async fn service_filters() {
+async fn services_are_filtered_by_name_id_label_and_runtime() {
     let env = Fixture::new();
     let mut labelled_service = replicated_spec("web");
     labelled_service.annotations = labelled("web", &[("tier", "front")]);
@@ -385,8 +401,8 @@ async fn service_filters() {
         let request = Request::new(ListServicesRequest {
             filters: Some(filters),
         });
-        let found = ok(Control::list_services(&env.control, request).await).services;
-        let mut names: Vec<String> = found
+        let listed = ok(Control::list_services(&env.control, request).await).services;
+        let mut names: Vec<String> = listed
             .into_iter()
             .map(|service| service.spec.unwrap().annotations.unwrap().name)
             .collect();
@@ -423,7 +439,7 @@ async fn oversized_lists_and_filters_are_rejected() {
          fewer objects, or list them with swarmctl or the Docker API"
     );
     assert_eq!(
-        tasks(&env, |f| f.id_prefixes = strings(&["t07"])).await,
+        list_task_ids(&env, |f| f.id_prefixes = strings(&["t07"])).await,
         "t07"
     );
 
@@ -445,7 +461,7 @@ async fn oversized_lists_and_filters_are_rejected() {
 async fn stalled_list() -> (Fixture, Pages<Task>) {
     let env = Fixture::with_options(ControlOptions {
         list_bytes_max: 10_000,
-        lists_max: 1,
+        scans_max: 1,
         ..Default::default()
     });
     for number in 0..12 {
@@ -468,7 +484,7 @@ async fn stalled_list_keeps_its_store_view_and_blocks_no_other_list() {
     let (env, pages) = stalled_list().await;
     env.put([task("t99", "s2", "n1", TaskState::Running)]).await;
     assert_eq!(
-        tasks(&env, |f| f.service_ids = strings(&["s2"])).await,
+        list_task_ids(&env, |f| f.service_ids = strings(&["s2"])).await,
         "t99"
     );
     let ids = pages
@@ -487,7 +503,7 @@ async fn abandoned_list_stops_its_scan() {
     // A running scan holds a permit, so this hangs unless the scan stops.
     let all_permits = env
         .control
-        .paged_lists
+        .paged_list_permits
         .acquire_many(list::PAGED_LISTS_MAX as u32);
     assert!(all_permits.await.is_ok());
 }
@@ -508,14 +524,14 @@ async fn small_list_does_not_wait_for_large_ones() {
     env.put([task("t1", "s1", "n1", TaskState::Running)]).await;
     // Use up the permits, as open lists of several pages would.
     env.control
-        .paged_lists
+        .paged_list_permits
         .forget_permits(list::PAGED_LISTS_MAX);
     let request = Request::new(ListTasksRequest::default());
     let pages = list::paged(env.control.clone(), request).await.unwrap();
     assert_eq!(pages.into_inner().try_concat().await.unwrap().len(), 1);
 }
 
-/// At full scale, the list is 100 MB in size.
+/// Under `make soak`, which uses the full count, the list is 100 MB in size.
 #[tokio::test]
 async fn large_services_are_listed_with_and_without_pages() {
     let env = Fixture::new();

@@ -39,12 +39,14 @@ pub(super) struct Fixture {
     pub control: ControlService,
     pub group: Arc<FakeMembership>,
     /// The issuer of the manager's certificate.
-    pub authority: TestCluster,
+    pub issuer: TestCluster,
 }
 
 /// A fake raft group.
 pub(super) struct FakeMembership {
+    /// `None` simulates a manager that is not a raft member.
     pub members: Mutex<Option<Vec<Member>>>,
+    /// The result of each `prepare_read` call.
     pub read_from: Mutex<Result<ReadFrom, ProposeError>>,
     /// The arguments of each `set_force_removal` call, in order.
     pub force_removal_calls: Mutex<Vec<(u64, bool)>>,
@@ -77,14 +79,14 @@ impl Fixture {
             read_from: Mutex::new(Ok(ReadFrom::Leader)),
             force_removal_calls: Mutex::default(),
         });
-        let authority = TestCluster::new();
-        let security = authority.node("manager", Role::Manager).security;
+        let issuer = TestCluster::new();
+        let security = issuer.node("manager", Role::Manager).security;
         let control = ControlService::new(store.store(), security, group.clone(), options);
         Fixture {
             store,
             control,
             group,
-            authority,
+            issuer,
         }
     }
 
@@ -202,6 +204,7 @@ pub(super) fn container_mut(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     }
 }
 
+/// Returns the spec of a replicated job.
 pub(super) fn job(name: &str) -> ServiceSpec {
     ServiceSpec {
         mode: Some(service_spec::Mode::ReplicatedJob(ReplicatedJob {
@@ -261,6 +264,7 @@ pub(super) fn node(id: &str, role: NodeRole, state: node_status::State) -> Node 
     }
 }
 
+/// Returns a task in the observed `state` whose desired state is RUNNING.
 pub(super) fn task(id: &str, service: &str, node: &str, state: TaskState) -> Task {
     Task {
         id: id.into(),

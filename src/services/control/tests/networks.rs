@@ -38,6 +38,7 @@ async fn remove(env: &Fixture, id: &str) -> String {
     status_text(&Control::remove_network(&env.control, Request::new(request)).await)
 }
 
+/// Returns a request from an authenticated worker.
 fn from_node<T>(node_id: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Caller {
@@ -88,6 +89,7 @@ async fn create_rejects_invalid_specs() {
         let result = status_text(&create(&env, spec).await);
         assert!(result.starts_with(expected), "{expected}: {result}");
     }
+    // Only the ingress network exists.
     assert_eq!(env.all::<Network>().len(), 1);
 }
 
@@ -174,6 +176,7 @@ async fn remove_rejects_predefined_networks_and_those_in_use() {
 #[tokio::test]
 async fn attachments_belong_to_the_calling_node() {
     let env = Fixture::new();
+    // Only the network named "open" is attachable.
     ok(create(&env, spec("closed")).await);
     let open = NetworkSpec {
         attachable: true,

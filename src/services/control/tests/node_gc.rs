@@ -4,6 +4,7 @@ use super::*;
 use crate::api::time;
 use crate::services::control::node::gc::{DOWN_NODE_RETENTION_LABEL, sweep};
 
+/// Returns an accepted node. Without a description, it has never registered.
 fn node(id: &str, description: Option<NodeDescription>) -> Node {
     Node {
         id: id.into(),
@@ -46,6 +47,7 @@ async fn unregistered_nodes_expire_unless_raft_members() {
     now.seconds += 3500;
     sweep(&env.store, &*env.group, now).await.unwrap();
     assert_eq!(ids(), ["abandoned", "member", "registered"]);
+    // 3,700 seconds have now passed.
     now.seconds += 200;
     sweep(&env.store, &*env.group, now).await.unwrap();
     assert_eq!(ids(), ["member", "registered"]);
@@ -81,7 +83,7 @@ async fn down_workers_expire_if_retention_is_set() {
     };
     env.put([
         task("replaced", "gone", TaskState::Shutdown),
-        task("waits", "with-task", TaskState::Running),
+        task("runnable", "with-task", TaskState::Running),
     ])
     .await;
     let mut after_retention = time::now();

@@ -122,8 +122,8 @@ async fn demotion_keeps_the_quorum() {
     assert_eq!(demote(&env, "m2").await, no_quorum);
     assert!(env.group.force_removal_calls.lock().is_empty());
     // Force skips the check. A failed update clears the force flag again.
-    let old = Some(Version { index: 1 });
-    let rejected = force_demotion(&env, "m2", old).await;
+    let stale_version = Some(Version { index: 1 });
+    let rejected = force_demotion(&env, "m2", stale_version).await;
     assert_ne!(rejected, "OK", "the version is stale");
     assert_eq!(
         std::mem::take(&mut *env.group.force_removal_calls.lock()),
@@ -165,6 +165,7 @@ async fn last_manager_check_counts_pending_demotions() {
     );
 }
 
+/// Sets a node's observed role, as the role manager would.
 async fn set_role(env: &Fixture, id: &str, role: NodeRole) {
     let set = |tx: &mut Tx| {
         let mut node = (*tx.get::<Node>(id)?.unwrap()).clone();
@@ -258,7 +259,7 @@ async fn ready_node_needs_force_and_manager_needs_demotion_before_removal() {
     ])
     .await;
     *env.group.members.lock() = Some(vec![member(1, "manager", true)]);
-    let manager = "FailedPrecondition: node manager is a cluster manager and is a member of \
+    let still_member = "FailedPrecondition: node manager is a cluster manager and is a member of \
                    the raft cluster. It must be demoted to worker before removal";
     for (id, force, expected) in [
         ("", true, "InvalidArgument: invalid argument"),
@@ -273,8 +274,8 @@ async fn ready_node_needs_force_and_manager_needs_demotion_before_removal() {
         ("down", false, "OK"),
         ("unknown", false, "OK"),
         ("disconnected", false, "OK"),
-        ("manager", false, manager),
-        ("manager", true, manager),
+        ("manager", false, still_member),
+        ("manager", true, still_member),
     ] {
         assert_eq!(remove(&env, id, force).await, expected, "{id} {force}");
     }
@@ -326,7 +327,7 @@ async fn removal_fails_without_the_cluster_object() {
 }
 
 /// Returns a revocation that expires `seconds` from now, or has no expiry.
-fn revoked(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate) {
+fn revocation(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate) {
     let expiry = seconds.map(|seconds| Timestamp {
         seconds: time::now().seconds + seconds,
         nanos: 0,
@@ -348,10 +349,10 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     env.put([with_certificate, node("n2", Worker, Down)]).await;
     env.put([Cluster {
         blacklisted_certificates: [
-            revoked("future", Some(DAY)),
-            revoked("recent", Some(-6 * DAY)),
-            revoked("long ago", Some(-8 * DAY)),
-            revoked("never", None),
+            revocation("future", Some(DAY)),
+            revocation("recent", Some(-6 * DAY)),
+            revocation("long ago", Some(-8 * DAY)),
+            revocation("never", None),
         ]
         .into(),
         ..default_cluster()
@@ -366,11 +367,11 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
         task("elsewhere", "s1", "n2", TaskState::Running),
     ])
     .await;
-    let entries = env.store.proposer().history().len();
+    let entries_before = env.store.proposer().history().len();
     assert_eq!(remove(&env, "n1", false).await, "OK");
     assert_eq!(
         env.store.proposer().history().len(),
-        entries + 1,
+        entries_before + 1,
         "the removal is atomic"
     );
 
@@ -451,14 +452,14 @@ async fn removal_record_is_purged_with_its_revocation() {
 #[tokio::test]
 async fn excess_revocations_are_stored_outside_the_cluster_object() {
     let env = Fixture::new();
-    let full_list = (0..LISTED_REVOCATIONS_MAX).map(|n| revoked(&format!("old{n}"), Some(DAY)));
+    let full_list = (0..LISTED_REVOCATIONS_MAX).map(|n| revocation(&format!("old{n}"), Some(DAY)));
     env.put([Cluster {
         blacklisted_certificates: full_list.collect(),
         ..default_cluster()
     }])
     .await;
-    let is_removed = removed_node_predicate(&env.store);
-    let is_revoked = |id| is_removed(id).unwrap();
+    let predicate = removed_node_predicate(&env.store);
+    let is_revoked = |id| predicate(id).unwrap();
     assert!(is_revoked("old0"));
     for id in ["n1", "n2"] {
         env.put([node(id, Worker, Down)]).await;
@@ -532,6 +533,7 @@ async fn orphaning_is_retried_after_transient_errors() {
     env.put((0..450).map(|n| task(&format!("t{n}"), "s1", "n1", TaskState::Running)))
         .await;
     let proposer = env.store.proposer();
+    // Hold the removal uncommitted, so that only the proposals after it are refused.
     env.store.hold();
     let reject_first_batch = async {
         while proposer.held_count() == 0 {

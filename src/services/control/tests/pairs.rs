@@ -22,6 +22,7 @@ async fn paired_cluster() -> Fixture {
     env
 }
 
+/// Pairs the `swarmd` node `caller` with `engine` and returns the status text.
 async fn pair_engine(env: &Fixture, caller: &str, engine: &str) -> String {
     pair_with_join_addr(env, caller, engine, "").await
 }
@@ -103,7 +104,8 @@ async fn pairs_are_one_to_one() {
 #[tokio::test]
 async fn new_engine_inherits_a_drain_only_from_an_engine() {
     use node_spec::Availability::{Drain, Pause};
-    // `m1` has a previous Engine, and `m2` has none.
+    // The new Engine `e2` inherits the drain of `e1`, the previous Engine of `m1`. `m2` has no
+    // previous Engine, so `e2` gets the request's initial availability even though `m2` is drained.
     for (drained, swarmd, expected) in [("e1", "m1", Drain), ("m2", "m2", Pause)] {
         let env = paired_cluster().await;
         let mut spec = stored_spec(&env, drained);
@@ -201,6 +203,7 @@ async fn merged_removal_revokes_both_nodes() {
 async fn unknown_join_address_does_not_replace_a_known_one() {
     let env = paired_cluster().await;
     let (known, unknown) = ("10.0.0.1:2377", pair::JOIN_ADDR_UNKNOWN);
+    // Successive requests: the address that is sent, and the one that is stored afterwards.
     for (sent, stored) in [
         (unknown, Some(unknown)),
         (known, Some(known)),

@@ -146,7 +146,7 @@ async fn removal_frees_ports_and_allocated_ports_conflict() {
         "OK"
     );
 
-    // Dynamically allocated ports conflict too.
+    // Dynamically allocated ports conflict too. Simulate the allocator assigning port 30000.
     let mut allocated = env
         .create(spec_with_ports("third", &[port(0, Ingress)]))
         .await;
@@ -197,6 +197,7 @@ async fn only_one_concurrent_create_gets_the_port() {
         1,
         "{outcomes:?}"
     );
+    // "warm-up" and the one successful create.
     assert_eq!(env.all::<Service>().len(), 2);
 }
 

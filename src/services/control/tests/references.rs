@@ -1,8 +1,9 @@
 //! Tests of a service's references to secrets and configs.
 
-use super::service_specs::{Case, check};
+use super::service_specs::{Case, assert_create_outcomes};
 use super::*;
 
+/// Returns a reference that mounts a secret at `file`.
 fn secret_file(id: &str, name: &str, file: &str) -> SecretReference {
     SecretReference {
         secret_id: id.into(),
@@ -25,7 +26,8 @@ fn config_file(id: &str, name: &str, file: &str) -> ConfigReference {
     }
 }
 
-fn config_runtime(id: &str, name: &str) -> ConfigReference {
+/// Returns a reference that passes a config to the container runtime instead of mounting it.
+fn config_for_runtime(id: &str, name: &str) -> ConfigReference {
     ConfigReference {
         target: Some(config_reference::Target::Runtime(RuntimeTarget {})),
         ..config_file(id, name, "")
@@ -58,7 +60,7 @@ async fn setup() -> Fixture {
 }
 
 #[tokio::test]
-async fn secret_references() {
+async fn secret_references_are_validated() {
     fn set_refs(spec: &mut ServiceSpec, references: &[SecretReference]) {
         container_mut(spec).secrets = references.to_vec();
     }
@@ -151,11 +153,11 @@ async fn secret_references() {
             "OK",
         ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]
-async fn config_references() {
+async fn config_references_are_validated() {
     fn set_refs(spec: &mut ServiceSpec, references: &[ConfigReference]) {
         container_mut(spec).configs = references.to_vec();
     }
@@ -206,15 +208,15 @@ async fn config_references() {
                 set_refs(
                     s,
                     &[
-                        config_runtime("c1", "config-c1"),
-                        config_runtime("c2", "config-c2"),
+                        config_for_runtime("c1", "config-c1"),
+                        config_for_runtime("c2", "config-c2"),
                     ],
                 )
             },
             "OK",
         ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]
@@ -239,12 +241,15 @@ async fn credential_spec_needs_a_runtime_reference_to_its_config() {
             no_runtime_reference,
         ),
         (
-            |s| set_refs(s, &[config_runtime("c2", "config-c2")]),
+            |s| set_refs(s, &[config_for_runtime("c2", "config-c2")]),
             no_runtime_reference,
         ),
-        (|s| set_refs(s, &[config_runtime("c1", "config-c1")]), "OK"),
+        (
+            |s| set_refs(s, &[config_for_runtime("c1", "config-c1")]),
+            "OK",
+        ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]

@@ -49,7 +49,7 @@ async fn remove_first_resource(env: &Fixture) -> Code {
 }
 
 #[tokio::test]
-async fn resource_lifecycle() {
+async fn resources_need_an_extension_and_keep_their_name() {
     let env = &Fixture::new();
     // No extension defines the kind `job` yet.
     assert_eq!(

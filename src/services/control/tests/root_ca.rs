@@ -18,11 +18,11 @@ type Pem = Vec<u8>;
 /// Creates a cluster whose root issued the manager's certificate.
 async fn setup() -> Fixture {
     let env = Fixture::new();
-    let (certificate, key) = env.authority.root.signing_pem().unwrap();
+    let (certificate, key) = env.issuer.root.signing_pem().unwrap();
     let root_ca = RootCa {
         ca_cert: certificate.to_vec(),
         ca_key: key.to_vec(),
-        ca_cert_hash: env.authority.root.digest_text(),
+        ca_cert_hash: env.issuer.root.digest_text(),
         join_tokens: Some(JoinTokens {
             worker: "worker".into(),
             manager: "manager".into(),
@@ -81,7 +81,7 @@ impl Fixture {
         };
         match update(self, KeyRotation::default(), change).await {
             Ok(_) => "OK".to_owned(),
-            Err(text) => text,
+            Err(expected_text) => expected_text,
         }
     }
 
@@ -124,44 +124,44 @@ fn external(url: &str, ca_cert: &[u8]) -> ExternalCa {
 #[tokio::test]
 async fn invalid_roots_are_rejected() {
     let env = setup().await;
-    let ((one, one_key), (two, two_key)) = (generate_root(), generate_root());
+    let ((first_cert, first_key), (second_cert, second_key)) = (generate_root(), generate_root());
     let original = env.root();
     let cert_with_current_key = certificate_for(&original.ca_key, "500");
-    let unreachable = [external("https://localhost:1/", &one)];
-    for (certificate, key, external_cas, text) in [
+    let unreachable = [external("https://localhost:1/", &first_cert)];
+    for (certificate, key, external_cas, expected_text) in [
         (
             &[][..],
-            &one_key[..],
+            &first_key[..],
             &[][..],
             "the signing CA cert must also be provided",
         ),
         (
             b"garbage",
-            &one_key,
+            &first_key,
             &[],
             "invalid desired CA certificate: ",
         ),
-        (&one, &two_key, &[], "certificate key mismatch"),
+        (&first_cert, &second_key, &[], "certificate key mismatch"),
         (
-            &[&one[..], &two].concat(),
-            &one_key,
+            &[&first_cert[..], &second_cert].concat(),
+            &first_key,
             &[],
             "cannot contain multiple certificates",
         ),
         (
-            &certificate_for(&one_key, "300"),
-            &one_key,
+            &certificate_for(&first_key, "300"),
+            &first_key,
             &[],
             "expires too soon",
         ),
         (
-            &one,
+            &first_cert,
             &[],
             &[],
             "reachable external CA corresponding to the desired CA certificate: none",
         ),
         (
-            &one,
+            &first_cert,
             &[],
             &unreachable,
             "https://localhost:1/: cannot connect",
@@ -175,14 +175,14 @@ async fn invalid_roots_are_rejected() {
     ] {
         let outcome = env.request_root(certificate, key, external_cas).await;
         assert!(
-            outcome.starts_with("InvalidArgument: ") && outcome.contains(text),
-            "{text}: {outcome}"
+            outcome.starts_with("InvalidArgument: ") && outcome.contains(expected_text),
+            "{expected_text}: {outcome}"
         );
         assert_eq!(env.root(), original);
     }
     // One external CA more than the limit.
-    let many = vec![external("https://ca/", b""); 17];
-    let outcome = env.request_root(&[], &[], &many).await;
+    let too_many = vec![external("https://ca/", b""); 17];
+    let outcome = env.request_root(&[], &[], &too_many).await;
     assert!(outcome.contains("(maximum 16)"), "{outcome}");
     // An identical key is detected in a different encoding.
     let pkcs8 = PrivateKey::from_pem(&original.ca_key).unwrap();
@@ -289,10 +289,10 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
 async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     let mut env = setup().await;
     let passphrases = Arc::new(CaPassphrases::new(b"word", b""));
-    let issued = env.authority.cert_and_key("manager", Role::Manager);
+    let issued = env.issuer.cert_and_key("manager", Role::Manager);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), Kek::default()));
-    let (root, clock) = (env.authority.root.clone(), Clock::system());
+    let (root, clock) = (env.issuer.root.clone(), Clock::system());
     let security = SecurityConfig::new(key_file, root, &issued, clock, Expiry::Enforce);
     let security = Arc::new(security.unwrap().with_ca_passphrases(passphrases.clone()));
     let options = ControlOptions::default();
@@ -320,7 +320,7 @@ async fn rotation_encrypts_the_new_key_with_the_passphrase() {
 async fn root_without_a_key_needs_an_external_ca() {
     let env = setup().await;
     let original = env.root();
-    let server = TestAuthority::start(&env.authority.root).await;
+    let server = TestAuthority::start(&env.issuer.root).await;
     let current = [external(&server.url, b"")];
     let (next, next_key) = generate_root();
 
@@ -342,14 +342,14 @@ async fn root_without_a_key_needs_an_external_ca() {
 
     // Rotation between two external CAs is not supported.
     let other = LoadedRootCa::generate(SystemTime::now()).unwrap();
-    let other_server = TestAuthority::start_trusting(&other, &env.authority.root).await;
+    let other_server = TestAuthority::start_trusting(&other, &env.issuer.root).await;
     let both = [
         current[0].clone(),
         external(&other_server.url, other.roots_pem()),
     ];
     let outcome = env.request_root(other.roots_pem(), &[], &both).await;
-    let text = "rotating from one external CA to a different external CA is not supported";
-    assert_eq!(outcome, format!("InvalidArgument: {text}"));
+    let expected_text = "rotating from one external CA to a different external CA is not supported";
+    assert_eq!(outcome, format!("InvalidArgument: {expected_text}"));
     assert_eq!(env.root(), keyless);
 
     // For a rotation to a local root, the external CA cross-signs.

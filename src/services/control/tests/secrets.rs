@@ -2,6 +2,7 @@
 
 use super::*;
 
+/// Creates a secret whose data is `bytes` times the byte 7. The error is the status text.
 async fn create_secret(env: &Fixture, name: &str, bytes: usize) -> Result<Secret, String> {
     let spec = SecretSpec {
         annotations: named(name),
@@ -16,6 +17,7 @@ async fn create_secret(env: &Fixture, name: &str, bytes: usize) -> Result<Secret
         .map_err(|_| outcome)
 }
 
+/// Creates a config whose data is `bytes` times the byte 7. The error is the status text.
 async fn create_config(env: &Fixture, name: &str, bytes: usize) -> Result<Config, String> {
     let spec = ConfigSpec {
         annotations: named(name),
@@ -30,6 +32,7 @@ async fn create_config(env: &Fixture, name: &str, bytes: usize) -> Result<Config
         .map_err(|_| outcome)
 }
 
+// A secret must be smaller than 512,000 bytes, and a config smaller than 1,024,000.
 #[tokio::test]
 async fn create_validates_name_and_size() {
     let env = Fixture::new();
@@ -319,14 +322,14 @@ async fn removal_is_rejected_while_in_use() {
         });
         status_text(&Control::remove_config(&env.control, request).await)
     };
-    let mut users = Vec::new();
+    let mut services = Vec::new();
     for name in ["web", "db"] {
         let spec = spec_using(name, Some((&secret, "s1")), Some((&config, "c1")));
-        users.push((env.create(spec).await.id, name));
+        services.push((env.create(spec).await.id, name));
     }
     // Services are listed in the order of their IDs.
-    users.sort_unstable();
-    let both = users
+    services.sort_unstable();
+    let both = services
         .iter()
         .map(|(_, name)| *name)
         .collect::<Vec<_>>()
@@ -336,7 +339,7 @@ async fn removal_is_rejected_while_in_use() {
     assert_eq!(remove_secret().await, in_use("secret 's1'"));
     assert_eq!(remove_config().await, in_use("config 'c1'"));
 
-    let (first, last) = (&users[0], &users[1]);
+    let (first, last) = (&services[0], &services[1]);
     for (service_id, remaining) in [(&first.0, Some(last.1)), (&last.0, None)] {
         let request = Request::new(RemoveServiceRequest {
             service_id: service_id.clone(),

@@ -6,6 +6,7 @@ use service_spec::Mode;
 use super::*;
 use crate::api::generic;
 
+/// A malformed duration: protobuf requires both fields to have the same sign.
 const MIXED_SIGN_DURATION: Duration = Duration {
     seconds: 1,
     nanos: -1,
@@ -33,7 +34,7 @@ async fn create_modified(env: &Fixture, change: fn(&mut ServiceSpec)) -> String 
 pub(super) type Case = (fn(&mut ServiceSpec), &'static str);
 
 /// Tries to create a service for each case and asserts the resulting status.
-pub(super) async fn check(env: &Fixture, cases: &[Case]) {
+pub(super) async fn assert_create_outcomes(env: &Fixture, cases: &[Case]) {
     for (index, (change, expected)) in cases.iter().enumerate() {
         let outcome = create_modified(env, *change).await;
         assert!(
@@ -122,7 +123,7 @@ async fn spec_is_required() {
 }
 
 #[tokio::test]
-async fn names() {
+async fn name_must_be_a_dns_label() {
     let env = Fixture::new();
     let cases: &[Case] = &[
         (
@@ -147,11 +148,11 @@ async fn names() {
         ),
         (|s| s.annotations = named(&"w".repeat(63)), "OK"),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]
-async fn resources_and_policies() {
+async fn resources_constraints_and_policies_are_validated() {
     let env = Fixture::new();
     let cases: &[Case] = &[
         (|_| {}, "OK"),
@@ -259,11 +260,11 @@ async fn resources_and_policies() {
             "InvalidArgument: TaskSpec: rollback-maxfailure",
         ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]
-async fn modes() {
+async fn mode_is_required_and_its_counts_are_non_negative() {
     let env = Fixture::new();
     let cases: &[Case] = &[
         (
@@ -287,7 +288,7 @@ async fn modes() {
         (|s| s.mode = Some(Mode::Global(GlobalService {})), "OK"),
         (|s| s.mode = Some(Mode::GlobalJob(GlobalJob {})), "OK"),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]
@@ -305,7 +306,7 @@ async fn jobs_have_no_update_config() {
 }
 
 #[tokio::test]
-async fn containers() {
+async fn container_spec_is_validated() {
     let env = Fixture::new();
     let cases: &[Case] = &[
         (
@@ -374,11 +375,11 @@ async fn containers() {
             "Unimplemented: RuntimeSpec: ",
         ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]
-async fn generic_runtimes() {
+async fn generic_runtime_needs_a_custom_kind_and_a_payload() {
     let env = Fixture::new();
     let cases: &[Case] = &[
         (
@@ -415,11 +416,11 @@ async fn generic_runtimes() {
             "OK",
         ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]
-async fn templates() {
+async fn templates_must_expand() {
     let env = Fixture::new();
     let invalid = "InvalidArgument: ContainerSpec: invalid template: ";
     let cases: &[Case] = &[
@@ -460,7 +461,7 @@ async fn templates() {
             invalid,
         ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 fn set_endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, ports: &[PortConfig]) {
@@ -471,7 +472,7 @@ fn set_endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, por
 }
 
 #[tokio::test]
-async fn endpoints() {
+async fn published_ports_are_validated() {
     use endpoint_spec::ResolutionMode::{Dnsrr, Vip};
     use port_config::PublishMode::{Host, Ingress};
     let env = Fixture::new();
@@ -550,7 +551,7 @@ async fn endpoints() {
             "InvalidArgument: port protocol: unknown value 4",
         ),
     ];
-    check(&env, cases).await;
+    assert_create_outcomes(&env, cases).await;
 }
 
 #[tokio::test]

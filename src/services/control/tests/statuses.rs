@@ -153,9 +153,9 @@ async fn counts_depend_on_service_mode() {
         })
         .collect();
     assert_eq!(counts, expected);
-    let none = Request::new(ListServiceStatusesRequest::default());
-    let none = ok(Control::list_service_statuses(&env.control, none).await);
-    assert!(none.statuses.is_empty());
+    let empty = Request::new(ListServiceStatusesRequest::default());
+    let empty = ok(Control::list_service_statuses(&env.control, empty).await);
+    assert!(empty.statuses.is_empty());
 }
 
 #[tokio::test]
@@ -186,6 +186,7 @@ async fn tasks_restarting_or_on_down_nodes_are_desired_but_not_running() {
             ..task(id, id, "down", Running)
         }])
         .await;
+        // Three tasks are desired: one runs, one waits to restart, and one is on the down node.
         let request = Request::new(ListServiceStatusesRequest {
             services: strings(&[id]),
         });

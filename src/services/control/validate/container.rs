@@ -75,6 +75,8 @@ fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
     Ok(())
 }
 
+/// Checks the file name at which the secret or config `name` is mounted, and adds it to
+/// `used_names`.
 fn check_target<'a>(
     kind: &str,
     name: &str,
@@ -95,8 +97,8 @@ fn check_target<'a>(
     Ok(())
 }
 
-/// Expands templates, using placeholders for task-specific values. Templates that only a worker can
-/// expand are left unchanged.
+/// Expands templates, using placeholders for task-specific values. A template that uses a construct
+/// which only Docker Engines support is left unchanged.
 fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<ContainerSpec> {
     let context = Context::placeholder(&service.name, service.labels.clone());
     let mut expander = Expander::new(&context);

@@ -23,8 +23,11 @@ const BYTES_PER_REPLICA: u64 = 16 << 10;
 /// The number and size of the tasks that a spec creates. All zero for global modes.
 #[derive(Default)]
 struct TaskTotals {
+    /// Tasks that run at the same time.
     concurrent: u64,
+    /// All tasks, including those that a job has completed.
     total: u64,
+    /// The size of one spec per task.
     bytes: u64,
 }
 

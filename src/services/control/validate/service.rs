@@ -136,7 +136,7 @@ fn check_mode(spec: &ServiceSpec) -> ControlResult<()> {
     }
 }
 
-/// Returns whether the service runs to completion.
+/// Returns whether the spec describes a replicated or global job.
 pub(crate) fn is_job(spec: &ServiceSpec) -> bool {
     matches!(
         spec.mode,
