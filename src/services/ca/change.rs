@@ -100,7 +100,9 @@ pub async fn plan_root_change(
 }
 
 struct Planner<'a> {
+    /// The cluster's root before the change.
     stored: StoredRoot,
+    /// The requested configuration.
     config: &'a CaConfig,
     security: &'a SecurityConfig,
     now: SystemTime,
@@ -113,15 +115,15 @@ impl Planner<'_> {
         if self.config.external_cas.len() > EXTERNAL_CAS_MAX {
             return Err(ChangeError::TooManyExternal(self.config.external_cas.len()));
         }
-        let current = normalize_bundle(&self.stored.ca_cert);
-        let desired = normalize_bundle(certificate);
+        let current_cert = normalize_bundle(&self.stored.ca_cert);
+        let desired_cert = normalize_bundle(certificate);
         if certificate.is_empty() && !key.is_empty() {
             return Err(ChangeError::KeyWithoutCertificate);
         }
         // Without a stored key the root is external, unless this request supplies the key.
         if self.stored.ca_key.is_empty() {
-            if desired == current && !key.is_empty() {
-                self.load_root(&desired, key)?;
+            if desired_cert == current_cert && !key.is_empty() {
+                self.load_root(&desired_cert, key)?;
                 return Ok(Some(self.current_root_with_key(key)));
             }
             self.probe_external("current", &self.stored.ca_cert).await?;
@@ -130,24 +132,24 @@ impl Planner<'_> {
             return self.plan_without_certificate().await;
         }
         let root = self.load_root(certificate, key)?;
-        let [parsed] = root.roots().certificates() else {
+        let [root_cert] = root.roots().certificates() else {
             return Err(ChangeError::SeveralCertificates);
         };
         let min_expiry = unix_secs(self.now) + REMAINING_LIFETIME_MIN.as_secs() as i64;
-        if parsed.not_after < min_expiry {
+        if root_cert.not_after < min_expiry {
             return Err(ChangeError::ExpiresTooSoon);
         }
         if key.is_empty() {
             self.probe_external("desired", certificate).await?;
         }
-        if desired == current {
+        if desired_cert == current_cert {
             return Ok(Some(self.current_root_with_key(key)));
         }
         if self.is_current_key(key) {
             return Err(ChangeError::SameKey);
         }
         if let Some(in_progress) = &self.stored.root_rotation
-            && normalize_bundle(&in_progress.ca_cert) == desired
+            && normalize_bundle(&in_progress.ca_cert) == desired_cert
         {
             let rotation = RootRotation {
                 ca_key: key.clone(),
@@ -158,6 +160,8 @@ impl Planner<'_> {
         self.start_rotation(&root, key).await.map(Some)
     }
 
+    /// Handles a request that names no root. If the `force_rotate` counter has changed, starts a
+    /// rotation to a generated root.
     async fn plan_without_certificate(&self) -> Result<Option<StoredRoot>, ChangeError> {
         if self.config.force_rotate != self.stored.last_forced_rotation {
             let root = RootCa::generate(self.now).map_err(ChangeError::Generate)?;
@@ -190,6 +194,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns the stored root with this rotation, and with `force_rotate` recorded as handled.
     fn with_rotation(&self, root_rotation: Option<RootRotation>) -> StoredRoot {
         StoredRoot {
             root_rotation,
@@ -200,28 +205,29 @@ impl Planner<'_> {
 
     /// Returns whether `key` is the current root's key in any encoding.
     fn is_current_key(&self, key: &[u8]) -> bool {
-        let public = |key: &[u8]| PrivateKey::from_pem(key).ok()?.public_key_info().ok();
+        let public_key = |key: &[u8]| PrivateKey::from_pem(key).ok()?.public_key_info().ok();
         !key.is_empty()
             && match self.current_signer() {
                 Ok(root) => root
                     .signing_pem()
-                    .is_some_and(|(_, current)| public(current) == public(key)),
+                    .is_some_and(|(_, current_cert)| public_key(current_cert) == public_key(key)),
                 Err(_) => self.stored.ca_key == key,
             }
     }
 
     /// Loads the signer of the current root, ignoring any rotation.
     fn current_signer(&self) -> Result<RootCa, LoadError> {
-        let current = self.with_rotation(None);
+        let current_cert = self.with_rotation(None);
         let passphrases = self.security.ca_passphrases();
-        load_local_signer(&current, passphrases, Duration::ZERO, self.now)
+        load_local_signer(&current_cert, passphrases, Duration::ZERO, self.now)
     }
 
+    /// Returns the URLs of the requested external CAs that sign for the PEM `root`.
     fn urls(&self, root: &[u8]) -> Vec<String> {
         external_urls(&self.config.external_cas, &self.stored.ca_cert, root)
     }
 
-    /// Checks that an external CA for `root` is reachable.
+    /// Checks that an external CA for `root` is reachable. `name` identifies `root` in the error.
     async fn probe_external(&self, name: &'static str, root: &[u8]) -> Result<(), ChangeError> {
         let unreachable = |failures| ChangeError::Unreachable {
             root: name,
@@ -239,8 +245,8 @@ impl Planner<'_> {
     /// Starts a rotation to `root`, replacing any rotation in progress.
     async fn start_rotation(&self, root: &RootCa, key: &[u8]) -> Result<StoredRoot, ChangeError> {
         let cross_signed = if !self.stored.ca_key.is_empty() {
-            let current = self.current_signer().map_err(cross_sign_error)?;
-            let signed = current.cross_sign(root.roots_pem());
+            let current_cert = self.current_signer().map_err(cross_sign_error)?;
+            let signed = current_cert.cross_sign(root.roots_pem());
             signed.map_err(cross_sign_error)?
         } else if key.is_empty() {
             return Err(ChangeError::ExternalToExternal);
@@ -257,12 +263,12 @@ impl Planner<'_> {
 
     /// Asks the current root's external CA to cross-sign `root`.
     async fn cross_sign_externally(&self, root: &RootCa) -> Result<Vec<u8>, ChangeError> {
-        let current = &self.stored.ca_cert;
-        let urls = self.urls(current);
+        let current_cert = &self.stored.ca_cert;
+        let urls = self.urls(current_cert);
         if urls.is_empty() {
             return Err(ChangeError::NoExternalForCurrent);
         }
-        let authority = external_ca(&[current], urls, self.security);
+        let authority = external_ca(&[current_cert], urls, self.security);
         let authority = authority.map_err(cross_sign_error)?;
         let request = root.cross_sign_request().map_err(cross_sign_error)?;
         let certificate = root.roots().certificates().first();
@@ -271,7 +277,7 @@ impl Planner<'_> {
         let signed = signed.map_err(cross_sign_error)?;
         // Nodes trust only the current root, so check that the new signer chains to it.
         let parts = RootCaParts {
-            roots: current,
+            roots: current_cert,
             intermediates: &signed,
             signing: root.signing_pem().map(|(_, key)| (signed.as_slice(), key)),
             ..RootCaParts::default()

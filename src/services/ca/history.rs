@@ -1,4 +1,5 @@
-//! Records of replaced certificates and join tokens.
+//! The record of replaced certificates and join tokens. It determines how long a removed node must
+//! stay revoked, and lets the CA tell a joining node that its token has been rotated.
 
 use crate::api::time;
 use crate::api::types::issuance_status::State;
@@ -74,7 +75,7 @@ impl History {
         records::put(tx, RECORD_ID, &history)
     }
 
-    /// Returns the time at which `token` was rotated, in Unix seconds.
+    /// Returns the time at which `token` was rotated, in Unix seconds, if it is remembered.
     pub(crate) fn rotated_at(&self, token: &str) -> Option<i64> {
         let digest = sha256(token.as_bytes());
         let rotated = self

@@ -41,17 +41,20 @@ impl CaService {
         })
     }
 
-    /// Responds with a single-use alias of `token` for the Engine of `node_id`; see [`pairing`].
+    /// Responds with a single-use token for the Docker Engine of `node_id`; see [`pairing`].
     pub(super) fn issue_pairing_token(
         &self,
         node_id: String,
         token: &str,
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
-        let alias = self.token_aliases.create(node_id, token).ok();
-        let alias = alias.and_then(|alias| alias.as_str().parse().ok());
-        let alias = alias.ok_or(AdmissionError::InvalidToken)?;
+        let pairing_token = self.pairing_tokens.create(node_id, token).ok();
+        let pairing_token =
+            pairing_token.and_then(|pairing_token| pairing_token.as_str().parse().ok());
+        let pairing_token = pairing_token.ok_or(AdmissionError::InvalidToken)?;
         let mut response = Response::new(IssueNodeCertificateResponse::default());
-        response.metadata_mut().insert(METADATA_ENGINE_TOKEN, alias);
+        response
+            .metadata_mut()
+            .insert(METADATA_ENGINE_TOKEN, pairing_token);
         Ok(response)
     }
 
@@ -61,7 +64,8 @@ impl CaService {
         caller: &Caller,
         mut request: IssueNodeCertificateRequest,
     ) -> Result<IssueNodeCertificateResponse, Status> {
-        // The renewals of a removed node arrive without a token, and do not count as guessing.
+        // A removed node is no longer authenticated, so its renewals arrive here without a token.
+        // They must not count as guesses, which would block its address.
         if request.token.is_empty() {
             return Err(AdmissionError::InvalidToken.into());
         }
@@ -73,7 +77,7 @@ impl CaService {
         }
         let cluster_id = self.cluster_id();
         let now = self.security.clock().unix_secs();
-        let paired_worker_id = self.token_aliases.redeem(&mut request.token);
+        let paired_worker_id = self.pairing_tokens.redeem(&mut request.token);
         let admission = self
             .store
             .update(move |tx| admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now))
@@ -112,7 +116,8 @@ impl From<AdmissionError> for Status {
     }
 }
 
-/// Creates a node. Returns its ID, and the token's ID if it came from `swarmctl token create`.
+/// Creates a node. Returns its ID, and the token's ID if it is a scoped token ([`tokens`]).
+/// `paired_worker_id` is the worker to pair the node with, if the caller used a pairing token.
 fn admit_in_tx(
     tx: &mut Tx,
     cluster_id: &str,
@@ -148,8 +153,8 @@ fn admit_in_tx(
         id: new_id(),
         spec: Some(spec),
         role: role as i32,
-        // Record the address now, so that a manager on the same host can release the gossip port
-        // before the joining Engine binds it.
+        // Record the address now, so that a manager on the same host notices the joining Engine and
+        // releases the gossip port before that Engine binds it.
         status: address.map(|address| NodeStatus {
             addr: address.to_canonical().to_string(),
             ..Default::default()
@@ -166,7 +171,8 @@ fn admit_in_tx(
     Ok((node.id.clone(), token.transpose()?))
 }
 
-/// Returns the role that a cluster token grants. Compares both tokens to avoid a timing leak.
+/// Returns the role that `token` grants if it is the cluster's manager or worker token. Always
+/// compares it with both, to avoid a timing leak.
 fn role_of_token(cluster: &Cluster, token: &str) -> Option<NodeRole> {
     let tokens = cluster.root_ca().join_tokens.as_ref()?;
     let manager = same_token(token, &tokens.manager).then_some(NodeRole::Manager);

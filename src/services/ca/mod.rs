@@ -7,13 +7,13 @@
 //! - `issue`, `pairing`: joins and renewals, and pairing a worker with its Docker Engine.
 //! - [`signing`], [`signer`]: the signing loop, and the local or external signer.
 //! - [`change`], [`rotation`], [`progress`]: starting, running and reporting a root rotation.
-//! - [`tokens`], [`rate_limit`]: scoped join tokens, and rate limiting of token guesses.
+//! - [`tokens`], [`rate_limit`]: join tokens with an expiry, and rate limiting of token guesses.
 //! - [`history`]: replaced certificates and join tokens.
 //!
 //! A token is checked in the transaction that creates the node, so rotating it takes effect
 //! immediately. Only the public key of a CSR is trusted. Tokens and keys are never logged. The
 //! services accept unauthenticated clients, so request size, failures per address and concurrent
-//! waiters are all bounded.
+//! status calls are all bounded.
 
 pub(crate) mod change;
 pub mod history;
@@ -59,8 +59,9 @@ use rate_limit::TokenRateLimiter;
 /// Maximum CSR size. Real ones are under 1 KiB.
 const CSR_BYTES_MAX: usize = 16 * 1024;
 /// Maximum concurrent `NodeCertificateStatus` calls.
-const WAITERS_MAX: usize = 16_384;
-/// A long poll returns this long before its deadline, so the client gets an explicit status.
+const STATUS_CALLS_MAX: usize = 16_384;
+/// `NodeCertificateStatus`, a long poll, returns this long before the client's deadline, so that
+/// the client gets an explanation instead of a bare timeout.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// The CA service of a manager. Clones share their state.
@@ -71,8 +72,8 @@ pub struct CaService {
     /// Set while this manager runs the signing loop.
     signing_term: Arc<ArcSwapOption<SigningTerm>>,
     rate_limiter: Arc<Mutex<TokenRateLimiter>>,
-    token_aliases: Arc<pairing::Aliases>,
-    waiters: Arc<Semaphore>,
+    pairing_tokens: Arc<pairing::PairingTokens>,
+    status_call_permits: Arc<Semaphore>,
 }
 
 /// The state of the signing loop for one leadership term.
@@ -80,8 +81,8 @@ pub struct CaService {
 struct SigningTerm {
     /// Cancelled when the loop stops.
     ended: CancellationToken,
-    /// The result of loading the signer from the cluster object, once that has been tried.
-    signer: Mutex<Option<Result<(), String>>>,
+    /// The result of loading the signer from the cluster object. `None` before the first attempt.
+    signer_status: Mutex<Option<Result<(), String>>>,
 }
 
 impl CaService {
@@ -92,8 +93,8 @@ impl CaService {
             security,
             signing_term: Arc::default(),
             rate_limiter: Arc::new(Mutex::new(TokenRateLimiter::new())),
-            token_aliases: Arc::default(),
-            waiters: Arc::new(Semaphore::new(WAITERS_MAX)),
+            pairing_tokens: Arc::default(),
+            status_call_permits: Arc::new(Semaphore::new(STATUS_CALLS_MAX)),
         }
     }
 
@@ -120,7 +121,8 @@ impl CaService {
             .ok_or_else(|| Status::aborted("CA signer is stopped"))
     }
 
-    /// Waits for a final status. The read and the watch start at one index, so no change is missed.
+    /// Waits until the node's certificate request is no longer pending. The read and the watch
+    /// start at the same log index, so no change is missed.
     async fn wait_for_final_status(
         &self,
         node_id: &str,
@@ -145,7 +147,7 @@ impl CaService {
 
     /// Fails unless the signer is loaded.
     fn check_ready(&self) -> Result<(), Status> {
-        match &*self.signing_term()?.signer.lock() {
+        match &*self.signing_term()?.signer_status.lock() {
             None => Err(Status::aborted("CA signer is still starting")),
             Some(Ok(())) => Ok(()),
             Some(Err(reason)) => Err(Status::unavailable(format!(
@@ -233,7 +235,7 @@ impl NodeCa for CaService {
             return Err(Status::invalid_argument("node ID is missing"));
         }
         let term = self.signing_term()?;
-        let _permit = self.waiters.try_acquire().map_err(|_| {
+        let _permit = self.status_call_permits.try_acquire().map_err(|_| {
             Status::resource_exhausted("too many pending certificate status calls; try again")
         })?;
         tokio::select! {
@@ -271,10 +273,10 @@ impl SigningGuard {
     fn start(service: CaService) -> anyhow::Result<SigningGuard> {
         let term = Arc::new(SigningTerm::default());
         let stopped: Option<Arc<SigningTerm>> = None;
-        let before = service
+        let previous = service
             .signing_term
             .compare_and_swap(&stopped, Some(term.clone()));
-        anyhow::ensure!(before.is_none(), "CA signer is already running");
+        anyhow::ensure!(previous.is_none(), "CA signer is already running");
         Ok(SigningGuard { service, term })
     }
 }
@@ -296,8 +298,8 @@ fn long_poll_deadline<T>(request: &Request<T>) -> Option<tokio::time::Instant> {
 
 /// Parses a `grpc-timeout` header: up to eight digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
-    let unit_at = text.len().checked_sub(1)?;
-    let (digits, unit) = text.split_at_checked(unit_at)?;
+    let unit_start = text.len().checked_sub(1)?;
+    let (digits, unit) = text.split_at_checked(unit_start)?;
     if digits.is_empty() || digits.len() > 8 {
         return None;
     }

@@ -1,10 +1,10 @@
 //! Pairing of a swarmd worker with the Docker Engine on its host, so that they appear as one node.
 //!
 //! A worker must not choose an existing node as its partner, because promoting that node would
-//! promote the worker. Instead the worker exchanges its join token for a secret, single-use alias,
-//! and the node that joins with the alias is created as its partner. The original token is checked
-//! at that point, so an alias admits nothing that the token would not. Aliases exist only in the
-//! leader's memory.
+//! promote the worker. Instead the worker exchanges its join token for a secret, single-use
+//! *pairing token*, and the node that joins with that token is created as the worker's partner. The
+//! join token is checked at that point, so a pairing token admits nothing that the join token would
+//! not. Pairing tokens exist only in the leader's memory.
 
 use std::collections::VecDeque;
 
@@ -16,45 +16,47 @@ use crate::identity::JoinToken;
 use crate::identity::enroll::token::{TokenError, same_token};
 use crate::storage::{StoreError, Tx};
 
-/// Maximum number of aliases. Beyond it the oldest is dropped, and its worker requests a new one.
-const ALIASES_MAX: usize = 1024;
+/// Maximum number of pairing tokens. Beyond it the oldest is dropped, and its worker requests a new
+/// one.
+const TOKENS_MAX: usize = 1024;
 /// Length at which a token is truncated, to bound memory. Every valid token is shorter.
 const TOKEN_BYTES_MAX: usize = 256;
 
-/// Unused aliases, at most one per worker.
+/// The unused pairing tokens, newest first and at most one per worker.
 #[derive(Default)]
-pub(super) struct Aliases(Mutex<VecDeque<Alias>>);
+pub(super) struct PairingTokens(Mutex<VecDeque<Entry>>);
 
-struct Alias {
+struct Entry {
     worker_id: String,
-    alias: JoinToken,
-    original: JoinToken,
+    pairing_token: JoinToken,
+    join_token: JoinToken,
 }
 
-impl Aliases {
-    /// Returns a new alias of `token`, which replaces the worker's previous alias.
+impl PairingTokens {
+    /// Returns a pairing token that stands for `token`. It replaces the worker's previous one.
     pub fn create(&self, worker_id: String, token: &str) -> Result<JoinToken, TokenError> {
-        let original = JoinToken::parse(token.get(..TOKEN_BYTES_MAX).unwrap_or(token))?;
-        let alias = JoinToken::generate(&original.digest, original.fips)?;
+        let join_token = JoinToken::parse(token.get(..TOKEN_BYTES_MAX).unwrap_or(token))?;
+        let pairing_token = JoinToken::generate(&join_token.digest, join_token.fips)?;
         let mut entries = self.0.lock();
         entries.retain(|entry| entry.worker_id != worker_id);
-        entries.truncate(ALIASES_MAX - 1);
-        entries.push_front(Alias {
+        entries.truncate(TOKENS_MAX - 1);
+        entries.push_front(Entry {
             worker_id,
-            alias: alias.clone(),
-            original,
+            pairing_token: pairing_token.clone(),
+            join_token,
         });
-        Ok(alias)
+        Ok(pairing_token)
     }
 
-    /// If `token` is an alias, consumes it, sets `token` to the original and returns the worker ID.
+    /// If `token` is a pairing token, consumes it, sets `token` to the join token that it stands
+    /// for, and returns the ID of the worker that requested it.
     pub fn redeem(&self, token: &mut String) -> Option<String> {
         let mut entries = self.0.lock();
         let index = entries
             .iter()
-            .position(|entry| same_token(token, entry.alias.as_str()))?;
+            .position(|entry| same_token(token, entry.pairing_token.as_str()))?;
         let entry = entries.remove(index)?;
-        entry.original.as_str().clone_into(token);
+        entry.join_token.as_str().clone_into(token);
         Some(entry.worker_id)
     }
 }

@@ -19,6 +19,7 @@ pub struct Progress {
 pub struct PendingNode {
     pub node_id: String,
     pub hostname: String,
+    /// An explanation that follows the node's name, such as "is queued for renewal".
     pub reason: String,
 }
 
@@ -40,6 +41,7 @@ impl Progress {
         })
     }
 
+    /// Returns the number of nodes that have switched to the new root.
     pub fn rotated(&self) -> usize {
         self.nodes - self.pending.len()
     }

@@ -71,7 +71,9 @@ impl Issuer {
 /// The rotation-related state of a node.
 #[derive(Clone, Copy)]
 struct NodeState {
+    /// `None` if the node has not reported the issuer of its certificate.
     issuer: Option<Issuer>,
+    /// False while a renewal is already requested or in progress.
     can_renew: bool,
 }
 
@@ -79,6 +81,7 @@ struct NodeState {
 struct Target {
     /// The stored root without its join tokens.
     root: StoredRoot,
+    /// The new root, which every node must report as its issuer.
     issuer: Issuer,
 }
 
@@ -86,15 +89,16 @@ struct Target {
 pub(super) struct RotationLoop {
     cluster_id: String,
     clock: Clock,
+    /// The time between two renewal batches.
     interval: Duration,
     target: Option<Target>,
     nodes: BTreeMap<String, NodeState>,
     /// Nodes that do not use the new root yet.
     pending: BTreeSet<String>,
-    next_batch: Instant,
+    next_batch_at: Instant,
     /// Expiry of the current root, in Unix seconds.
     root_expiry: Option<i64>,
-    next_warning: Instant,
+    next_warning_at: Instant,
 }
 
 /// The next step of a rotation.
@@ -118,13 +122,14 @@ impl RotationLoop {
             target: None,
             nodes: BTreeMap::new(),
             pending: BTreeSet::new(),
-            next_batch: Instant::now(),
+            next_batch_at: Instant::now(),
             root_expiry: None,
-            next_warning: Instant::now(),
+            next_warning_at: Instant::now(),
         }
     }
 
-    /// Applies a cluster update. Any root change other than to the tokens restarts the tracking.
+    /// Applies a cluster update. If the stored root has changed other than in its join tokens,
+    /// recomputes the pending nodes.
     fn observe_cluster(&mut self, cluster: &Cluster, now: Now) {
         let root = without_tokens(cluster.root_ca.as_ref());
         self.root_expiry = earliest_expiry(&root.ca_cert);
@@ -152,7 +157,7 @@ impl RotationLoop {
             "root CA rotation in progress"
         );
         self.target = Some(Target { root, issuer });
-        self.next_batch = now.instant;
+        self.next_batch_at = now.instant;
     }
 
     fn observe_node(&mut self, node: &Node, now: Now) {
@@ -179,10 +184,10 @@ impl RotationLoop {
     }
 
     fn warn_if_expiring(&mut self, now: Now) {
-        if now.instant < self.next_warning {
+        if now.instant < self.next_warning_at {
             return;
         }
-        self.next_warning = now.instant + EXPIRY_WARNING_INTERVAL;
+        self.next_warning_at = now.instant + EXPIRY_WARNING_INTERVAL;
         if let Some(days) = self.days_left_if_expiring() {
             tracing::warn!(
                 days,
@@ -195,7 +200,7 @@ impl RotationLoop {
     /// Stops waiting for a node. If it was the last one, schedules the completion immediately.
     fn remove_pending(&mut self, id: &str, now: Now) {
         if self.pending.remove(id) && self.pending.is_empty() {
-            self.next_batch = now.instant;
+            self.next_batch_at = now.instant;
         }
     }
 }
@@ -242,17 +247,20 @@ impl Reconciler for RotationLoop {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let next_batch = self.target.as_ref().map(|_| self.next_batch);
-        next_batch.into_iter().chain([self.next_warning]).min()
+        let next_batch_at = self.target.as_ref().map(|_| self.next_batch_at);
+        next_batch_at
+            .into_iter()
+            .chain([self.next_warning_at])
+            .min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
         self.warn_if_expiring(now);
         let target = self.target.as_ref()?;
-        if now.instant < self.next_batch {
+        if now.instant < self.next_batch_at {
             return None;
         }
-        self.next_batch = now.instant + self.interval;
+        self.next_batch_at = now.instant + self.interval;
         if self.pending.is_empty() {
             return Some(Work::Finish {
                 cluster_id: self.cluster_id.clone(),
@@ -290,11 +298,11 @@ fn can_renew(node: &Node) -> bool {
 }
 
 async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {
-    let requested = update_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
+    let result = update_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
         tx.get::<Node>(id)?
             .map_or(Ok(()), |node| request_renewal(tx, &node))
     });
-    requested.await.map(drop)
+    result.await.map(drop)
 }
 
 /// Asks a node to renew its certificate unless it is already renewing.
@@ -308,7 +316,8 @@ pub fn request_renewal(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Deletes the scoped join tokens of earlier roots, then replaces the root with the new one.
+/// Deletes the scoped join tokens ([`super::tokens`]) that were created under earlier roots, then
+/// replaces the root with the new one.
 async fn finish(
     store: Store,
     cluster_id: String,

@@ -48,6 +48,7 @@ impl SignerConfig {
     }
 }
 
+/// Returns a copy of `root` that compares equal after a rotation of the join tokens.
 pub fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
     StoredRoot {
         join_tokens: None,
@@ -90,6 +91,7 @@ pub enum SignError {
     /// The request may succeed on retry.
     #[error("{0}")]
     Transient(String),
+    /// The request can never succeed.
     #[error("{0}")]
     Rejected(String),
 }
@@ -146,7 +148,8 @@ impl Signer {
                 }
             })?;
         let bundle = [&normalize_bundle(&issued), self.root.intermediates_pem()].concat();
-        // The CA signed after `now`, so the certificate may not have been valid yet at `now`.
+        // Verify at the current time: the CA signed after `now`, so the certificate's validity may
+        // start after `now` too.
         self.verify_issued(&bundle, &public_key, names, now + start.elapsed())
             .map_err(|reason| {
                 SignError::Transient(format!(

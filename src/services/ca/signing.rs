@@ -1,9 +1,9 @@
 //! The signing loop, which issues pending node certificates.
 //!
-//! After a transient failure (no key, or an unreachable external CA) a request is retried on a
-//! timer or when the signer changes. After a permanent one (a malformed CSR) it is marked as
-//! failed. A certificate is discarded if the node's request, which includes its role, changed while
-//! it was being signed.
+//! After a transient failure (no key, or an unreachable external CA) a request is *deferred*: it is
+//! retried on a timer or when the signer changes. After a permanent failure (a malformed CSR) it is
+//! marked as failed. A certificate is discarded if the node's request, which includes its role,
+//! changed while it was being signed.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -46,14 +46,15 @@ pub(super) struct SigningLoop {
     /// A configuration that failed to load. It is retried in case a passphrase or clock is fixed.
     failed_config: Option<SignerConfig>,
     /// Nodes whose request can be signed now.
-    waiting: BTreeSet<String>,
-    /// Round-robin cursor, so that a repeatedly failing node cannot starve the others.
+    queued: BTreeSet<String>,
+    /// The last node ID dequeued. The next batch starts after it, so that a repeatedly failing node
+    /// cannot starve the others.
     cursor: String,
     /// Nodes deferred until `retry_at`.
-    postponed: BTreeSet<String>,
+    deferred: BTreeSet<String>,
     retry_at: Option<Instant>,
-    /// A past instant, returned when work is due immediately.
-    created_at: Instant,
+    /// The deadline that `next_due` returns when there is work to do at once.
+    past_instant: Instant,
 }
 
 /// A batch of nodes to sign for.
@@ -64,11 +65,13 @@ pub(super) struct Work {
     cluster_id: String,
 }
 
-/// The nodes of a batch that failed transiently.
-pub(super) struct Postponed {
-    nodes: BTreeSet<String>,
-    /// Whether no request of the batch completed, in which case all waiting ones are deferred too.
+/// The outcome of signing a batch.
+pub(super) struct BatchOutcome {
+    /// The nodes whose request failed transiently.
+    deferred: BTreeSet<String>,
+    /// Whether no request of the batch completed, in which case all queued ones are deferred too.
     all_failed: bool,
+    /// The signer that was used.
     signer: Arc<Signer>,
 }
 
@@ -81,11 +84,11 @@ impl SigningLoop {
             config: None,
             signer: None,
             failed_config: None,
-            waiting: BTreeSet::new(),
+            queued: BTreeSet::new(),
             cursor: String::new(),
-            postponed: BTreeSet::new(),
+            deferred: BTreeSet::new(),
             retry_at: None,
-            created_at: Instant::now(),
+            past_instant: Instant::now(),
         }
     }
 
@@ -102,15 +105,15 @@ impl SigningLoop {
     fn load_signer(&mut self, config: SignerConfig, now: Now) {
         match Signer::load(&config, &self.service.security) {
             Ok(signer) => {
-                *self.term.signer.lock() = Some(Ok(()));
+                *self.term.signer_status.lock() = Some(Ok(()));
                 self.signer = Some(Arc::new(signer));
                 self.config = Some(config);
-                self.waiting.append(&mut self.postponed);
+                self.queued.append(&mut self.deferred);
             }
             Err(error) => {
                 tracing::error!(%error, "failed to load root CA from the cluster object");
                 if self.signer.is_none() {
-                    *self.term.signer.lock() = Some(Err(error.to_string()));
+                    *self.term.signer_status.lock() = Some(Err(error.to_string()));
                 }
                 self.failed_config = Some(config);
                 self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
@@ -121,11 +124,11 @@ impl SigningLoop {
     /// Dequeues up to `count` nodes in round-robin order.
     fn dequeue(&mut self, count: usize) -> BTreeSet<String> {
         let after = (Bound::Excluded(&self.cursor), Bound::Unbounded::<&String>);
-        let later = self.waiting.range::<String, _>(after);
-        let ordered = later.chain(self.waiting.range::<String, _>(..=&self.cursor));
+        let after_cursor = self.queued.range::<String, _>(after);
+        let ordered = after_cursor.chain(self.queued.range::<String, _>(..=&self.cursor));
         let batch: Vec<String> = ordered.take(count).cloned().collect();
         for node in &batch {
-            self.waiting.remove(node);
+            self.queued.remove(node);
         }
         if let Some(cursor) = batch.last() {
             self.cursor.clone_from(cursor);
@@ -135,15 +138,15 @@ impl SigningLoop {
 
     fn enqueue_if_requested(&mut self, node: &Node) {
         if needs_certificate(node) {
-            self.postponed.remove(&node.id);
-            self.waiting.insert(node.id.clone());
+            self.deferred.remove(&node.id);
+            self.queued.insert(node.id.clone());
         }
     }
 }
 
 impl Reconciler for SigningLoop {
     type Work = Work;
-    type Outcome = Postponed;
+    type Outcome = BatchOutcome;
     const NAME: &'static str = NAME;
     const WAITS_ON_NETWORK: bool = true;
 
@@ -155,8 +158,8 @@ impl Reconciler for SigningLoop {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        self.waiting.clear();
-        self.postponed.clear();
+        self.queued.clear();
+        self.deferred.clear();
         if let Some(cluster) = view.get::<Cluster>(&self.cluster_id)? {
             self.observe_cluster(&cluster, now);
         }
@@ -173,8 +176,8 @@ impl Reconciler for SigningLoop {
                     self.observe_cluster(cluster, now);
                 }
                 (AnyObject::Node(node), Action::Remove) => {
-                    self.waiting.remove(&node.id);
-                    self.postponed.remove(&node.id);
+                    self.queued.remove(&node.id);
+                    self.deferred.remove(&node.id);
                 }
                 (AnyObject::Node(node), _) => self.enqueue_if_requested(node),
                 _ => {}
@@ -183,16 +186,16 @@ impl Reconciler for SigningLoop {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        if self.signer.is_some() && !self.waiting.is_empty() {
-            return Some(self.created_at);
+        if self.signer.is_some() && !self.queued.is_empty() {
+            return Some(self.past_instant);
         }
         self.retry_at
-            .filter(|_| !self.postponed.is_empty() || self.failed_config.is_some())
+            .filter(|_| !self.deferred.is_empty() || self.failed_config.is_some())
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
         if self.retry_at.take_if(|at| *at <= now.instant).is_some() {
-            self.waiting.append(&mut self.postponed);
+            self.queued.append(&mut self.deferred);
             if let Some(config) = self.failed_config.take() {
                 self.load_signer(config, now);
             }
@@ -211,20 +214,20 @@ impl Reconciler for SigningLoop {
         })
     }
 
-    async fn perform(store: Store, work: Work) -> Result<Postponed, StoreError> {
+    async fn perform(store: Store, work: Work) -> Result<BatchOutcome, StoreError> {
         sign_all(store, work).await
     }
 
-    fn settle(&mut self, outcome: Postponed, now: Now) {
-        let Postponed { nodes, signer, .. } = outcome;
+    fn settle(&mut self, outcome: BatchOutcome, now: Now) {
+        let (nodes, signer) = (outcome.deferred, outcome.signer);
         let current = self.signer.as_ref();
         if !current.is_some_and(|current| Arc::ptr_eq(current, &signer)) {
             // The signer has been replaced, so retry immediately.
-            self.waiting.extend(nodes);
+            self.queued.extend(nodes);
         } else if !nodes.is_empty() {
-            self.postponed.extend(nodes);
+            self.deferred.extend(nodes);
             if outcome.all_failed {
-                self.postponed.append(&mut self.waiting);
+                self.deferred.append(&mut self.queued);
             }
             self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
         }
@@ -243,13 +246,13 @@ fn needs_certificate(node: &Node) -> bool {
 enum SignOutcome {
     /// Issued or permanently failed, as its status says.
     Done(Certificate),
-    /// Transient failure.
-    Postponed,
+    /// A transient failure: the request is retried later.
+    Deferred,
     /// The request has an unknown role.
     Skipped,
 }
 
-async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
+async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> {
     let ids = work.nodes.clone();
     let nodes = read(&store, move |view| {
         ids.iter().map(|id| view.get::<Node>(id)).collect()
@@ -264,7 +267,7 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
     };
     let signing = nodes.into_iter().map(|node| sign(node, &work));
     let mut signing = stream::iter(signing).buffered(concurrency);
-    let (mut postponed, mut completed) = (BTreeSet::new(), 0);
+    let (mut deferred, mut completed) = (BTreeSet::new(), 0);
     let mut batch = store.batch();
     while let Some((node, outcome)) = signing.next().await {
         match outcome {
@@ -273,17 +276,17 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
                 let change = |tx: &mut Tx| store_certificate(tx, &node, result);
                 update_item(&mut batch, "store the certificate", &node.id, change).await?;
             }
-            SignOutcome::Postponed => {
-                postponed.insert(node.id.clone());
+            SignOutcome::Deferred => {
+                deferred.insert(node.id.clone());
             }
             SignOutcome::Skipped => {}
         }
     }
     drop(signing);
     batch.commit().await?;
-    Ok(Postponed {
+    Ok(BatchOutcome {
         all_failed: completed == 0,
-        nodes: postponed,
+        deferred,
         signer: work.signer,
     })
 }
@@ -313,7 +316,7 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
         Ok(certificate) => (State::Issued, String::new(), certificate),
         Err(SignError::Transient(reason)) => {
             tracing::warn!(node_id, reason, "certificate request deferred");
-            return SignOutcome::Postponed;
+            return SignOutcome::Deferred;
         }
         Err(SignError::Rejected(err)) => {
             tracing::warn!(node_id, reason = err, "certificate request rejected");

@@ -37,7 +37,7 @@ pub(super) enum AdmissionError {
     UnknownNode(String),
     #[error("A valid join token is necessary to join this cluster")]
     InvalidToken,
-    /// The token is no longer valid.
+    /// The token was once valid, but has expired or been used up, revoked or replaced.
     #[error("{0}")]
     UnusableToken(String),
     #[error("cluster is not initialized yet")]
@@ -146,12 +146,12 @@ pub(super) fn find(
         .filter(|stored| same_digest(&digest, &stored.secret_sha256))
         .ok_or(AdmissionError::InvalidToken)?;
     let info = stored.token.clone().unwrap_or_default();
-    let at = time::rfc3339_secs;
+    let rfc3339 = time::rfc3339_secs;
     let reason = match State::of(&stored, &cluster.root_ca().ca_cert_hash, now_unix_s) {
         State::Usable => return Ok(ValidToken { info, stored }),
         State::UsedUp => format!("is used up: {} nodes have joined with it", info.uses),
-        State::Expired => format!("expired at {}", at(info.expires_unix_seconds)),
-        State::Revoked => format!("was revoked at {}", at(info.revoked_unix_seconds)),
+        State::Expired => format!("expired at {}", rfc3339(info.expires_unix_seconds)),
+        State::Revoked => format!("was revoked at {}", rfc3339(info.revoked_unix_seconds)),
         State::RootRotated => "was invalidated by a root CA rotation".to_owned(),
     };
     Err(AdmissionError::UnusableToken(format!(
@@ -159,7 +159,8 @@ pub(super) fn find(
     )))
 }
 
-/// Deletes unreadable tokens and those of earlier root CAs, so that a rotation back revives none.
+/// Deletes unreadable tokens and those that were created under another root CA than `root_hash`.
+/// Otherwise, a rotation back to that root would make them valid again.
 pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
     let mut stale = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
     stale.retain(|resource| read(resource).is_none_or(|token| token.root != root_hash));

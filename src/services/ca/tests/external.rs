@@ -56,6 +56,7 @@ async fn external_ca_signs_node_certificates() {
 #[tokio::test]
 async fn transient_failures_are_retried() {
     let (fixture, external) = with_external_ca().await;
+    // Four more requests than the 16 that fit into one batch.
     for number in 0..20 {
         let id = format!("node{number:02}");
         let node = Node {
@@ -71,13 +72,13 @@ async fn transient_failures_are_retried() {
         fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
     let service = fixture.service.clone();
-    let run = SigningGuard::start(service.clone()).unwrap();
-    let mut signing = SigningLoop::new(service, run.term.clone());
+    let guard = SigningGuard::start(service.clone()).unwrap();
+    let mut signing = SigningLoop::new(service, guard.term.clone());
     let store = fixture.store.store();
     store
         .view(|view| signing.load(view, Now::system()))
         .unwrap();
-    let issued = || {
+    let issued_node_numbers = || {
         let is_issued = |number: &usize| {
             let node = fixture.node(&format!("node{number:02}"));
             let status = node.certificate.as_ref().unwrap().status.as_ref().unwrap();
@@ -93,7 +94,10 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
     // One batch of 16 fails. The other four requests are deferred too, to spare the external CA.
-    assert_eq!((issued().len(), external.requests().len()), (0, 16));
+    assert_eq!(
+        (issued_node_numbers().len(), external.requests().len()),
+        (0, 16)
+    );
     assert!(signing.plan(Now::system()).is_none());
     let retry_at = signing.next_due().unwrap();
     assert_eq!(retry_at - start.instant, Duration::from_secs(10));
@@ -107,10 +111,10 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, later);
     // Nodes that were not tried go first.
-    assert!(issued().ends_with(&[16, 17, 18, 19]));
+    assert!(issued_node_numbers().ends_with(&[16, 17, 18, 19]));
     let work = signing.plan(later).unwrap();
     SigningLoop::perform(store.clone(), work).await.unwrap();
-    assert_eq!(issued().len(), 20);
+    assert_eq!(issued_node_numbers().len(), 20);
 }
 
 #[tokio::test]

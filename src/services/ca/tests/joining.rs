@@ -17,7 +17,7 @@ use crate::services::server::{Listener, bind_remote, serve};
 
 /// A CA service with well-formed tokens, listening on a TCP port.
 pub(super) struct ListeningCa {
-    pub authority: CaFixture,
+    pub fixture: CaFixture,
     pub address: String,
     pub worker_token: String,
     pub manager_token: String,
@@ -26,9 +26,9 @@ pub(super) struct ListeningCa {
 
 impl ListeningCa {
     pub async fn new() -> ListeningCa {
-        let mut authority = CaFixture::stopped().await;
+        let mut fixture = CaFixture::stopped().await;
         let token = || {
-            let digest = authority.cluster.root.digest();
+            let digest = fixture.cluster.root.digest();
             JoinToken::generate(digest, /* fips */ false)
                 .unwrap()
                 .as_str()
@@ -39,16 +39,16 @@ impl ListeningCa {
             manager: token(),
         };
         let (worker_token, manager_token) = (tokens.worker.clone(), tokens.manager.clone());
-        authority
+        fixture
             .change_cluster(|cluster| root_mut(cluster).join_tokens = Some(tokens))
             .await;
-        authority.start().await;
+        fixture.start().await;
         let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
-        authority.listen(listener, stop.clone());
+        fixture.listen(listener, stop.clone());
         ListeningCa {
-            authority,
+            fixture,
             address,
             worker_token,
             manager_token,
@@ -56,6 +56,7 @@ impl ListeningCa {
         }
     }
 
+    /// Joins a node whose state directory is `dir`, or loads its identity if it has joined before.
     pub async fn join(&self, dir: &Path, token: &str) -> Result<Arc<SecurityConfig>, StartError> {
         let options = StartOptions {
             join_addr: Some(self.address.clone()),
@@ -69,11 +70,11 @@ impl ListeningCa {
 
     /// Removes the CA key, so that requests stay pending.
     async fn remove_ca_key(&mut self) {
-        self.authority.stop().await;
-        self.authority
+        self.fixture.stop().await;
+        self.fixture
             .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
             .await;
-        self.authority.start().await;
+        self.fixture.start().await;
     }
 }
 
@@ -100,28 +101,28 @@ impl CaFixture {
 
 #[tokio::test]
 async fn worker_joins_and_persists_identity() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
-    let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
+    let security = server.join(dir.path(), &server.worker_token).await.unwrap();
     let credentials = security.current();
     assert_eq!(credentials.role(), Role::Worker);
-    assert_eq!(credentials.cluster_id(), remote.authority.cluster.id);
+    assert_eq!(credentials.cluster_id(), server.fixture.cluster.id);
     assert_eq!(security.key_file().dek(), None);
-    let roots = remote.authority.cluster.root.roots_pem();
+    let roots = server.fixture.cluster.root.roots_pem();
     assert_eq!(credentials.tls_info().trust_root, roots);
     assert_eq!(
-        remote.authority.node(credentials.node_id()).role(),
+        server.fixture.node(credentials.node_id()).role(),
         NodeRole::Worker
     );
 
     // The identity is on disk: neither token nor manager is needed again.
-    let again = remote.join(dir.path(), "ignored").await.unwrap();
-    assert_eq!(again.current().node_id(), credentials.node_id());
+    let restarted = server.join(dir.path(), "ignored").await.unwrap();
+    assert_eq!(restarted.current().node_id(), credentials.node_id());
 }
 
 #[tokio::test]
 async fn joining_manager_fetches_unlock_key() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let lock = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         spec.encryption_config = Some(EncryptionConfig {
@@ -133,10 +134,10 @@ async fn joining_manager_fetches_unlock_key() {
             ..Default::default()
         }];
     };
-    remote.authority.change_cluster(lock).await;
+    server.fixture.change_cluster(lock).await;
     let dir = tempfile::tempdir().unwrap();
-    let security = remote
-        .join(dir.path(), &remote.manager_token)
+    let security = server
+        .join(dir.path(), &server.manager_token)
         .await
         .unwrap();
     assert_eq!(security.current().role(), Role::Manager);
@@ -150,18 +151,18 @@ async fn joining_manager_fetches_unlock_key() {
 
 #[tokio::test]
 async fn token_of_another_cluster_is_rejected() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let other = TestCluster::new();
     let token = JoinToken::generate(other.root.digest(), /* fips */ false).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let start = tokio::time::Instant::now();
-    let error = remote
+    let error = server
         .join(dir.path(), token.as_str())
         .await
         .unwrap_err()
         .to_string();
     assert!(start.elapsed() < Duration::from_secs(2), "must not retry");
-    for root in [&other.root, &remote.authority.cluster.root] {
+    for root in [&other.root, &server.fixture.cluster.root] {
         let digest = root.digest_text().replace("sha256:", "");
         assert!(error.contains(&digest), "{error}");
     }
@@ -176,7 +177,7 @@ async fn token_of_another_cluster_is_rejected() {
 async fn failed_join_does_not_block_joining_another_cluster() {
     let (first, second) = (ListeningCa::new().await, ListeningCa::new().await);
     let dir = tempfile::tempdir().unwrap();
-    let digest = first.authority.cluster.root.digest();
+    let digest = first.fixture.cluster.root.digest();
     let wrong_secret = JoinToken::generate(digest, /* fips */ false).unwrap();
     first
         .join(dir.path(), wrong_secret.as_str())
@@ -184,14 +185,14 @@ async fn failed_join_does_not_block_joining_another_cluster() {
         .unwrap_err();
     assert!(dir.path().join("certificates/swarm-root-ca.crt").exists());
     let joined = second.join(dir.path(), &second.worker_token).await.unwrap();
-    assert_eq!(joined.current().cluster_id(), second.authority.cluster.id);
+    assert_eq!(joined.current().cluster_id(), second.fixture.cluster.id);
 }
 
 // Certificates are backdated, so a small skew is tolerated. A large one fails immediately and
 // reports both times.
 #[tokio::test]
 async fn join_tolerates_only_small_clock_skew() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     const MINUTE: i64 = 60;
     // Certificates last 90 days. The "20" in the messages is the start of a year.
     for (offset_secs, expected_error) in [
@@ -202,8 +203,8 @@ async fn join_tolerates_only_small_clock_skew() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let options = StartOptions {
-            join_addr: Some(remote.address.clone()),
-            join_token: Some(remote.worker_token.clone()),
+            join_addr: Some(server.address.clone()),
+            join_token: Some(server.worker_token.clone()),
             clock: Clock::with_offset(offset_secs),
             ..StartOptions::new(dir.path())
         };
@@ -224,20 +225,20 @@ async fn join_tolerates_only_small_clock_skew() {
 
 #[tokio::test]
 async fn changed_root_bundle_invalidates_old_digest() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let both = [
-        remote.authority.cluster.root.roots_pem(),
+        server.fixture.cluster.root.roots_pem(),
         TestCluster::new().root.roots_pem(),
     ]
     .concat();
     let stored = both.clone();
-    remote
-        .authority
+    server
+        .fixture
         .change_cluster(|cluster| root_mut(cluster).ca_cert = stored)
         .await;
     let clock = Clock::system();
-    let manager = Address::tcp(&remote.address);
-    let old = remote.authority.cluster.root.digest();
+    let manager = Address::tcp(&server.address);
+    let old = server.fixture.cluster.root.digest();
     let error = join::download_root(&manager, Some(old), &clock)
         .await
         .unwrap_err();
@@ -254,18 +255,18 @@ async fn changed_root_bundle_invalidates_old_digest() {
 
 #[tokio::test]
 async fn renewal_of_deleted_node_reports_reason() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
-    let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
+    let security = server.join(dir.path(), &server.worker_token).await.unwrap();
     let node_id = security.current().node_id().to_owned();
     let removed_id = node_id.clone();
-    remote
-        .authority
+    server
+        .fixture
         .store
         .update(move |tx| tx.delete::<Node>(&removed_id))
         .await
         .unwrap();
-    let manager = Address::tcp(&remote.address);
+    let manager = Address::tcp(&server.address);
     let credential = join::JoinCredential::Certificate(security.clone());
     let root = security.current().root().clone();
     let error = join::obtain_certificate(&manager, &root, &credential, security.clock()).await;
@@ -293,43 +294,43 @@ impl join::Managers for FailsSecondDial {
 
 #[tokio::test]
 async fn retried_join_creates_one_node() {
-    let mut remote = ListeningCa::new().await;
+    let mut server = ListeningCa::new().await;
     let managers = Arc::new(FailsSecondDial {
-        address: Address::tcp(&remote.address),
+        address: Address::tcp(&server.address),
         dials: AtomicU32::new(0),
         failed: Notify::new(),
     });
     let credential = join::JoinCredential::Token {
-        token: remote.worker_token.clone(),
+        token: server.worker_token.clone(),
         availability: 0,
     };
-    remote.remove_ca_key().await;
-    let authority = &mut remote.authority;
-    let mut nodes = authority.store.watch(&[Interest::Table(Table::Node)]);
-    let (source, trusted) = (managers.clone(), authority.cluster.root.clone());
+    server.remove_ca_key().await;
+    let fixture = &mut server.fixture;
+    let mut nodes = fixture.store.watch(&[Interest::Table(Table::Node)]);
+    let (source, trusted) = (managers.clone(), fixture.cluster.root.clone());
     let joining = tokio::spawn(async move {
         join::obtain_certificate(&*source, &trusted, &credential, &Clock::system()).await
     });
     // Interrupt the join once its node object exists, so that it dials again.
     nodes.recv().await.unwrap();
-    authority.stop().await;
+    fixture.stop().await;
     managers.failed.notified().await;
 
-    let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
-    authority
+    let key = fixture.cluster.root.signing_pem().unwrap().1.to_vec();
+    fixture
         .change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
-    authority.start().await;
+    fixture.start().await;
     let joined = tokio::time::timeout(TIMEOUT, joining).await.unwrap();
     joined.unwrap().unwrap();
-    assert_eq!(authority.store.len(Table::Node), 1);
+    assert_eq!(fixture.store.len(Table::Node), 1);
 }
 
 #[tokio::test]
 async fn join_fails_if_node_is_removed_while_pending() {
-    let mut remote = ListeningCa::new().await;
-    remote.remove_ca_key().await;
-    let store = &remote.authority.store;
+    let mut server = ListeningCa::new().await;
+    server.remove_ca_key().await;
+    let store = &server.fixture.store;
     let mut nodes = store.watch(&[Interest::Table(Table::Node)]);
     let removing = async {
         let created = nodes.recv().await.unwrap();
@@ -339,7 +340,7 @@ async fn join_fails_if_node_is_removed_while_pending() {
         node_id
     };
     let dir = tempfile::tempdir().unwrap();
-    let joining = remote.join(dir.path(), &remote.worker_token);
+    let joining = server.join(dir.path(), &server.worker_token);
     let (joined, node_id) = tokio::join!(joining, removing);
     let error = joined.unwrap_err().to_string();
     assert!(
@@ -350,11 +351,11 @@ async fn join_fails_if_node_is_removed_while_pending() {
 
 #[tokio::test]
 async fn member_renews_certificate() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
-    let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
+    let security = server.join(dir.path(), &server.worker_token).await.unwrap();
     let before = security.key_file().read().unwrap();
-    let managers = Arc::new(Address::tcp(&remote.address));
+    let managers = Arc::new(Address::tcp(&server.address));
     let renewer = Renewer::new(security.clone(), managers);
     let mut status = renewer.status();
     let cancel = CancellationToken::new();
@@ -374,10 +375,10 @@ async fn member_renews_certificate() {
 
 #[tokio::test]
 async fn renewal_repeats_until_expected_role_is_issued() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
-    let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
-    let managers = Arc::new(Address::tcp(&remote.address));
+    let security = server.join(dir.path(), &server.worker_token).await.unwrap();
+    let managers = Arc::new(Address::tcp(&server.address));
     let renewer = Renewer::new(security.clone(), managers);
     let (mut status, trigger) = (renewer.status(), renewer.trigger());
     let cancel = CancellationToken::new();
@@ -397,8 +398,8 @@ async fn renewal_repeats_until_expected_role_is_issued() {
     assert_eq!(security.current().role(), Role::Worker);
 
     let promote = |node: &mut Node| node.role = NodeRole::Manager as i32;
-    let authority = &remote.authority;
-    authority
+    let fixture = &server.fixture;
+    fixture
         .change_node(security.current().node_id(), promote)
         .await;
     let mut credentials = security.subscribe();
@@ -407,8 +408,8 @@ async fn renewal_repeats_until_expected_role_is_issued() {
         .await
         .unwrap()
         .unwrap();
-    let settled = status.wait_for(|status| status.failures == 0);
-    tokio::time::timeout(TIMEOUT, settled)
+    let recovered = status.wait_for(|status| status.failures == 0);
+    tokio::time::timeout(TIMEOUT, recovered)
         .await
         .unwrap()
         .unwrap();
@@ -419,24 +420,24 @@ async fn renewal_repeats_until_expected_role_is_issued() {
 
 #[tokio::test]
 async fn manager_renews_through_control_socket() {
-    let remote = ListeningCa::new().await;
+    let server = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
     let socket = crate::services::server::control_socket::ControlSocket::bind(&path, None);
     let stop = CancellationToken::new();
-    let authority = &remote.authority;
-    authority.listen(Listener::Control(socket.unwrap()), stop.clone());
+    let fixture = &server.fixture;
+    fixture.listen(Listener::Control(socket.unwrap()), stop.clone());
     let manager_node = Node {
         id: "manager".into(),
         role: NodeRole::Manager as i32,
         ..Default::default()
     };
-    authority
+    fixture
         .store
         .update(|tx| tx.create(manager_node))
         .await
         .unwrap();
-    let security = authority.manager.security.clone();
+    let security = fixture.manager.security.clone();
     let credential = join::JoinCredential::Certificate(security.clone());
     let root = security.current().root().clone();
     let manager = Address::Unix(path);

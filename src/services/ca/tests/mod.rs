@@ -53,26 +53,22 @@ impl CaFixture {
         let node = cluster.node("manager", Role::Manager);
         let store = TestStore::new();
         let service = CaService::new(store.store(), node.security.clone());
-        let authority = CaFixture {
+        let ca = CaFixture {
             service,
             store,
             manager: node,
             signing_task: None,
             cluster,
         };
-        let object = authority.cluster_object();
-        authority
-            .store
-            .update(|tx| tx.create(object))
-            .await
-            .unwrap();
-        authority
+        let object = ca.cluster_object();
+        ca.store.update(|tx| tx.create(object)).await.unwrap();
+        ca
     }
 
     async fn running() -> CaFixture {
-        let mut authority = CaFixture::stopped().await;
-        authority.start().await;
-        authority
+        let mut ca = CaFixture::stopped().await;
+        ca.start().await;
+        ca
     }
 
     async fn start(&mut self) {
@@ -205,6 +201,7 @@ fn new_csr() -> Vec<u8> {
     signing_request(&PrivateKey::generate().unwrap()).unwrap()
 }
 
+/// Returns a caller without a certificate, such as a joining node.
 fn anonymous() -> Caller {
     anonymous_at("192.0.2.1:5000")
 }
@@ -238,16 +235,16 @@ fn issuance_status(state: State) -> Option<IssuanceStatus> {
 
 #[tokio::test]
 async fn token_determines_role() {
-    let authority = CaFixture::running().await;
+    let ca = CaFixture::running().await;
     for (token, role, org_unit) in [
         (WORKER_TOKEN, NodeRole::Worker, "swarm-worker"),
         (MANAGER_TOKEN, NodeRole::Manager, "swarm-manager"),
     ] {
-        let (node_id, certificate) = authority.join(token).await;
+        let (node_id, certificate) = ca.join(token).await;
         assert_eq!(certificate.common_name, node_id);
         assert_eq!(certificate.units, [org_unit]);
-        assert_eq!(certificate.organizations.join(","), authority.cluster.id);
-        let node = authority.node(&node_id);
+        assert_eq!(certificate.organizations.join(","), ca.cluster.id);
+        let node = ca.node(&node_id);
         assert_eq!(node.role(), role);
         assert_eq!(node.vxlanudp_port, 4789);
         let spec = node.spec.as_ref().unwrap();
@@ -260,8 +257,8 @@ async fn token_determines_role() {
 
 #[tokio::test]
 async fn invalid_requests_are_rejected() {
-    let authority = CaFixture::running().await;
-    let before = authority.store.len(Table::Node);
+    let ca = CaFixture::running().await;
+    let before = ca.store.len(Table::Node);
     for (csr, token, text) in [
         (Vec::new(), WORKER_TOKEN, "request is missing"),
         (vec![b'x'; CSR_BYTES_MAX + 1], WORKER_TOKEN, "at most 16384"),
@@ -276,24 +273,24 @@ async fn invalid_requests_are_rejected() {
             "A valid join token is necessary to join this cluster",
         ),
     ] {
-        let error = authority.issue(anonymous(), &csr, token).await.unwrap_err();
+        let error = ca.issue(anonymous(), &csr, token).await.unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument);
         assert!(error.message().contains(text), "{error:?}");
     }
-    assert_eq!(authority.store.len(Table::Node), before);
+    assert_eq!(ca.store.len(Table::Node), before);
 }
 
 #[tokio::test]
 async fn renewal_uses_stored_role() {
-    let authority = CaFixture::running().await;
-    let (node_id, _) = authority.join(WORKER_TOKEN).await;
+    let ca = CaFixture::running().await;
+    let (node_id, _) = ca.join(WORKER_TOKEN).await;
     let csr = new_csr();
     let caller = node_caller(&node_id, NodeRole::Worker);
-    let response = authority.issue(caller.clone(), &csr, "").await.unwrap();
+    let response = ca.issue(caller.clone(), &csr, "").await.unwrap();
     assert_eq!(response.node_id, node_id);
     assert_eq!(response.node_membership, Membership::Accepted as i32);
     assert_eq!(
-        authority.wait_for_certificate(&node_id, &csr).await.units,
+        ca.wait_for_certificate(&node_id, &csr).await.units,
         ["swarm-worker"]
     );
 
@@ -301,30 +298,26 @@ async fn renewal_uses_stored_role() {
     let request_promotion = |node: &mut Node| {
         node.spec.get_or_insert_default().desired_role = NodeRole::Manager as i32;
     };
-    authority.change_node(&node_id, request_promotion).await;
-    authority
-        .issue(caller.clone(), &csr, MANAGER_TOKEN)
-        .await
-        .unwrap();
+    ca.change_node(&node_id, request_promotion).await;
+    ca.issue(caller.clone(), &csr, MANAGER_TOKEN).await.unwrap();
     assert_eq!(
-        authority.wait_for_certificate(&node_id, &csr).await.units,
+        ca.wait_for_certificate(&node_id, &csr).await.units,
         ["swarm-worker"]
     );
     let complete_promotion = |node: &mut Node| node.role = NodeRole::Manager as i32;
-    authority.change_node(&node_id, complete_promotion).await;
-    authority.issue(caller.clone(), &csr, "").await.unwrap();
+    ca.change_node(&node_id, complete_promotion).await;
+    ca.issue(caller.clone(), &csr, "").await.unwrap();
     assert_eq!(
-        authority.wait_for_certificate(&node_id, &csr).await.units,
+        ca.wait_for_certificate(&node_id, &csr).await.units,
         ["swarm-manager"]
     );
 
     let id = node_id.clone();
-    authority
-        .store
+    ca.store
         .update(move |tx| tx.delete::<Node>(&id))
         .await
         .unwrap();
-    let error = authority.issue(caller, &csr, "").await.unwrap_err();
+    let error = ca.issue(caller, &csr, "").await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
     let text = format!("node {node_id} not found when attempting to renew certificate");
     assert_eq!(error.message(), text);
@@ -332,12 +325,12 @@ async fn renewal_uses_stored_role() {
 
 #[tokio::test]
 async fn malformed_csr_fails_asynchronously() {
-    let authority = CaFixture::running().await;
-    let accepted = authority
+    let ca = CaFixture::running().await;
+    let accepted = ca
         .issue(anonymous(), b"random garbage", WORKER_TOKEN)
         .await
         .unwrap();
-    let response = authority.status(&accepted.node_id).await.unwrap();
+    let response = ca.status(&accepted.node_id).await.unwrap();
     let status = response.status.unwrap();
     assert_eq!(status.state(), State::Failed);
     assert!(status.err.contains("CSR Decode failed"), "{}", status.err);
@@ -345,10 +338,8 @@ async fn malformed_csr_fails_asynchronously() {
     // The node may retry after a failure.
     let csr = new_csr();
     let caller = node_caller(&accepted.node_id, NodeRole::Worker);
-    authority.issue(caller, &csr, "").await.unwrap();
-    authority
-        .wait_for_certificate(&accepted.node_id, &csr)
-        .await;
+    ca.issue(caller, &csr, "").await.unwrap();
+    ca.wait_for_certificate(&accepted.node_id, &csr).await;
 }
 
 fn root_mut(cluster: &mut Cluster) -> &mut StoredRoot {
@@ -357,10 +348,10 @@ fn root_mut(cluster: &mut Cluster) -> &mut StoredRoot {
 
 #[tokio::test]
 async fn status_call_waits_for_final_state() {
-    let authority = CaFixture::running().await;
-    let error = authority.status("").await.unwrap_err();
+    let ca = CaFixture::running().await;
+    let error = ca.status("").await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
-    let error = authority.status("nobody").await.unwrap_err();
+    let error = ca.status("nobody").await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
 
     // A node that is not accepted stays pending.
@@ -375,8 +366,8 @@ async fn status_call_waits_for_final_state() {
         spec: Some(NodeSpec::default()),
         ..Default::default()
     };
-    authority.store.update(|tx| tx.create(node)).await.unwrap();
-    let service = authority.service.clone();
+    ca.store.update(|tx| tx.create(node)).await.unwrap();
+    let service = ca.service.clone();
     let waiting = tokio::spawn(async move {
         let request = NodeCertificateStatusRequest {
             node_id: "waiting".into(),
@@ -386,21 +377,21 @@ async fn status_call_waits_for_final_state() {
     });
     // An unrelated change does not end the wait.
     let unrelated_change = |node: &mut Node| node.vxlanudp_port = 1;
-    authority.change_node("waiting", unrelated_change).await;
+    ca.change_node("waiting", unrelated_change).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!waiting.is_finished());
     let accept = |node: &mut Node| {
         node.spec.get_or_insert_default().membership = Membership::Accepted as i32;
     };
     let accepted_at = std::time::Instant::now();
-    authority.change_node("waiting", accept).await;
+    ca.change_node("waiting", accept).await;
     let response = tokio::time::timeout(TIMEOUT, waiting)
         .await
         .unwrap()
         .unwrap();
     let (response, returned_at) = response.unwrap();
     assert_eq!(response.status.unwrap().state(), State::Issued);
-    // The target is 100 ms; allow for a loaded machine.
+    // The call should return within 100 ms of the change. Allow more on a loaded machine.
     assert!(returned_at - accepted_at < Duration::from_secs(1));
 
     // ROTATE asks the node to renew. The existing certificate is still returned.
@@ -408,66 +399,60 @@ async fn status_call_waits_for_final_state() {
     let rotate = |node: &mut Node| {
         node.certificate.get_or_insert_default().status = issuance_status(State::Rotate);
     };
-    authority.change_node("waiting", rotate).await;
-    let response = authority.status("waiting").await.unwrap();
+    ca.change_node("waiting", rotate).await;
+    let response = ca.status("waiting").await.unwrap();
     assert_eq!(response.status.unwrap().state(), State::Rotate);
     assert_eq!(response.certificate.unwrap().certificate, before);
 }
 
 #[tokio::test]
 async fn rotated_token_is_rejected_immediately() {
-    let authority = CaFixture::running().await;
+    let ca = CaFixture::running().await;
     let replace = |cluster: &mut Cluster| {
         root_mut(cluster).join_tokens.get_or_insert_default().worker = "SWMTKN-1-new".into();
     };
-    authority.change_cluster(replace).await;
-    let error = authority
+    ca.change_cluster(replace).await;
+    let error = ca
         .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
-    authority.join("SWMTKN-1-new").await;
-    authority.join(MANAGER_TOKEN).await;
+    ca.join("SWMTKN-1-new").await;
+    ca.join(MANAGER_TOKEN).await;
 }
 
 #[tokio::test]
 async fn requests_without_a_token_do_not_count_as_guesses() {
-    let authority = CaFixture::running().await;
+    let ca = CaFixture::running().await;
     let csr = new_csr();
     for _ in 0..=rate_limit::FAILURES_MAX {
-        let error = authority.issue(anonymous(), &csr, "").await.unwrap_err();
+        let error = ca.issue(anonymous(), &csr, "").await.unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument);
     }
-    authority.join(WORKER_TOKEN).await;
+    ca.join(WORKER_TOKEN).await;
 }
 
 #[tokio::test]
 async fn token_guessing_is_rate_limited() {
-    let authority = CaFixture::running().await;
+    let ca = CaFixture::running().await;
     let csr = new_csr();
     for _ in 0..rate_limit::FAILURES_MAX {
-        let error = authority
-            .issue(anonymous(), &csr, "guess")
-            .await
-            .unwrap_err();
+        let error = ca.issue(anonymous(), &csr, "guess").await.unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument);
     }
     for token in ["guess", WORKER_TOKEN] {
-        let error = authority.issue(anonymous(), &csr, token).await.unwrap_err();
+        let error = ca.issue(anonymous(), &csr, token).await.unwrap_err();
         assert_eq!(error.code(), Code::ResourceExhausted);
     }
     let elsewhere = anonymous_at("192.0.2.2:5000");
-    authority
-        .issue(elsewhere, &csr, WORKER_TOKEN)
-        .await
-        .unwrap();
+    ca.issue(elsewhere, &csr, WORKER_TOKEN).await.unwrap();
 }
 
 #[tokio::test]
 async fn unlock_key_is_returned_only_with_autolock() {
-    let authority = CaFixture::running().await;
+    let ca = CaFixture::running().await;
     let key_and_version = || async {
-        let response = authority
+        let response = ca
             .service
             .get_unlock_key(Request::new(Default::default()))
             .await;
@@ -475,9 +460,8 @@ async fn unlock_key_is_returned_only_with_autolock() {
         (response.unlock_key, response.version.unwrap().index)
     };
     let version = || {
-        let id = authority.cluster.id.clone();
-        authority
-            .store
+        let id = ca.cluster.id.clone();
+        ca.store
             .view(|view| view.get::<Cluster>(&id))
             .unwrap()
             .unwrap()
@@ -490,8 +474,7 @@ async fn unlock_key_is_returned_only_with_autolock() {
         ..Default::default()
     };
     let keys = vec![key("other", 1), key("swarm-manager", 2)];
-    authority
-        .change_cluster(|cluster| cluster.unlock_keys = keys)
+    ca.change_cluster(|cluster| cluster.unlock_keys = keys)
         .await;
     assert_eq!(key_and_version().await, (Vec::new(), version()));
     let lock = |cluster: &mut Cluster| {
@@ -500,7 +483,7 @@ async fn unlock_key_is_returned_only_with_autolock() {
             auto_lock_managers: true,
         });
     };
-    authority.change_cluster(lock).await;
+    ca.change_cluster(lock).await;
     assert_eq!(key_and_version().await, (vec![2; 32], version()));
 }
 

@@ -38,15 +38,15 @@ async fn restore(control: &ControlService, node_id: &str) -> Result<RemovedNode,
 
 #[tokio::test]
 async fn removed_node_is_listed_and_restored() {
-    let remote = ListeningCa::new().await;
-    let fixture = &remote.authority;
+    let server = ListeningCa::new().await;
+    let fixture = &server.fixture;
     let control = control(fixture);
     let dir = tempfile::tempdir().unwrap();
-    let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
+    let security = server.join(dir.path(), &server.worker_token).await.unwrap();
     let credentials = security.current();
     let id = credentials.node_id().to_owned();
     let renew = || async {
-        let managers = Address::tcp(&remote.address);
+        let managers = Address::tcp(&server.address);
         let (root, credential) = (
             credentials.root().clone(),
             JoinCredential::Certificate(security.clone()),
@@ -70,6 +70,7 @@ async fn removed_node_is_listed_and_restored() {
     assert_eq!(listed.len(), 1);
     assert!((before..before + 60).contains(&listed[0].removed_unix_seconds));
     let expires = listed[0].certificate_expires_unix_seconds;
+    // The revocation ends with the certificate, whose validity is (start, end).
     assert!(
         (expires - credentials.validity().1).abs() <= 60,
         "{listed:?}"
@@ -110,7 +111,7 @@ async fn removed_node_is_listed_and_restored() {
 }
 
 #[tokio::test]
-async fn operator_requests_renewal() {
+async fn requested_renewal_sets_rotate_and_keeps_the_certificate() {
     let fixture = CaFixture::running().await;
     let control = control(&fixture);
     let (id, _) = fixture.join(WORKER_TOKEN).await;

@@ -18,27 +18,27 @@ use crate::storage::{By, Subscription};
 
 /// A manually stepped rotation reconciler.
 pub(super) struct RotationStepper<'a> {
-    authority: &'a CaFixture,
+    fixture: &'a CaFixture,
     reconciler: RotationLoop,
     events: Subscription,
 }
 
 impl<'a> RotationStepper<'a> {
     /// Creates a reconciler whose interval is so long that it runs only one batch per target root.
-    pub(super) fn new(authority: &'a CaFixture) -> RotationStepper<'a> {
-        RotationStepper::with_clock(authority, Clock::system())
+    pub(super) fn new(fixture: &'a CaFixture) -> RotationStepper<'a> {
+        RotationStepper::with_clock(fixture, Clock::system())
     }
 
-    fn with_clock(authority: &'a CaFixture, clock: Clock) -> RotationStepper<'a> {
+    fn with_clock(fixture: &'a CaFixture, clock: Clock) -> RotationStepper<'a> {
         let interval = Duration::from_secs(100 * 3600);
-        let mut reconciler = RotationLoop::new(authority.cluster.id.clone(), clock, interval);
-        let store = authority.store.store();
+        let mut reconciler = RotationLoop::new(fixture.cluster.id.clone(), clock, interval);
+        let store = fixture.store.store();
         let interests = reconciler.interests();
         let (loaded, events) =
             store.view_and_watch(&interests, |view| reconciler.load(view, Now::system()));
         loaded.unwrap();
         RotationStepper {
-            authority,
+            fixture,
             reconciler,
             events,
         }
@@ -49,14 +49,14 @@ impl<'a> RotationStepper<'a> {
         while let Some(batch) = self.events.try_recv().unwrap() {
             self.reconciler.observe(&batch, Now::system());
         }
-        let due = self.reconciler.next_due();
-        if due.is_none_or(|due| due > tokio::time::Instant::now()) {
+        let deadline = self.reconciler.next_due();
+        if deadline.is_none_or(|deadline| deadline > tokio::time::Instant::now()) {
             return false;
         }
         let Some(work) = self.reconciler.plan(Now::system()) else {
             return false;
         };
-        let store = self.authority.store.store();
+        let store = self.fixture.store.store();
         RotationLoop::perform(store, work).await.unwrap();
         true
     }
@@ -123,7 +123,8 @@ fn certificate_state(node: &Node) -> State {
 
 #[tokio::test]
 async fn renews_thirty_nodes_per_batch() {
-    let authority = CaFixture::stopped().await;
+    let fixture = CaFixture::stopped().await;
+    // Three busy nodes and two batches of 30.
     let ids: Vec<String> = (0..63).map(|number| format!("node{number:02}")).collect();
     for (number, id) in ids.iter().enumerate() {
         // The first three nodes are busy: they already await a certificate.
@@ -137,56 +138,56 @@ async fn renews_thirty_nodes_per_batch() {
             }),
             ..Default::default()
         };
-        authority.store.update(|tx| tx.create(node)).await.unwrap();
+        fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
-    let before: Vec<_> = ids[..3].iter().map(|id| authority.node(id)).collect();
-    let mut stepper = RotationStepper::new(&authority);
+    let before: Vec<_> = ids[..3].iter().map(|id| fixture.node(id)).collect();
+    let mut stepper = RotationStepper::new(&fixture);
     assert!(!stepper.step().await, "there is no rotation");
-    let first = authority.start_rotation().await;
+    let first = fixture.start_rotation().await;
     assert!(stepper.step().await);
     assert!(!stepper.step().await, "one batch per interval");
     // node02 was in this state from the start.
-    assert_eq!(authority.count_certificates(State::Rotate), 1 + 30);
+    assert_eq!(fixture.count_certificates(State::Rotate), 1 + 30);
     for (id, before) in ids.iter().zip(&before) {
-        assert_eq!(authority.node(id), *before, "busy nodes are untouched");
+        assert_eq!(fixture.node(id), *before, "busy nodes are untouched");
     }
 
     // Starting a rotation to yet another root makes the nodes that have rotated renew again.
     for id in &ids[..31] {
-        authority.report_issuer(id, &first.ca_cert).await;
+        fixture.report_issuer(id, &first.ca_cert).await;
     }
-    let second = authority.start_rotation().await;
+    let second = fixture.start_rotation().await;
     assert!(stepper.step().await);
     // node31 and node32 are still in this state from the first batch.
-    assert_eq!(authority.count_certificates(State::Rotate), 2 + 30);
+    assert_eq!(fixture.count_certificates(State::Rotate), 2 + 30);
     let states = ids[..30]
         .iter()
-        .map(|id| certificate_state(&authority.node(id)));
+        .map(|id| certificate_state(&fixture.node(id)));
     assert!(states.into_iter().all(|state| state == State::Rotate));
 
     // All but one node rotate. A new leader sees the same state.
     for id in &ids[1..] {
-        authority.report_issuer(id, &second.ca_cert).await;
+        fixture.report_issuer(id, &second.ca_cert).await;
     }
     assert!(!stepper.step().await);
-    let mut stepper = RotationStepper::new(&authority);
+    let mut stepper = RotationStepper::new(&fixture);
     assert!(!stepper.step().await, "renewal already requested");
-    assert_eq!(certificate_state(&authority.node(&ids[0])), State::Rotate);
-    assert!(authority.stored_root().root_rotation.is_some());
-    let (cluster, nodes) = cluster_and_nodes(&authority);
+    assert_eq!(certificate_state(&fixture.node(&ids[0])), State::Rotate);
+    assert!(fixture.stored_root().root_rotation.is_some());
+    let (cluster, nodes) = cluster_and_nodes(&fixture);
     let progress = Progress::of(&cluster, &nodes).unwrap();
     assert_eq!((progress.nodes, progress.rotated()), (63, 62));
     assert_eq!(progress.pending[0].node_id, ids[0]);
 
     // Removing the last pending node completes the rotation immediately.
     let last = ids[0].clone();
-    authority
+    fixture
         .store
         .update(move |tx| tx.delete::<Node>(&last))
         .await
         .unwrap();
     assert!(stepper.step().await);
-    let root = authority.stored_root();
+    let root = fixture.stored_root();
     assert_eq!(
         (&root.ca_cert, &root.ca_key),
         (&second.ca_cert, &second.ca_key)
@@ -197,19 +198,19 @@ async fn renews_thirty_nodes_per_batch() {
 
 #[tokio::test]
 async fn warns_before_root_expires() {
-    let authority = CaFixture::stopped().await;
+    let fixture = CaFixture::stopped().await;
     let at = |days: i64| Clock::with_offset(days * 24 * 3600);
     // A generated root is valid for 7,300 days. Only whole days count, hence 79 and not 80.
     for (days, days_left) in [(0, None), (7200, None), (7220, Some(79)), (7310, Some(-10))] {
-        let stepper = RotationStepper::with_clock(&authority, at(days));
+        let stepper = RotationStepper::with_clock(&fixture, at(days));
         assert_eq!(
             stepper.reconciler.days_left_if_expiring(),
             days_left,
             "day {days}"
         );
     }
-    authority.start_rotation().await;
-    let stepper = RotationStepper::with_clock(&authority, at(7220));
+    fixture.start_rotation().await;
+    let stepper = RotationStepper::with_clock(&fixture, at(7220));
     assert_eq!(
         stepper.reconciler.days_left_if_expiring(),
         None,
@@ -217,9 +218,9 @@ async fn warns_before_root_expires() {
     );
 }
 
-fn cluster_and_nodes(authority: &CaFixture) -> (Cluster, Vec<Node>) {
-    let read = authority.store.view(|view| {
-        let cluster = view.get::<Cluster>(&authority.cluster.id)?;
+fn cluster_and_nodes(fixture: &CaFixture) -> (Cluster, Vec<Node>) {
+    let read = fixture.store.view(|view| {
+        let cluster = view.get::<Cluster>(&fixture.cluster.id)?;
         Ok::<_, StoreError>((cluster, view.find::<Node>(By::All)?))
     });
     let (cluster, nodes) = read.unwrap();
@@ -230,7 +231,7 @@ fn cluster_and_nodes(authority: &CaFixture) -> (Cluster, Vec<Node>) {
 #[tokio::test]
 async fn progress_explains_pending_nodes() {
     use crate::api::types::{NodeStatus, node_status::State as Status};
-    let authority = CaFixture::stopped().await;
+    let fixture = CaFixture::stopped().await;
     let description = |hostname: &str, tls_info| {
         Some(NodeDescription {
             hostname: hostname.into(),
@@ -250,7 +251,7 @@ async fn progress_explains_pending_nodes() {
         ("c", description("old", None), Status::Ready, State::Rotate),
         (
             "d",
-            description("told", old_issuer()),
+            description("asked", old_issuer()),
             Status::Ready,
             State::Rotate,
         ),
@@ -280,12 +281,12 @@ async fn progress_explains_pending_nodes() {
             }),
             ..Default::default()
         };
-        authority.store.update(|tx| tx.create(node)).await.unwrap();
+        fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
-    let (cluster, nodes) = cluster_and_nodes(&authority);
+    let (cluster, nodes) = cluster_and_nodes(&fixture);
     assert_eq!(Progress::of(&cluster, &nodes), None);
-    authority.start_rotation().await;
-    let (cluster, nodes) = cluster_and_nodes(&authority);
+    fixture.start_rotation().await;
+    let (cluster, nodes) = cluster_and_nodes(&fixture);
     let pending = Progress::of(&cluster, &nodes).unwrap().pending;
     let reasons: Vec<_> = pending.iter().map(|node| node.reason.as_str()).collect();
     let expected = [
@@ -302,29 +303,30 @@ async fn progress_explains_pending_nodes() {
     assert_eq!(pending.len(), expected.len());
 }
 
+/// A node with a certificate from the CA under test.
 struct JoinedNode {
     security: Arc<SecurityConfig>,
     dir: tempfile::TempDir,
 }
 
 impl JoinedNode {
-    async fn join(remote: &ListeningCa, token: &str) -> JoinedNode {
+    async fn join(server: &ListeningCa, token: &str) -> JoinedNode {
         let dir = tempfile::tempdir().unwrap();
         JoinedNode {
-            security: remote.join(dir.path(), token).await.unwrap(),
+            security: server.join(dir.path(), token).await.unwrap(),
             dir,
         }
     }
 
     /// Registers the CA's own manager as a node.
-    async fn register_ca_manager(authority: &CaFixture) -> JoinedNode {
-        let security = authority.manager.security.clone();
+    async fn register_ca_manager(fixture: &CaFixture) -> JoinedNode {
+        let security = fixture.manager.security.clone();
         let node = Node {
             id: security.current().node_id().to_owned(),
             role: NodeRole::Manager as i32,
             ..Default::default()
         };
-        authority.store.update(|tx| tx.create(node)).await.unwrap();
+        fixture.store.update(|tx| tx.create(node)).await.unwrap();
         JoinedNode {
             security,
             dir: tempfile::tempdir().unwrap(),
@@ -332,12 +334,12 @@ impl JoinedNode {
     }
 
     /// Renews until the new root has issued the certificate, then verifies it under both roots.
-    async fn renew_under_new_root(&self, remote: &ListeningCa, roots: [&Vec<u8>; 2]) {
+    async fn renew_under_new_root(&self, server: &ListeningCa, roots: [&Vec<u8>; 2]) {
         // The signer reloads asynchronously, so the first renewals may still use the old root.
         // A chain from the new root has a second certificate: the cross-signed intermediate.
         let reissued = async {
             while X509::parse_bundle(&self.chain()).unwrap().len() < 2 {
-                self.renew(remote).await.unwrap();
+                self.renew(server).await.unwrap();
             }
         };
         tokio::time::timeout(TIMEOUT, reissued).await.unwrap();
@@ -348,9 +350,9 @@ impl JoinedNode {
         }
     }
 
-    /// Renews and, as a session does, reports who issued the certificate.
-    async fn renew(&self, remote: &ListeningCa) -> Result<(), String> {
-        let managers = Arc::new(Address::tcp(&remote.address));
+    /// Renews the certificate and records its issuer in the node, as a dispatcher session would.
+    async fn renew(&self, server: &ListeningCa) -> Result<(), String> {
+        let managers = Arc::new(Address::tcp(&server.address));
         let renewer = Renewer::new(self.security.clone(), managers);
         let mut outcome = renewer.status();
         let cancel = CancellationToken::new();
@@ -365,8 +367,8 @@ impl JoinedNode {
             return Err(error.to_string());
         }
         let credentials = self.security.current();
-        let authority = &remote.authority;
-        authority
+        let fixture = &server.fixture;
+        fixture
             .report_tls_info(credentials.node_id(), credentials.tls_info())
             .await;
         Ok(())
@@ -381,44 +383,44 @@ impl JoinedNode {
     }
 }
 
-async fn served_root(remote: &ListeningCa) -> Vec<u8> {
+async fn served_root(server: &ListeningCa) -> Vec<u8> {
     let request = Request::new(Default::default());
-    let response = remote.authority.service.get_root_ca_certificate(request);
+    let response = server.fixture.service.get_root_ca_certificate(request);
     response.await.unwrap().into_inner().certificate
 }
 
 #[tokio::test]
 async fn nodes_that_miss_end_of_rotation_keep_access() {
-    let remote = ListeningCa::new().await;
-    let authority = &remote.authority;
-    let worker = JoinedNode::join(&remote, &remote.worker_token).await;
-    let manager = JoinedNode::join(&remote, &remote.manager_token).await;
-    let old = authority.stored_root();
-    let next = authority.start_rotation().await;
-    let during = authority.stored_root();
+    let server = ListeningCa::new().await;
+    let fixture = &server.fixture;
+    let worker = JoinedNode::join(&server, &server.worker_token).await;
+    let manager = JoinedNode::join(&server, &server.manager_token).await;
+    let old = fixture.stored_root();
+    let next = fixture.start_rotation().await;
+    let during = fixture.stored_root();
     assert_eq!(during.join_tokens, old.join_tokens);
-    assert_eq!(served_root(&remote).await, old.ca_cert);
+    assert_eq!(served_root(&server).await, old.ca_cert);
 
     // This connection must survive the rotation.
-    let address = Address::tcp(&remote.address);
+    let address = Address::tcp(&server.address);
     let client = connect(&address, TransportSecurity::node(&worker.security));
     let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
 
-    let server = JoinedNode::register_ca_manager(authority).await;
+    let ca_manager = JoinedNode::register_ca_manager(fixture).await;
     for node in [&worker, &manager] {
-        node.renew_under_new_root(&remote, [&old.ca_cert, &next.ca_cert])
+        node.renew_under_new_root(&server, [&old.ca_cert, &next.ca_cert])
             .await;
     }
-    let mut stepper = RotationStepper::new(authority);
+    let mut stepper = RotationStepper::new(fixture);
     assert!(stepper.step().await);
     // Only the CA's own manager still has to renew.
-    assert_eq!(authority.count_certificates(State::Rotate), 1);
-    server
-        .renew_under_new_root(&remote, [&old.ca_cert, &next.ca_cert])
+    assert_eq!(fixture.count_certificates(State::Rotate), 1);
+    ca_manager
+        .renew_under_new_root(&server, [&old.ca_cert, &next.ca_cert])
         .await;
     assert!(stepper.step().await);
-    let new = authority.stored_root();
-    assert_eq!(served_root(&remote).await, next.ca_cert);
+    let new = fixture.stored_root();
+    assert_eq!(served_root(&server).await, next.ca_cert);
     let (old_tokens, tokens) = (old.join_tokens.unwrap(), new.join_tokens.unwrap());
     assert!(tokens.worker != old_tokens.worker && tokens.manager != old_tokens.manager);
     let digest = crate::identity::pki::cert::sha256(&next.ca_cert);
@@ -430,8 +432,8 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
         let csr = new_csr();
         loop {
             let caller = node_caller(manager.security.current().node_id(), NodeRole::Manager);
-            let id = authority.issue(caller, &csr, "").await.unwrap().node_id;
-            let response = authority.status(&id).await.unwrap();
+            let id = fixture.issue(caller, &csr, "").await.unwrap().node_id;
+            let response = fixture.status(&id).await.unwrap();
             let bundle = response.certificate.unwrap().certificate;
             // The reloaded signer no longer appends the cross-signed intermediate.
             if X509::parse_bundle(&bundle).unwrap().len() == 1 {
@@ -442,10 +444,10 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     tokio::time::timeout(TIMEOUT, signer_reloaded)
         .await
         .unwrap();
-    worker.renew(&remote).await.unwrap();
+    worker.renew(&server).await.unwrap();
     assert_eq!(worker.root_file(), next.ca_cert);
     assert_eq!(X509::parse_bundle(&worker.chain()).unwrap().len(), 1);
-    let error = manager.renew(&remote).await.unwrap_err();
+    let error = manager.renew(&server).await.unwrap_err();
     assert!(error.contains("unknown authority"), "{error}");
     assert_eq!(manager.root_file(), old.ca_cert);
 
@@ -453,7 +455,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let stale_manager = Address::tcp(&listener.local_addr().unwrap().to_string());
     let stop = CancellationToken::new();
-    authority.listen_as(&manager.security, listener, stop.clone());
+    fixture.listen_as(&manager.security, listener, stop.clone());
     connect(&stale_manager, TransportSecurity::node(&worker.security))
         .await
         .unwrap();
@@ -465,7 +467,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     // After learning the new root, the manager renews and keeps the cross-signed intermediate.
     let new_root = RootCa::from_roots(&next.ca_cert, SystemTime::now()).unwrap();
     manager.security.replace_root(new_root).unwrap();
-    manager.renew(&remote).await.unwrap();
+    manager.renew(&server).await.unwrap();
     let old_root = RootCa::from_roots(&old.ca_cert, SystemTime::now()).unwrap();
     old_root
         .verify(&manager.chain(), SystemTime::now())
@@ -481,11 +483,11 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
 
 #[tokio::test]
 async fn old_certificates_are_rejected_after_rotation() {
-    let remote = ListeningCa::new().await;
-    let authority = &remote.authority;
-    let outdated = JoinedNode::join(&remote, &remote.worker_token).await;
-    let server = &authority.manager.security;
-    let next = authority.start_rotation().await;
+    let server = ListeningCa::new().await;
+    let fixture = &server.fixture;
+    let outdated = JoinedNode::join(&server, &server.worker_token).await;
+    let ca_manager = &fixture.manager.security;
+    let next = fixture.start_rotation().await;
     let signer = crate::identity::RootCaParts {
         roots: &next.ca_cert,
         signing: Some((&next.ca_cert, &next.ca_key)),
@@ -493,16 +495,16 @@ async fn old_certificates_are_rejected_after_rotation() {
     };
     let new_root = RootCa::new(signer, SystemTime::now()).unwrap();
     assert!(
-        server.replace_root(new_root.clone()).is_err(),
+        ca_manager.replace_root(new_root.clone()).is_err(),
         "it would lock itself out"
     );
     let cluster = TestCluster {
         root: new_root.clone(),
-        id: authority.cluster.id.clone(),
+        id: fixture.cluster.id.clone(),
     };
-    let both = [authority.cluster.root.roots_pem(), new_root.roots_pem()].concat();
+    let both = [fixture.cluster.root.roots_pem(), new_root.roots_pem()].concat();
     let both = RootCa::from_roots(&both, SystemTime::now()).unwrap();
-    let address = Address::tcp(&remote.address);
+    let address = Address::tcp(&server.address);
     let call = |security: Arc<SecurityConfig>| {
         let address = address.clone();
         async move { join::fetch_current_root(&address, &security).await }
@@ -511,10 +513,10 @@ async fn old_certificates_are_rejected_after_rotation() {
     call(outdated.security.clone()).await.unwrap();
 
     // Root and certificate are swapped while the port stays open.
-    server.replace_root(both).unwrap();
+    ca_manager.replace_root(both).unwrap();
     let cert_and_key = cluster.cert_and_key("manager", Role::Manager);
-    server.replace_certificate(&cert_and_key).unwrap();
-    server.replace_root(new_root.without_signer()).unwrap();
+    ca_manager.replace_certificate(&cert_and_key).unwrap();
+    ca_manager.replace_root(new_root.without_signer()).unwrap();
     let error = call(outdated.security.clone()).await;
     assert!(error.is_err());
     let fresh = cluster.node("fresh", Role::Worker);

@@ -6,18 +6,17 @@ use crate::services::leader::reconcile::{Now, Reconciler};
 
 #[tokio::test]
 async fn status_call_ends_on_deadline_or_stop() {
-    let mut authority = CaFixture::stopped().await;
+    let mut ca = CaFixture::stopped().await;
     // Without a CA key, the request stays pending and status calls block.
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key.clear())
         .await;
-    authority.start().await;
-    let joined = authority
+    ca.start().await;
+    let joined = ca
         .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap();
     let call = |timeout: Option<Duration>| {
-        let service = authority.service.clone();
+        let service = ca.service.clone();
         let mut request = Request::new(NodeCertificateStatusRequest {
             node_id: joined.node_id.clone(),
         });
@@ -35,7 +34,7 @@ async fn status_call_ends_on_deadline_or_stop() {
     let waiting = call(None);
     let second_waiter = call(None);
     tokio::task::yield_now().await;
-    authority.stop().await;
+    ca.stop().await;
     let error = waiting.await.unwrap().unwrap_err();
     // The status code depends on whether the call started before the stop.
     assert!(
@@ -46,9 +45,9 @@ async fn status_call_ends_on_deadline_or_stop() {
 }
 
 #[tokio::test]
-async fn signer_starts_and_stops() {
-    let mut authority = CaFixture::stopped().await;
-    let error = authority
+async fn requests_are_served_only_while_the_signing_loop_runs() {
+    let mut ca = CaFixture::stopped().await;
+    let error = ca
         .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap_err();
@@ -56,47 +55,34 @@ async fn signer_starts_and_stops() {
         (error.code(), error.message()),
         (Code::Aborted, "CA signer is stopped")
     );
-    assert_eq!(
-        authority.status("any").await.unwrap_err().code(),
-        Code::Aborted
-    );
+    assert_eq!(ca.status("any").await.unwrap_err().code(), Code::Aborted);
     // The root certificate is served even while the signer is stopped.
-    let root = authority
+    let root = ca
         .service
         .get_root_ca_certificate(Request::new(Default::default()))
         .await
         .unwrap();
-    assert_eq!(
-        root.into_inner().certificate,
-        authority.cluster.root.roots_pem()
-    );
+    assert_eq!(root.into_inner().certificate, ca.cluster.root.roots_pem());
 
     for _ in 0..2 {
-        authority.start().await;
-        let second_start = SigningGuard::start(authority.service.clone())
-            .err()
-            .unwrap();
+        ca.start().await;
+        let second_start = SigningGuard::start(ca.service.clone()).err().unwrap();
         assert_eq!(second_start.to_string(), "CA signer is already running");
-        authority.join(WORKER_TOKEN).await;
-        authority.stop().await;
+        ca.join(WORKER_TOKEN).await;
+        ca.stop().await;
     }
 }
 
 #[tokio::test]
 async fn pending_request_survives_leader_change() {
-    let mut authority = CaFixture::running().await;
+    let mut ca = CaFixture::running().await;
     let csr = new_csr();
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key.clear())
         .await;
-    let joined = authority
-        .issue(anonymous(), &csr, WORKER_TOKEN)
-        .await
-        .unwrap();
-    authority.stop().await;
+    let joined = ca.issue(anonymous(), &csr, WORKER_TOKEN).await.unwrap();
+    ca.stop().await;
     assert_eq!(
-        authority
-            .node(&joined.node_id)
+        ca.node(&joined.node_id)
             .certificate
             .as_ref()
             .unwrap()
@@ -104,41 +90,34 @@ async fn pending_request_survives_leader_change() {
         issuance_status(State::Pending)
     );
     // The next leader has the key and signs immediately.
-    let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key = key)
+    let key = ca.cluster.root.signing_pem().unwrap().1.to_vec();
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
-    authority.start().await;
-    authority.wait_for_certificate(&joined.node_id, &csr).await;
+    ca.start().await;
+    ca.wait_for_certificate(&joined.node_id, &csr).await;
 }
 
 #[tokio::test]
 async fn pending_request_is_signed_when_key_appears() {
-    let mut authority = CaFixture::stopped().await;
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
+    let mut ca = CaFixture::stopped().await;
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key.clear())
         .await;
-    authority.start().await;
+    ca.start().await;
     let csr = new_csr();
-    let joined = authority
-        .issue(anonymous(), &csr, WORKER_TOKEN)
-        .await
-        .unwrap();
-    let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key = key)
+    let joined = ca.issue(anonymous(), &csr, WORKER_TOKEN).await.unwrap();
+    let key = ca.cluster.root.signing_pem().unwrap().1.to_vec();
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
-    authority.wait_for_certificate(&joined.node_id, &csr).await;
+    ca.wait_for_certificate(&joined.node_id, &csr).await;
 }
 
 #[tokio::test]
 async fn unusable_root_makes_ca_unavailable() {
-    let mut authority = CaFixture::stopped().await;
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key = b"garbage".to_vec())
+    let mut ca = CaFixture::stopped().await;
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key = b"garbage".to_vec())
         .await;
-    authority.start().await;
-    let error = authority
+    ca.start().await;
+    let error = ca
         .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap_err();
@@ -147,35 +126,33 @@ async fn unusable_root_makes_ca_unavailable() {
         error.message().contains("malformed private key"),
         "{error:?}"
     );
-    let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key = key)
+    let key = ca.cluster.root.signing_pem().unwrap().1.to_vec();
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
-    let mut result = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
+    let mut result = ca.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
     while result.is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        result = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
+        result = ca.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
     }
     // A later bad key leaves the loaded signer in place.
-    authority
-        .change_cluster(|cluster| root_mut(cluster).ca_key = b"garbage".to_vec())
+    ca.change_cluster(|cluster| root_mut(cluster).ca_key = b"garbage".to_vec())
         .await;
-    authority.join(WORKER_TOKEN).await;
+    ca.join(WORKER_TOKEN).await;
 }
 
 // The load fails because the clock is wrong. Correcting it causes no event, so a timer must retry.
 #[tokio::test]
 async fn failed_signer_load_is_retried() {
-    let authority = CaFixture::stopped().await;
-    let service = authority.service.clone();
+    let ca = CaFixture::stopped().await;
+    let service = ca.service.clone();
     let guard = SigningGuard::start(service.clone()).unwrap();
     let mut signing = SigningLoop::new(service, guard.term.clone());
-    let clock = authority.manager.security.clock();
+    let clock = ca.manager.security.clock();
     clock.set_offset(-24 * 3600);
     let start = Now::system();
-    let store = authority.store.store();
+    let store = ca.store.store();
     store.view(|view| signing.load(view, start)).unwrap();
-    let call = || async { authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await };
+    let call = || async { ca.issue(anonymous(), &new_csr(), WORKER_TOKEN).await };
     let error = call().await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable);
     assert!(error.message().contains("not valid before"), "{error:?}");
@@ -195,12 +172,12 @@ async fn failed_signer_load_is_retried() {
 
 #[tokio::test]
 async fn lifetime_change_applies_without_a_restart() {
-    let authority = CaFixture::running().await;
+    let ca = CaFixture::running().await;
     let lifetime_hours = |certificate: X509| {
         // Subtract the hour of backdating.
         (certificate.not_after - certificate.not_before) / 3600 - 1
     };
-    assert_eq!(lifetime_hours(authority.join(WORKER_TOKEN).await.1), 2160);
+    assert_eq!(lifetime_hours(ca.join(WORKER_TOKEN).await.1), 2160);
     // A lifetime below the minimum of one hour falls back to the default of 2160 hours.
     for (seconds, expected) in [(7200, 2), (60, 2160)] {
         let change = move |cluster: &mut Cluster| {
@@ -210,10 +187,10 @@ async fn lifetime_change_applies_without_a_restart() {
                 ..Default::default()
             });
         };
-        authority.change_cluster(change).await;
+        ca.change_cluster(change).await;
         // The signer reloads asynchronously.
         let reloaded = async {
-            while lifetime_hours(authority.join(WORKER_TOKEN).await.1) != expected {
+            while lifetime_hours(ca.join(WORKER_TOKEN).await.1) != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
@@ -223,7 +200,7 @@ async fn lifetime_change_applies_without_a_restart() {
 
 #[tokio::test]
 async fn signs_more_than_one_batch() {
-    let mut authority = CaFixture::stopped().await;
+    let mut ca = CaFixture::stopped().await;
     let csr = new_csr();
     // More than twice `LOCAL_BATCH_MAX`.
     let count = 150;
@@ -247,12 +224,11 @@ async fn signs_more_than_one_batch() {
             id,
             ..Default::default()
         };
-        authority.store.update(|tx| tx.create(node)).await.unwrap();
+        ca.store.update(|tx| tx.create(node)).await.unwrap();
     }
-    authority.start().await;
+    ca.start().await;
     for number in 0..count {
-        authority
-            .wait_for_certificate(&format!("node{number}"), &csr)
+        ca.wait_for_certificate(&format!("node{number}"), &csr)
             .await;
     }
 }

@@ -1,4 +1,5 @@
-//! Scoped join tokens, from creation by an operator to use by joining nodes.
+//! Scoped join tokens, which have an expiry, a use limit and node labels, from their creation by an
+//! operator to their use by joining nodes.
 
 use std::collections::BTreeMap;
 
@@ -32,15 +33,15 @@ impl MembershipView for AlwaysLeader {
 }
 
 struct Fixture {
-    authority: CaFixture,
+    ca: CaFixture,
     control: ControlService,
 }
 
 /// Creates a control service on the CA's store.
-pub(super) fn control(authority: &CaFixture) -> ControlService {
+pub(super) fn control(ca: &CaFixture) -> ControlService {
     ControlService::new(
-        authority.store.store(),
-        authority.manager.security.clone(),
+        ca.store.store(),
+        ca.manager.security.clone(),
         Arc::new(AlwaysLeader),
         ControlOptions::default(),
     )
@@ -58,9 +59,9 @@ fn token_request() -> CreateJoinTokenRequest {
 
 impl Fixture {
     async fn new() -> Fixture {
-        let authority = CaFixture::running().await;
-        let control = control(&authority);
-        Fixture { authority, control }
+        let ca = CaFixture::running().await;
+        let control = control(&ca);
+        Fixture { ca, control }
     }
 
     async fn try_create(
@@ -96,7 +97,7 @@ impl Fixture {
 
     /// Joins a node and returns its ID or the error message.
     async fn join(&self, token: &str) -> Result<String, String> {
-        match self.authority.issue(anonymous(), &new_csr(), token).await {
+        match self.ca.issue(anonymous(), &new_csr(), token).await {
             Ok(response) => Ok(response.node_id),
             Err(status) => {
                 assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
@@ -106,7 +107,7 @@ impl Fixture {
     }
 
     fn set_clock_offset(&self, seconds: i64) {
-        self.authority.manager.security.clock().set_offset(seconds);
+        self.ca.manager.security.clock().set_offset(seconds);
     }
 }
 
@@ -128,7 +129,7 @@ async fn token_enforces_use_limit_and_expiry() {
         joined.push(fixture.join(&text).await.unwrap());
     }
     for id in &joined {
-        let node = fixture.authority.node(id);
+        let node = fixture.ca.node(id);
         assert_eq!(node.role(), NodeRole::Worker);
         let spec = node.spec.clone().unwrap();
         // `CaFixture::issue` requests this availability.
@@ -149,15 +150,12 @@ async fn token_enforces_use_limit_and_expiry() {
         (&token.id, token.state.as_str(), token.uses),
         (&id, "expired", 2)
     );
-    let seen: Vec<_> = token.joined.iter().map(|node| &node.node_id).collect();
-    assert_eq!(seen, joined.iter().collect::<Vec<_>>());
+    let recorded: Vec<_> = token.joined.iter().map(|node| &node.node_id).collect();
+    assert_eq!(recorded, joined.iter().collect::<Vec<_>>());
 
     // The secret is not stored.
     let secret = text.rsplit('-').next().unwrap().as_bytes();
-    let stored = fixture
-        .authority
-        .store
-        .view(|view| view.get::<Resource>(&id));
+    let stored = fixture.ca.store.view(|view| view.get::<Resource>(&id));
     let stored = prost::Message::encode_to_vec(&*stored.unwrap().unwrap());
     assert!(!stored.windows(secret.len()).any(|part| part == secret));
 }
@@ -179,11 +177,11 @@ async fn concurrent_joins_respect_use_limit() {
     assert!(
         joined
             .iter()
-            .all(|id| fixture.authority.node(id).role() == NodeRole::Manager)
+            .all(|id| fixture.ca.node(id).role() == NodeRole::Manager)
     );
     // The 15 rejections do not count towards the caller's rate limit, so a sixth node can join.
     assert!(fixture.join(WORKER_TOKEN).await.is_ok());
-    assert_eq!(fixture.authority.store.len(Table::Node), 6);
+    assert_eq!(fixture.ca.store.len(Table::Node), 6);
 }
 
 #[tokio::test]
@@ -200,11 +198,7 @@ async fn revoked_token_is_rejected() {
         // "20" is the start of the year.
         assert!(error.contains("was revoked at 20"), "{error}");
     }
-    assert_eq!(
-        fixture.authority.node(&member).id,
-        member,
-        "joined nodes remain"
-    );
+    assert_eq!(fixture.ca.node(&member).id, member, "joined nodes remain");
     let unknown = fixture.revoke("nothing").await.unwrap_err();
     assert_eq!(
         (unknown.code(), unknown.message()),
@@ -218,28 +212,19 @@ async fn revoked_token_is_rejected() {
 async fn root_rotation_invalidates_tokens() {
     let fixture = Fixture::new().await;
     let (_, text) = fixture.create(token_request()).await;
-    let first = fixture.authority.stored_root();
-    fixture.authority.start_rotation().await;
+    let first = fixture.ca.stored_root();
+    fixture.ca.start_rotation().await;
     assert!(
         fixture.join(&text).await.is_ok(),
         "valid during the rotation"
     );
     // Remove the node that just joined, or the rotation would wait for it to renew.
-    let node = fixture
-        .authority
-        .store
-        .view(|view| view.find::<Node>(By::All));
+    let node = fixture.ca.store.view(|view| view.find::<Node>(By::All));
     let node = node.unwrap()[0].id.clone();
-    let removal = fixture
-        .authority
-        .store
-        .update(|tx| tx.delete::<Node>(&node));
+    let removal = fixture.ca.store.update(|tx| tx.delete::<Node>(&node));
     removal.await.unwrap();
-    assert!(RotationStepper::new(&fixture.authority).step().await);
-    assert_ne!(
-        fixture.authority.stored_root().ca_cert_hash,
-        first.ca_cert_hash
-    );
+    assert!(RotationStepper::new(&fixture.ca).step().await);
+    assert_ne!(fixture.ca.stored_root().ca_cert_hash, first.ca_cert_hash);
     let error = fixture.join(&text).await.unwrap_err();
     assert!(
         error.contains("invalidated by a root CA rotation"),
@@ -253,12 +238,9 @@ async fn root_rotation_invalidates_tokens() {
         ..Default::default()
     };
     let rotate_back = |cluster: &mut Cluster| root_mut(cluster).root_rotation = Some(old_root);
-    fixture.authority.change_cluster(rotate_back).await;
-    assert!(RotationStepper::new(&fixture.authority).step().await);
-    assert_eq!(
-        fixture.authority.stored_root().ca_cert_hash,
-        first.ca_cert_hash
-    );
+    fixture.ca.change_cluster(rotate_back).await;
+    assert!(RotationStepper::new(&fixture.ca).step().await);
+    assert_eq!(fixture.ca.stored_root().ca_cert_hash, first.ca_cert_hash);
     assert_eq!(fixture.join(&text).await.unwrap_err(), INVALID_TOKEN);
     assert!(fixture.list().await.is_empty());
 }
@@ -308,17 +290,14 @@ async fn invalid_token_requests_are_rejected() {
         assert_eq!(error.code(), Code::InvalidArgument);
         assert!(error.message().contains(text), "{error:?}");
     }
-    assert_eq!(fixture.authority.store.len(Table::Resource), 0);
+    assert_eq!(fixture.ca.store.len(Table::Resource), 0);
 }
 
 #[tokio::test]
 async fn token_count_is_limited() {
     let fixture = Fixture::new().await;
     let (first, _) = fixture.create(token_request()).await;
-    let stored = fixture
-        .authority
-        .store
-        .view(|view| view.get::<Resource>(&first));
+    let stored = fixture.ca.store.view(|view| view.get::<Resource>(&first));
     let stored = read(&stored.unwrap().unwrap()).unwrap();
     let fill = |tx: &mut crate::storage::Tx| {
         // Together with the first token, these reach the limit of 1,000.
@@ -329,13 +308,13 @@ async fn token_count_is_limited() {
         }
         Ok::<_, StoreError>(())
     };
-    fixture.authority.store.update(fill).await.unwrap();
+    fixture.ca.store.update(fill).await.unwrap();
     let error = fixture.try_create(token_request()).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
     // A revoked token is deleted to make room for a new one.
     fixture.revoke("t7").await.unwrap();
     fixture.create(token_request()).await;
-    assert_eq!(fixture.authority.store.len(Table::Resource), 1000);
+    assert_eq!(fixture.ca.store.len(Table::Resource), 1000);
     assert_eq!(
         fixture.revoke("t7").await.unwrap_err().code(),
         Code::NotFound
@@ -348,11 +327,11 @@ async fn expired_tokens_are_listed_for_a_week() {
     let (first, _) = fixture.create(token_request()).await;
     const WEEK: i64 = 7 * 86_400;
     // The token expires after 60 seconds. Creating another one purges long-expired tokens.
-    for (after, kept) in [(WEEK - 60, true), (WEEK + 61, false)] {
-        fixture.set_clock_offset(after);
+    for (offset_secs, is_kept) in [(WEEK - 60, true), (WEEK + 61, false)] {
+        fixture.set_clock_offset(offset_secs);
         fixture.create(token_request()).await;
         let listed = fixture.list().await.iter().any(|token| token.id == first);
-        assert_eq!(listed, kept, "{after}");
+        assert_eq!(listed, is_kept, "{offset_secs}");
     }
 }
 
@@ -367,12 +346,12 @@ async fn invalid_payload_is_ignored() {
         assert_eq!(resource.kind, KIND);
         tx.update(resource).map(drop)
     };
-    fixture.authority.store.update(corrupt).await.unwrap();
+    fixture.ca.store.update(corrupt).await.unwrap();
     assert_eq!(fixture.join(&text).await.unwrap_err(), INVALID_TOKEN);
     assert!(fixture.list().await.is_empty());
     // Creating a token deletes the `Resource` object with the invalid payload.
     fixture.create(token_request()).await;
-    assert_eq!(fixture.authority.store.len(Table::Resource), 1);
+    assert_eq!(fixture.ca.store.len(Table::Resource), 1);
 }
 
 #[tokio::test]
@@ -380,11 +359,8 @@ async fn cluster_token_rotation_takes_effect_atomically() {
     let fixture = Fixture::new().await;
     let mut old = WORKER_TOKEN.to_owned();
     for round in 0..100 {
-        let id = fixture.authority.cluster.id.clone();
-        let cluster = fixture
-            .authority
-            .store
-            .view(|view| view.get::<Cluster>(&id));
+        let id = fixture.ca.cluster.id.clone();
+        let cluster = fixture.ca.store.view(|view| view.get::<Cluster>(&id));
         let cluster = cluster.unwrap().unwrap();
         let update = UpdateClusterRequest {
             cluster_id: id,
@@ -402,18 +378,15 @@ async fn cluster_token_rotation_takes_effect_atomically() {
         // Use a new address each round to avoid the rate limit.
         let caller = || anonymous_at(&format!("192.0.2.{round}:5000"));
         let csr = new_csr();
-        let joined = fixture
-            .authority
-            .issue(caller(), &csr, &tokens.worker)
-            .await;
+        let joined = fixture.ca.issue(caller(), &csr, &tokens.worker).await;
         assert!(joined.is_ok(), "round {round}");
-        let error = fixture.authority.issue(caller(), &csr, &old).await;
+        let error = fixture.ca.issue(caller(), &csr, &old).await;
         let error = error.unwrap_err();
         let (before, rest) = error.message().split_once(" at ").unwrap();
-        let (replaced_at, after) = rest.split_once("; ").unwrap();
+        let (replaced_at, remedy) = rest.split_once("; ").unwrap();
         assert_eq!(before, format!("{INVALID_TOKEN}: this one was replaced"));
         humantime::parse_rfc3339(replaced_at).unwrap();
-        assert_eq!(after, "see `swarmctl cluster tokens`");
+        assert_eq!(remedy, "see `swarmctl cluster tokens`");
         old = tokens.worker;
     }
 }
