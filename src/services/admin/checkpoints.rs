@@ -25,6 +25,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// The checkpoint settings from the cluster spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Policy {
+    /// Number of checkpoints to retain. 0 disables them.
     keep: usize,
     /// Applied entries between checkpoints. 0 disables them.
     interval: u64,
@@ -48,7 +49,8 @@ enum Step {
     KeepNewest(usize),
 }
 
-/// Chooses the next action. `newest` is the applied index of the newest checkpoint.
+/// Chooses the next action. `applied` is the store's applied index, `newest` that of the newest
+/// checkpoint, and `count` the number of checkpoints.
 fn next_step(
     policy: Policy,
     applied: u64,

@@ -1,9 +1,10 @@
 //! Periodic comparison of the managers' states, to detect corruption while good copies exist.
 //!
-//! The leader appends a marker entry and asks each member for the hash of its objects at that index
-//! ([`crate::storage::inspect::state_hash`]). The majority's hash is taken as correct. A leader
-//! that disagrees with it transfers leadership, since it would serve and decide from a wrong state.
-//! The result is logged and reported in `Admin.Status`.
+//! The leader appends a *marker*, a log entry that makes every member hash its objects when it
+//! applies that entry ([`crate::storage::inspect::state_hash`]), and then asks each for its hash.
+//! The majority's hash is taken as correct. A leader that disagrees with it transfers leadership,
+//! since it would otherwise serve requests from a wrong state. The result is logged and reported in
+//! `Admin.Status`.
 //!
 //! The check never modifies objects or membership. Docker Engine managers do not support it.
 
@@ -77,18 +78,20 @@ impl Comparison {
         }
     }
 
+    /// Compares the states of all members. A hash needs a majority of all, not just of those that
+    /// responded.
     pub fn of<'a>(states: impl IntoIterator<Item = &'a MemberState>) -> Comparison {
-        let (mut members, mut corrupt) = (0, false);
+        let (mut members, mut any_corrupt) = (0, false);
         let mut counts = BTreeMap::<StateHash, usize>::new();
         for state in states {
             members += 1;
             match state {
                 MemberState::Hash(hash) => *counts.entry(*hash).or_default() += 1,
-                MemberState::Corrupt(_) => corrupt = true,
+                MemberState::Corrupt(_) => any_corrupt = true,
                 MemberState::Unknown(_) => {}
             }
         }
-        if counts.len() < 2 && !corrupt {
+        if counts.len() < 2 && !any_corrupt {
             return Comparison::Same;
         }
         let most_common = counts.into_iter().max_by_key(|(_, count)| *count);
@@ -129,7 +132,7 @@ impl ConsistencyCheck {
         ConsistencyServer::new(self.clone())
     }
 
-    /// Returns the last report of this process.
+    /// Returns the result of the last check that this manager has run since it started.
     pub fn report(&self) -> Option<ConsistencyReport> {
         self.report.lock().clone()
     }
@@ -140,11 +143,14 @@ impl ConsistencyCheck {
         if members.len() < 2 {
             return Ok(INTERVAL);
         }
-        let before = store.applied();
+        let index_before_marker = store.applied();
         store
             .propose_hash_marker()
             .map_err(|error| error.to_string())?;
-        let local = self.local_hashes.after(before, LOCAL_HASH_TIMEOUT).await;
+        let local = self
+            .local_hashes
+            .after(index_before_marker, LOCAL_HASH_TIMEOUT)
+            .await;
         let local = local.ok_or("timed out hashing the local state")?;
         let local = &local;
         let requests = members.iter().map(|member| async move {
@@ -270,10 +276,10 @@ impl Consistency for ConsistencyCheck {
         request: Request<StateHashRequest>,
     ) -> Result<Response<StateHashResponse>, Status> {
         let index = request.into_inner().index;
-        let found = self.local_hashes.at(index, LOCAL_HASH_TIMEOUT).await;
-        let found =
-            found.ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
-        let (fingerprint, error) = match found.hash {
+        let local_hash = self.local_hashes.at(index, LOCAL_HASH_TIMEOUT).await;
+        let local_hash = local_hash
+            .ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
+        let (fingerprint, error) = match local_hash.hash {
             Ok(hash) => (hash.0.to_vec(), String::new()),
             Err(error) => (Vec::new(), error),
         };
@@ -423,6 +429,7 @@ mod tests {
             }
         }
 
+        /// Runs one check. Returns whether the first replica kept its leadership, and the report.
         async fn compare(self: &Arc<Group>) -> (bool, ConsistencyReport) {
             let check = ConsistencyCheck::new(
                 Arc::new(FakePeers(self.clone())),
@@ -536,7 +543,7 @@ mod tests {
         );
         check.compare(&group.replicas[0].store).await.unwrap();
         let index = check.report().unwrap().index;
-        let found = check.local_hashes.newest().unwrap().hash.unwrap();
+        let local_hash = check.local_hashes.newest().unwrap().hash.unwrap();
 
         let cluster = TestCluster::new();
         let node = cluster.node("server", Role::Manager);
@@ -558,11 +565,14 @@ mod tests {
         let worker = cluster.node("worker", Role::Worker).security;
         assert_eq!(
             request_hash(manager.clone(), addr.clone(), index).await,
-            MemberState::Hash(found)
+            MemberState::Hash(local_hash)
         );
         // A past index without a marker.
-        let unmarked = request_hash(manager, addr.clone(), index - 1).await;
-        assert!(matches!(unmarked, MemberState::Unknown(_)), "{unmarked:?}");
+        let without_marker = request_hash(manager, addr.clone(), index - 1).await;
+        assert!(
+            matches!(without_marker, MemberState::Unknown(_)),
+            "{without_marker:?}"
+        );
         let denied = request_hash(worker, addr, index).await;
         assert!(matches!(denied, MemberState::Unknown(_)), "{denied:?}");
         stop.cancel();

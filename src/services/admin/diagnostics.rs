@@ -14,7 +14,10 @@ use crate::services::members::{Member, check_removal};
 use crate::services::server::proxy::Group;
 use crate::storage::Store;
 
-/// The start of the warning about a split brain.
+// The monitoring checks recognize warnings by the following texts.
+
+/// The start of the warning about a split brain: managers of this cluster that a forced recovery
+/// has separated into two raft groups.
 pub const SPLIT_BRAIN_PREFIX: &str = "split brain";
 /// The end of the warning about an unreachable manager in an autolocked cluster.
 pub const UNREACHABLE_SUFFIX: &str = "unreachable; start it, then run `swarmctl unlock` there";
@@ -92,16 +95,16 @@ impl Group for Diagnostics {
             ));
         }
         let status = self.member.status();
-        let mut opaque = self.directory.opaque_peers();
+        let mut failed_handshakes = self.directory.opaque_peers();
         for member in &status.members {
-            let probed = opaque.remove(&member.addr);
+            let handshake_failure = failed_handshakes.remove(&member.addr);
             let fault = if member.raft_id == status.raft_id {
                 status.storage_error.as_deref()
             } else if member.reachable {
                 member.capabilities.as_ref().map(|peer| peer.fault.as_str())
-            } else if probed == Some(OpaquePeer::Locked) {
+            } else if handshake_failure == Some(OpaquePeer::Locked) {
                 Some(LOCKED_SUFFIX)
-            } else if probed == Some(OpaquePeer::Untrusted) {
+            } else if handshake_failure == Some(OpaquePeer::Untrusted) {
                 Some(UNTRUSTED_SUFFIX)
             } else if !other_side.contains(&member.addr) && self.autolock_enabled() {
                 Some(UNREACHABLE_SUFFIX)
@@ -115,8 +118,9 @@ impl Group for Diagnostics {
                 ));
             }
         }
-        // These may be the other side of a split brain, or members that joined later.
-        for (addr, peer) in opaque {
+        // The remaining addresses are not members as far as this manager knows. They may be the
+        // other side of a split brain, or members that joined after it lost contact.
+        for (addr, peer) in failed_handshakes {
             if peer == OpaquePeer::Untrusted {
                 warnings.push(format!("manager at {addr}: {UNTRUSTED_SUFFIX}"));
             }

@@ -57,6 +57,7 @@ pub struct AdminParts {
     /// Start time of the process.
     pub started: Instant,
     pub state_dir: PathBuf,
+    /// This manager's raft member.
     pub member: Handle,
     pub store: Store,
     pub dek_rotator: DekRotator,
@@ -65,7 +66,7 @@ pub struct AdminParts {
     pub consistency: ConsistencyCheck,
     pub liveness: Liveness,
     pub diagnostics: Diagnostics,
-    pub lookup: LeaderLookup,
+    pub leader_lookup: LeaderLookup,
     pub allow_engine_managers: bool,
 }
 
@@ -118,7 +119,8 @@ impl Admin for AdminService {
         Ok(Response::new(RotateDataKeyResponse {}))
     }
 
-    /// Always fails, as this manager is unlocked. A locked node serves a different `Admin`.
+    /// Always fails, as this manager is unlocked. A locked node runs another implementation of
+    /// this service.
     async fn unlock(
         &self,
         request: Request<UnlockRequest>,
@@ -195,6 +197,7 @@ impl Admin for AdminService {
     }
 }
 
+/// Returns `None` for an empty field, which selects the configured backup directory.
 fn requested_directory(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
@@ -315,7 +318,7 @@ impl AdminParts {
                 .collect(),
             uptime_seconds: self.started.elapsed().as_secs(),
             locked: false,
-            leaderless_seconds: self.lookup.leaderless_for().as_secs(),
+            leaderless_seconds: self.leader_lookup.leaderless_for().as_secs(),
             epoch: self.diagnostics.directory.epoch().id,
             split_brain: self.diagnostics.directory.split_brain(),
             warnings: Group::warnings(&self.diagnostics),
@@ -332,6 +335,7 @@ impl AdminParts {
 
     fn member_status(&self, member: &MemberView) -> MemberStatus {
         let is_local = member.raft_id == self.member.raft_id();
+        // Other members report their capabilities in the handshake. This one's are built here.
         let local = is_local.then(|| handshake::Capabilities {
             allows_engine_managers: self.allow_engine_managers,
             ..handshake::local_capabilities(&self.node_id, 0, 0, self.member.tick())
@@ -381,8 +385,9 @@ fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
     }
 }
 
-/// Returns the feature level that all members support. A member that has not been heard from since
-/// startup counts as the oldest release.
+/// Returns the highest feature level (the version of the protocol between managers) that all
+/// members support. A member that has not reported its level since this manager started is assumed
+/// to have the lowest.
 fn feature_level(members: &[MemberStatus]) -> u32 {
     let lowest = members.iter().map(|member| member.feature_level).min();
     lowest.unwrap_or(0).max(handshake::FEATURE_LEVEL_MIN)

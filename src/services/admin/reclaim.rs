@@ -1,7 +1,8 @@
 //! Background reclamation of the disk space of deleted objects.
 //!
 //! RocksDB compacts in response to the volume of writes. Deletions are tiny, so on a quiet cluster
-//! their space would never be freed.
+//! their space would never be freed. This task therefore runs *passes* that compact the database
+//! explicitly ([`Store::reclaim_space`]).
 
 use std::time::{Duration, Instant};
 
@@ -21,24 +22,24 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Reclaims space whenever the store has changed and become quiet, until `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
-    let (mut applied, mut last_pass_index) = (store.applied(), 0);
-    let mut not_before = Instant::now();
+    let (mut applied_index, mut index_at_last_pass) = (store.applied(), 0);
+    let mut next_pass_at = Instant::now();
     while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await {
-        let previous = std::mem::replace(&mut applied, store.applied());
+        let previous_index = std::mem::replace(&mut applied_index, store.applied());
         let start = Instant::now();
-        if applied == last_pass_index
-            || applied > previous + QUIET_ENTRIES_MAX
-            || start < not_before
+        if applied_index == index_at_last_pass
+            || applied_index > previous_index + QUIET_ENTRIES_MAX
+            || start < next_pass_at
         {
             continue;
         }
-        last_pass_index = applied;
+        index_at_last_pass = applied_index;
         let (store, stop) = (store.clone(), stop.clone());
         match blocking(move || store.reclaim_space(&|| stop.is_cancelled())).await {
             Ok(true) => tracing::info!(elapsed = ?start.elapsed(), "reclaimed database space"),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "failed to reclaim database space"),
         }
-        not_before = Instant::now() + PAUSE_MAX.min(start.elapsed() * PAUSE_FACTOR);
+        next_pass_at = Instant::now() + PAUSE_MAX.min(start.elapsed() * PAUSE_FACTOR);
     }
 }

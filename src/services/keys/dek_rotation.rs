@@ -1,8 +1,8 @@
 //! Background rotation of this manager's data encryption key (DEK), independent of leadership.
 //!
-//! The node key file records that a rotation is due, as a flag or as a pending key left by an
-//! interrupted run. A dedicated thread checks the file periodically and when woken, and retries
-//! failures. The pending key stays in the file until all data has been re-encrypted.
+//! The node key file records that a rotation is due, as a flag or as the new, *pending* key left by
+//! an interrupted run. A dedicated thread checks the file periodically and when woken, and retries
+//! failures. The new key remains pending until all data has been re-encrypted.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct DekRotator {
     shared: Arc<Shared>,
+    /// `None` if the thread could not be spawned.
     thread: Option<Thread>,
 }
 
@@ -43,7 +44,7 @@ impl DekRotator {
     pub fn start(
         keys: Arc<KeyFile>,
         store: Store,
-        member: Handle,
+        raft: Handle,
         checkpoints: Arc<Checkpoints>,
     ) -> DekRotator {
         let shared = Arc::new(Shared {
@@ -55,7 +56,7 @@ impl DekRotator {
         let thread_state = shared.clone();
         let spawned = thread::Builder::new()
             .name("rekey".into())
-            .spawn(move || thread_state.run(&store, &member));
+            .spawn(move || thread_state.run(&store, &raft));
         if let Err(error) = &spawned {
             tracing::error!(%error, "failed to start data key rotation thread");
         }
@@ -90,13 +91,13 @@ impl DekRotator {
 }
 
 impl Shared {
-    fn run(&self, store: &Store, member: &Handle) {
+    fn run(&self, store: &Store, raft: &Handle) {
         while !self.is_stopped() {
             if !self.keys.deks().rotation_due() {
                 thread::park_timeout(POLL_INTERVAL);
                 continue;
             }
-            match self.rotate(store, member) {
+            match self.rotate(store, raft) {
                 Ok(()) => {}
                 Err(RotationError::Interrupted) if self.is_stopped() => {
                     tracing::info!("data key rotation interrupted; will resume at next start");
@@ -122,7 +123,7 @@ impl Shared {
         self.stopped.load(Ordering::Acquire)
     }
 
-    fn rotate(&self, store: &Store, member: &Handle) -> Result<(), RotationError> {
+    fn rotate(&self, store: &Store, raft: &Handle) -> Result<(), RotationError> {
         let started = Instant::now();
         let mut logged_at = started;
         let mut observe = |progress: &RotationProgress| {
@@ -131,7 +132,8 @@ impl Shared {
                 log_progress(progress);
             }
             self.progress.send_replace(progress.clone());
-            // Checkpoints from before `Finishing` may need the old key, so they must go first.
+            // The `Finishing` phase discards the old key. Earlier checkpoints may need that key, so
+            // the rotation continues only once they are deleted.
             let delete_failed = progress.phase == Phase::Finishing && !self.delete_checkpoints();
             if self.is_stopped() || delete_failed {
                 ControlFlow::Break(())
@@ -139,7 +141,7 @@ impl Shared {
                 ControlFlow::Continue(())
             }
         };
-        let summary = dek_rotation::rotate(&*self.keys, store, member, &mut observe)?;
+        let summary = dek_rotation::rotate(&*self.keys, store, raft, &mut observe)?;
         tracing::info!(
             key = summary.key.map(tracing::field::display),
             rows = summary.rows_resealed,

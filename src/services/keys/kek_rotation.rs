@@ -4,9 +4,9 @@
 //! re-encrypts its key file when it changes (`KeyFile::follow_kek`). A manager that was offline
 //! needs its old key to start, and then catches up.
 //!
-//! Without autolock, the manager's keys are on disk in plaintext. When it is enabled, the manager
-//! therefore rotates its data encryption key and renews its certificate with a new key, both in the
-//! background.
+//! Without autolock, the manager's keys are on disk in plaintext. Since they may have leaked, a
+//! manager that enables autolock rotates its data encryption key and renews its certificate with a
+//! new key, both in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub struct Autolock {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
     pub dek_rotator: DekRotator,
-    pub renew: RenewalTrigger,
+    pub renewal: RenewalTrigger,
 }
 
 impl Autolock {
@@ -81,7 +81,7 @@ impl Autolock {
             Ok(KekChange::Locked) => {
                 tracing::info!("autolock enabled; restarting this manager requires the unlock key");
                 self.dek_rotator.wake();
-                self.renew.request();
+                self.renewal.request();
             }
             Ok(KekChange::Replaced) => {
                 tracing::info!("unlock key rotated; restarting this manager requires the new key");

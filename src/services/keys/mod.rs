@@ -1,4 +1,9 @@
-//! Rotation of the unlock key, the data key, the root CA key's passphrase and the network keys.
+//! Rotation of the cluster's encryption keys.
+//!
+//! - [`dek_rotation`]: the data encryption key, which encrypts a manager's raft log and store.
+//! - [`kek_rotation`]: the unlock key, which encrypts a manager's key file under autolock.
+//! - [`network`]: the keys that encrypt gossip and overlay traffic.
+//! - [`root_key`]: the passphrase that encrypts the root CA key.
 
 pub mod dek_rotation;
 pub mod kek_rotation;

@@ -1,8 +1,9 @@
 //! The key manager: the keys with which Engines encrypt gossip and overlay traffic.
 //!
 //! Engines receive the keys in every session message. They require exactly [`KEYS_PER_SUBSYSTEM`]
-//! keys per subsystem, unique Lamport times, and at most one new key per subsystem in each update.
-//! They silently reject any other set, so keys are created and rotated only here.
+//! keys per subsystem, unique Lamport times (sequence numbers from a counter in the cluster
+//! object), and at most one new key per subsystem in each update. They silently reject any other
+//! set, so keys are created and rotated only here.
 //!
 //! The first keys are written together with the cluster object. The time of each rotation is
 //! committed with the new keys, so leader changes neither postpone nor repeat it.
@@ -23,13 +24,15 @@ use crate::storage::{StoreError, Tx};
 pub const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
 /// Subsystem of the keys that encrypt overlay traffic.
 const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
-/// Keys per subsystem. The second newest encrypts and all decrypt, so a node can lag by a rotation.
+/// Keys per subsystem. Engines encrypt with the second newest and decrypt with any, so a node that
+/// has missed one rotation can still communicate.
 const KEYS_PER_SUBSYSTEM: usize = 3;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between two rotations by the same leader, even if its clock jumps.
 const ROTATION_GAP_MIN: Duration = Duration::from_secs(3600);
-/// Interval between checks. It also lets nodes reconnect to a new leader before it rotates.
+/// Interval between checks. A new leader also waits this long before its first check, so that
+/// nodes can reconnect before a rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RECORD_ID: &str = "network-key-rotation";
 
@@ -89,8 +92,8 @@ fn add_key(cluster: &mut Cluster, subsystem: &str) {
     });
 }
 
-/// Rotates the keys if they are due at Unix time `now`, and returns the new Lamport clock. `waited`
-/// is the monotonic time for which this leader has gone without a rotation.
+/// Rotates the keys if they are due at Unix time `now`. Returns the new Lamport clock, or `None` if
+/// they are not due. `waited` is the monotonic time since this leader last rotated, or took over.
 fn rotate_if_due(
     tx: &mut Tx,
     cluster_id: &str,
@@ -201,8 +204,8 @@ mod tests {
             ages(&cluster),
             "gossip-6 gossip-5 ipsec-3 ipsec-2 gossip-1 ipsec-0"
         );
-        let (kept, added) = cluster.network_bootstrap_keys.split_at(4);
-        assert!(kept.iter().all(|key| before.contains(key)));
+        let (retained, added) = cluster.network_bootstrap_keys.split_at(4);
+        assert!(retained.iter().all(|key| before.contains(key)));
         assert!(
             added
                 .iter()

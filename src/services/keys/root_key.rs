@@ -151,6 +151,7 @@ fn reencrypt_keys(
     if !changed {
         return Ok(false);
     }
+    // A key that was already encrypted may be re-encrypted, as an Engine could not use it before.
     if was_plain
         && let Some(node_id) = find_engine_manager(&tx.find::<Node>(By::Role(NodeRole::Manager))?)
     {
@@ -188,7 +189,7 @@ mod tests {
                 cluster,
                 store: TestStore::new(),
             };
-            let object = Cluster {
+            let cluster_object = Cluster {
                 id: fixture.cluster.id.clone(),
                 root_ca: Some(RootCa {
                     ca_cert: fixture.cluster.root.roots_pem().to_vec(),
@@ -197,7 +198,11 @@ mod tests {
                 }),
                 ..Default::default()
             };
-            fixture.store.update(|tx| tx.create(object)).await.unwrap();
+            fixture
+                .store
+                .update(|tx| tx.create(cluster_object))
+                .await
+                .unwrap();
             fixture
         }
 
@@ -225,11 +230,11 @@ mod tests {
         /// Creates the service of a manager with these passphrases.
         fn service(&self, current: &str, previous: &str) -> RootKeyService {
             let passphrases = CaPassphrases::new(current.as_bytes(), previous.as_bytes());
-            let pair = self.node.security.key_file().read().unwrap();
+            let cert_and_key = self.node.security.key_file().read().unwrap();
             let security = SecurityConfig::new(
                 self.node.security.key_file().clone(),
                 self.cluster.root.clone(),
-                &pair,
+                &cert_and_key,
                 Default::default(),
                 crate::identity::pki::cert::Expiry::Enforce,
             );
@@ -342,7 +347,7 @@ mod tests {
         };
         // None of these is an Engine manager. "new" has not reported its version yet.
         let nodes = [
-            node("ours", NodeRole::Manager, "swarmd/0.1.0"),
+            node("swarmd", NodeRole::Manager, "swarmd/0.1.0"),
             node("worker", NodeRole::Worker, "20.10.24"),
             node("new", NodeRole::Manager, ""),
         ];

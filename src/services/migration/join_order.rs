@@ -1,9 +1,10 @@
 //! The order in which promoted Engines join the raft group.
 //!
-//! An Engine dials its [`pair::join_addr`] as soon as it has a manager certificate. That address
-//! usually belongs to another Engine that was promoted in the same transaction. If nothing responds
-//! there yet, the joining Engine restarts its swarm node. Under autolock that Engine then has to be
-//! unlocked, which interrupts its overlay networks. The leader therefore delays the certificate.
+//! An Engine dials the address through which it first joined the cluster ([`pair::join_addr`]) as
+//! soon as it has a manager certificate. That address usually belongs to another Engine that was
+//! promoted in the same transaction. If nothing responds there yet, the joining Engine restarts its
+//! swarm node. Under autolock that Engine then has to be unlocked, which interrupts its overlay
+//! networks. The leader therefore delays the certificate until the other Engine has joined.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -35,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 struct Delays(Mutex<HashMap<String, Instant>>);
 
 impl Delays {
-    /// Returns whether the node is blocked, and has been for less than [`DELAY_MAX`].
+    /// Records the result of [`is_blocked`] for a node. Returns true if the node is blocked and has
+    /// been for less than [`DELAY_MAX`].
     fn must_wait(&self, node_id: &str, is_blocked: bool) -> bool {
         let mut starts = self.0.lock();
         if !is_blocked {
@@ -48,17 +50,17 @@ impl Delays {
 }
 
 /// Makes the CA in `routes` withhold an Engine's manager certificate until the Engine can join.
-pub(super) fn delay_certificates(routes: Routes, store: Store, member: Handle) -> Routes {
+pub(super) fn delay_certificates(routes: Routes, store: Store, raft: Handle) -> Routes {
     let delays = Arc::new(Delays::default());
     let layer = middleware::from_fn(move |request: Request, next: Next| {
-        let (store, member, delays) = (store.clone(), member.clone(), delays.clone());
+        let (store, raft, delays) = (store.clone(), raft.clone(), delays.clone());
         let caller = request.extensions().get::<Caller>();
         let node_id = caller
             .filter(|_| request.uri().path() == CERTIFICATE_PATH)
             .map(|caller| caller.node_id.clone());
         async move {
             while let Some(id) = &node_id
-                && delays.must_wait(id, is_blocked(&store, &member, id).await)
+                && delays.must_wait(id, is_blocked(&store, &raft, id).await)
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -69,7 +71,7 @@ pub(super) fn delay_certificates(routes: Routes, store: Store, member: Handle) -
 }
 
 /// Returns whether a promoted Engine would dial another paired Engine that has yet to join.
-async fn is_blocked(store: &Store, member: &Handle, node_id: &str) -> bool {
+async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
     let get_node = |id: &str| store.view(|tx| tx.get::<Node>(id)).ok().flatten();
     let has_other_engine = |member: &Member| {
         get_node(&member.node_id)
@@ -77,7 +79,7 @@ async fn is_blocked(store: &Store, member: &Handle, node_id: &str) -> bool {
     };
     if let Some(node) = get_node(node_id)
         && node.role() == NodeRole::Manager
-        && let Some(members) = Group::members(member)
+        && let Some(members) = Group::members(raft)
         && members.iter().all(|member| member.node_id != node_id)
         && let Some(join_addr) = pair::join_addr(&node)
         && let Ok(mut resolved) = tokio::net::lookup_host(join_addr).await
@@ -87,8 +89,9 @@ async fn is_blocked(store: &Store, member: &Handle, node_id: &str) -> bool {
     false
 }
 
-/// Returns the members on the host of `addr`, if `addr` has the Engine's port and no reachable
-/// member has that address yet.
+/// Returns the `swarmd` members whose host is still to start an Engine manager at `addr`: those
+/// with the IP address of `addr`, provided that `addr` has the Engines' port and no reachable
+/// member listens there yet.
 fn hosts_awaiting_engine(addr: SocketAddr, members: &[Member]) -> impl Iterator<Item = &Member> {
     let addr_of = |member: &Member| member.addr.parse::<SocketAddr>().ok();
     let responds = |member: &Member| member.reachable && addr_of(member) == Some(addr);

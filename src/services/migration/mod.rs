@@ -51,6 +51,7 @@ const NAMES_MAX: usize = 10;
 #[derive(Clone)]
 pub(crate) struct MigrationService {
     pub dispatcher: Dispatcher,
+    /// This manager's raft member.
     pub member: Handle,
     pub store: Store,
     pub security: Arc<SecurityConfig>,
@@ -64,7 +65,8 @@ impl MigrationService {
         MigrationServer::new(self.clone())
     }
 
-    /// Adds the request checks that a mixed group needs, if Engine managers are allowed.
+    /// Adds the request checks that a raft group with both `swarmd` and Engine managers needs, if
+    /// Engine managers are allowed.
     pub fn add_mixed_group_checks(&self, routes: Routes) -> Routes {
         if !self.allow_engine_managers {
             return routes;
@@ -79,7 +81,7 @@ impl MigrationService {
             let mut unknown = UnknownFields::default();
             OutgoingSnapshot::from_store(&store)?.write(|chunk| {
                 unknown.scan("Snapshot", &chunk);
-                true
+                true // Continue with the next chunk.
             })?;
             Ok(unknown.report())
         })
@@ -91,6 +93,7 @@ impl MigrationService {
         nodes.map_err(store_status)
     }
 
+    /// Locks out other role changes, or fails if one is in progress.
     fn begin_role_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
         self.role_change.try_lock().map_err(|_| {
             Status::unavailable("an earlier request is still changing the Engines' roles")
@@ -100,19 +103,19 @@ impl MigrationService {
     /// Moves workers' sessions off the Engine managers. Fails if any has yet to reach a `swarmd`,
     /// because the demotion could cut that worker off.
     fn move_worker_sessions(&self, engine_ids: &[String]) -> Result<(), Status> {
-        let mut remaining = self.nodes_with_role(NodeRole::Worker)?;
-        remaining.retain(|node| {
+        let mut unmoved = self.nodes_with_role(NodeRole::Worker)?;
+        unmoved.retain(|node| {
             node.description.is_some()
                 && node.status().state() != node_status::State::Down
                 && !self
                     .dispatcher
                     .move_session_off(&node.id, engine_ids, RECONNECT_GRACE)
         });
-        if remaining.is_empty() {
+        if unmoved.is_empty() {
             return Ok(());
         }
-        remaining.truncate(NAMES_MAX);
-        let names: Vec<_> = remaining.iter().map(|node| node_name(node)).collect();
+        unmoved.truncate(NAMES_MAX);
+        let names: Vec<_> = unmoved.iter().map(|node| node_name(node)).collect();
         Err(Status::unavailable(format!(
             "workers have not connected to a swarmd ({}); check that they can reach its port",
             names.join(", ")
@@ -145,7 +148,8 @@ impl MigrationService {
                     "cannot remove manager {id}: {error}"
                 )));
             }
-            // Wait for its manager to stop: if demoted before that, an Engine keeps its raft data.
+            // Wait until the Engine has stopped its manager. If it is demoted before that, it keeps
+            // its raft data.
             let stopped = async {
                 while connect_manager(&self.security, &member.addr).await.is_ok() {
                     tokio::time::sleep(STOP_POLL_INTERVAL).await;
@@ -192,8 +196,9 @@ impl MigrationService {
                 .set_availability(Availability::Drain);
             tx.update(node)?;
         }
-        // Not after the commit: the transaction may commit even if the call is cancelled or fails.
-        // If it does not, failed nodes are merely marked down later.
+        // Extend the heartbeat timeout now, not after the commit, because the transaction may
+        // commit even if this call is cancelled or fails. If it does not commit, the only effect is
+        // that failed nodes are marked down later.
         self.dispatcher.expect_reconnects(RECONNECT_GRACE);
         Ok(())
     }

@@ -11,7 +11,7 @@ use crate::runtime::blocking;
 const LIFETIME_FACTOR: u32 = 9;
 
 /// A value whose recomputation takes at most a tenth of one core, however large the cluster is and
-/// however many clients poll it.
+/// however many clients poll it. The value is stored with its expiry time.
 pub(super) struct Cache<T>(Arc<Mutex<Option<(T, Instant)>>>);
 
 impl<T: Clone + Send + 'static> Cache<T> {

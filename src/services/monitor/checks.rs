@@ -1,4 +1,5 @@
-//! The health checks and their thresholds: a pure function from facts to findings.
+//! The health checks and their thresholds: a pure function from the cluster's state ([`Facts`]) to
+//! *findings*. A finding is a problem with its severity, the object it concerns and a remedy.
 //!
 //! Suggested commands name nodes by ID, because a node chooses its own hostname and could inject
 //! shell syntax through it.
@@ -26,6 +27,7 @@ const DAY: i64 = 24 * HOUR;
 /// Time without a leader that is tolerated: longer than an election takes, even with one-second
 /// ticks.
 const LEADERLESS_SECS_MAX: u64 = 30;
+/// Number of committed log entries that a follower may lack.
 const LAG_ENTRIES_MAX: u64 = 5000;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
 /// Backups fail below this much free space. Writes fail below 96 MiB.
@@ -35,10 +37,12 @@ const DISK_CRITICAL_BYTES: u64 = 256 << 20;
 const CERTIFICATE_LEFT_PERCENT: i64 = 15;
 /// Maximum advance notice of an expiry, which matters for long-lived certificates such as the root.
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
+/// Time that a task may wait for the allocator or the scheduler, or a replica for its task.
 const PENDING_SECS_MAX: i64 = 30;
 /// Time allowed for an update's new task to start, including the image pull and stopping the
 /// previous task.
 const STARTING_SECS_MAX: i64 = 5 * MINUTE;
+/// Number of consecutive failures that counts as a crash loop.
 const CRASH_LOOP_FAILURES: u64 = 3;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
 const FINDINGS_PER_CHECK_MAX: usize = 20;
@@ -78,6 +82,7 @@ struct Checks<'a> {
 }
 
 impl Checks<'_> {
+    /// Adds a finding. `check` is the name that alert rules use, and `subject` the affected object.
     fn add(
         &mut self,
         check: &str,
@@ -96,6 +101,7 @@ impl Checks<'_> {
         })
     }
 
+    /// Sorts the findings and applies [`FINDINGS_PER_CHECK_MAX`].
     fn finish(mut self) -> Vec<Finding> {
         self.findings
             .sort_by_key(|finding| finding.severity != CRITICAL);
@@ -334,10 +340,10 @@ impl Checks<'_> {
             finding.task_error = failures.error.clone();
         }
         if let Some(error) = &service.last_error
-            && service.unfilled > 0
-            && service.age > PENDING_SECS_MAX
+            && service.missing_replicas > 0
+            && service.secs_since_update > PENDING_SECS_MAX
         {
-            let tasks = format_task_count(service.unfilled);
+            let tasks = format_task_count(service.missing_replicas);
             let message = format!("{tasks} of service {name} will not be restarted");
             let fix = fix(&format!("`swarmctl service update --force {name}`"));
             let finding = self.add("restarts_exhausted", WARNING, name, message, fix);
@@ -354,11 +360,11 @@ impl Checks<'_> {
                 &pending.error
             };
             let tasks = format_task_count(pending.count);
-            let age = format_duration(pending.age);
+            let age = format_duration(pending.age_secs);
             let message = format!("{tasks} of service {name} pending for {age}: {cause}");
             if *reason == REASON_ADDRESSES {
                 self.add("subnet_exhausted", CRITICAL, name, message, ADDRESSES_FIX);
-            } else if pending.age > PENDING_SECS_MAX {
+            } else if pending.age_secs > PENDING_SECS_MAX {
                 let fix = format!("`swarmctl service explain {name}` lists what would help");
                 self.add("tasks_pending", WARNING, name, message, fix);
             }
@@ -371,15 +377,15 @@ impl Checks<'_> {
             _ => ("update", "rollback"),
         };
         let overdue = rollout.waiting.as_ref().filter(|task| match task.state {
-            TaskState::New | TaskState::Pending => task.age > PENDING_SECS_MAX,
-            _ => task.age > STARTING_SECS_MAX,
+            TaskState::New | TaskState::Pending => task.age_secs > PENDING_SECS_MAX,
+            _ => task.age_secs > STARTING_SECS_MAX,
         });
         let cause = match (rollout.state, overdue) {
             (UpdateState::Paused | UpdateState::RollbackPaused, _) => {
                 "is paused after a failure".to_owned()
             }
             (_, Some(task)) => {
-                let age = format_duration(task.age);
+                let age = format_duration(task.age_secs);
                 format!("has waited {age} for task {} to start", task.name)
             }
             (_, None) => return,
@@ -407,12 +413,13 @@ fn expiry(validity: Option<Validity>, now: i64) -> Option<(&'static str, String)
         not_after,
     } = validity?;
     let lifetime = not_after.saturating_sub(not_before);
-    let notice = (lifetime / 100 * CERTIFICATE_LEFT_PERCENT).min(CERTIFICATE_NOTICE_SECS_MAX);
+    let notice_secs = (lifetime / 100 * CERTIFICATE_LEFT_PERCENT).min(CERTIFICATE_NOTICE_SECS_MAX);
     match not_after.saturating_sub(now) {
         ..=0 => Some((CRITICAL, "has expired".to_owned())),
-        left if left < notice => Some((
-            critical_if(left < notice / 5),
-            format!("expires in {}", format_duration(left)),
+        secs_left if secs_left < notice_secs => Some((
+            // The last fifth of the notice period is critical.
+            critical_if(secs_left < notice_secs / 5),
+            format!("expires in {}", format_duration(secs_left)),
         )),
         _ => None,
     }

@@ -13,12 +13,13 @@ pub(super) struct Facts {
     pub local: Manager,
     /// The other managers that responded. Empty for `/metrics`, as Prometheus scrapes each manager.
     pub peers: Vec<Manager>,
-    /// Empty if the store is locked or unreadable.
+    /// The nodes, services and tasks. Empty if the store is locked or unreadable.
     pub workload: Arc<Workload>,
+    /// The reason why the store is unreadable.
     pub store_error: Option<String>,
 }
 
-/// The decoded form of [`ManagerFacts`].
+/// The state of one manager, converted from the [`ManagerFacts`] message.
 #[derive(Default)]
 pub(super) struct Manager {
     pub status: StatusResponse,
@@ -27,6 +28,7 @@ pub(super) struct Manager {
     pub disk_free_bytes: Option<u64>,
     pub node_certificate: Option<Validity>,
     pub root_certificate: Option<Validity>,
+    /// The address usage of each network, which only the leader knows.
     pub networks: Vec<NetworkUsage>,
 }
 

@@ -1,4 +1,4 @@
-//! Prometheus metrics derived from `Facts`. Metrics that SwarmKit also has use its names.
+//! Prometheus metrics derived from [`Facts`]. Those that SwarmKit also exports have the same names.
 //!
 //! These metrics are built for each scrape, so no series outlives its object. Counters and
 //! histograms of events live in the default registry, beside the code that they measure.

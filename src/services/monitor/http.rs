@@ -27,7 +27,8 @@ use crate::runtime::blocking;
 use crate::storage::files::disk_usage;
 use crate::storage::metrics::registered;
 
-/// Clients are not authenticated, so they must not use up the file descriptors that raft needs.
+/// Maximum number of connections per port. Clients are not authenticated, so they must not be able
+/// to use up the file descriptors that raft needs.
 const CONNECTIONS_MAX: usize = 64;
 /// Time allowed for the one request and response of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,17 +53,17 @@ pub struct BindError {
 /// The bound monitoring ports.
 pub(crate) struct Listeners {
     metrics: Option<TcpListener>,
-    ui: Option<TcpListener>,
+    status_page: Option<TcpListener>,
 }
 
 impl Listeners {
     pub async fn bind(
         metrics: Option<SocketAddr>,
-        ui: Option<SocketAddr>,
+        status_page: Option<SocketAddr>,
     ) -> Result<Listeners, BindError> {
         Ok(Listeners {
             metrics: bind(metrics, "metrics").await?,
-            ui: bind(ui, "the status page").await?,
+            status_page: bind(status_page, "the status page").await?,
         })
     }
 
@@ -83,12 +84,12 @@ impl Listeners {
                 );
             }
         };
-        let ui = async {
-            if let Some(listener) = self.ui {
+        let status_page = async {
+            if let Some(listener) = self.status_page {
                 serve(listener, page_router().with_state(state.clone()), &cancel).await;
             }
         };
-        tokio::join!(metrics, ui);
+        tokio::join!(metrics, status_page);
     }
 }
 
@@ -191,8 +192,8 @@ fn page_router() -> Router<Weak<Collector>> {
 
 async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
     let collector = collector.upgrade().ok_or(STOPPED)?;
-    let (facts, grid) = tokio::join!(collector.cluster_facts(), collector.grid());
-    let json = blocking(move || page::status(&facts, &grid).to_string()).await;
+    let (facts, tasks_by_node) = tokio::join!(collector.cluster_facts(), collector.tasks_by_node());
+    let json = blocking(move || page::status(&facts, &tasks_by_node).to_string()).await;
     Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
 }
 

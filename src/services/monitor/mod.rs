@@ -1,8 +1,9 @@
 //! Monitoring: `swarmctl doctor`, the Prometheus gauges and the status page.
 //!
-//! All three are views of the same [`Facts`], and [`checks::evaluate`] is the only place that
-//! decides what is wrong. Facts are collected on request and need no quorum, so monitoring costs
-//! nothing while unused and works during an outage.
+//! All three are views of the same [`Facts`], a summary of the cluster's state.
+//! [`checks::evaluate`] is the only place that decides what is wrong, and it returns each problem
+//! as a *finding*. Facts are collected on request and need no quorum, so monitoring costs nothing
+//! while unused and works during an outage.
 //!
 //! - [`facts`], [`workload`]: the state of the managers and a summary of the store, respectively.
 //! - [`checks`]: the pure function from facts to findings.
@@ -58,7 +59,7 @@ pub(crate) struct Collector {
     state: State,
     manager_facts: Cache<ManagerFacts>,
     workload: Cache<Result<Arc<Workload>, StoreError>>,
-    grid: Cache<Arc<page::TasksByNode>>,
+    tasks_by_node: Cache<Arc<page::TasksByNode>>,
 }
 
 enum State {
@@ -81,7 +82,7 @@ impl Collector {
             state,
             manager_facts: Cache::new(),
             workload: Cache::new(),
-            grid: Cache::new(),
+            tasks_by_node: Cache::new(),
         })
     }
 
@@ -146,15 +147,16 @@ impl Collector {
     }
 
     /// Returns the task counts per node, or none if the manager is locked or the store unreadable.
-    async fn grid(&self) -> Arc<page::TasksByNode> {
+    async fn tasks_by_node(&self) -> Arc<page::TasksByNode> {
         let Some(sources) = self.sources() else {
             return Arc::default();
         };
-        self.grid
+        self.tasks_by_node
             .get(move || {
-                let grid = sources.admin.store.view(page::read_grid);
-                let grid = grid.inspect_err(|error| tracing::warn!(%error, "cannot count tasks"));
-                Arc::new(grid.unwrap_or_default())
+                let tasks_by_node = sources.admin.store.view(page::count_tasks_by_node);
+                let tasks_by_node =
+                    tasks_by_node.inspect_err(|error| tracing::warn!(%error, "cannot count tasks"));
+                Arc::new(tasks_by_node.unwrap_or_default())
             })
             .await
     }

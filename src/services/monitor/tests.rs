@@ -108,6 +108,7 @@ fn replication_problems_are_reported() {
 
 #[test]
 fn certificate_is_reported_only_after_its_renewal_window() {
+    // The certificate lasts 100 days. Less than 15 left is a warning, and less than 3 is critical.
     let on_day = |day| findings(|facts| facts.local.now = day * DAY);
     let (warning, critical) = (
         "warning certificate_expiring",
@@ -123,7 +124,7 @@ fn certificate_is_reported_only_after_its_renewal_window() {
 fn backup_is_stale_after_two_intervals() {
     // Arguments: backup interval, time of the last backup, uptime. Today is day 10. An interval of
     // 0 means no schedule, and a time of 0 no backup yet.
-    let check = |interval: i64, last_unix_seconds, uptime: i64| {
+    let findings_with = |interval: i64, last_unix_seconds, uptime: i64| {
         findings(|facts| {
             facts.local.status.uptime_seconds = uptime as u64;
             facts.local.status.backups = Some(BackupSchedule {
@@ -134,11 +135,18 @@ fn backup_is_stale_after_two_intervals() {
         })
     };
     assert_eq!(
-        [check(DAY, 8 * DAY, 0), check(DAY, 0, DAY), check(0, 1, 0)],
+        [
+            findings_with(DAY, 8 * DAY, 0),
+            findings_with(DAY, 0, DAY),
+            findings_with(0, 1, 0)
+        ],
         [""; 3]
     );
     assert_eq!(
-        [check(DAY, 7 * DAY, 0), check(DAY, 0, 3 * DAY)],
+        [
+            findings_with(DAY, 7 * DAY, 0),
+            findings_with(DAY, 0, 3 * DAY)
+        ],
         ["warning backup_stale"; 2]
     );
 }
@@ -160,11 +168,11 @@ fn nearly_full_network_is_reported() {
 
 #[test]
 fn image_pull_gets_extra_time_before_update_counts_as_blocked() {
-    let check = |update, state, age_seconds| {
+    let findings_with = |update, state, age_seconds| {
         let waiting = Some(WaitingTask {
             name: "web.1".into(),
             state,
-            age: age_seconds,
+            age_secs: age_seconds,
         });
         let rollout = Some(Rollout {
             state: update,
@@ -186,17 +194,24 @@ fn image_pull_gets_extra_time_before_update_counts_as_blocked() {
             })
         })
     };
+    // A task may be pending for 30 seconds, but may take 300 to start once it is assigned.
     let blocked = "warning update_blocked";
-    assert_eq!(check(UpdateState::Updating, TaskState::Preparing, 120), "");
     assert_eq!(
-        check(UpdateState::Updating, TaskState::Preparing, 400),
+        findings_with(UpdateState::Updating, TaskState::Preparing, 120),
+        ""
+    );
+    assert_eq!(
+        findings_with(UpdateState::Updating, TaskState::Preparing, 400),
         blocked
     );
     assert_eq!(
-        check(UpdateState::Updating, TaskState::Pending, 120),
+        findings_with(UpdateState::Updating, TaskState::Pending, 120),
         blocked
     );
-    assert_eq!(check(UpdateState::Paused, TaskState::Ready, 0), blocked);
+    assert_eq!(
+        findings_with(UpdateState::Paused, TaskState::Ready, 0),
+        blocked
+    );
 }
 
 #[test]
@@ -281,8 +296,8 @@ fn facts_at(store: &Store, now: i64) -> Facts {
 
 #[tokio::test]
 async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
-    let test = store_with_service().await;
-    let (store, now) = (test.store(), time::now().seconds + DAY);
+    let test_store = store_with_service().await;
+    let (store, now) = (test_store.store(), time::now().seconds + DAY);
     let findings_at = |time| findings(|facts| *facts = facts_at(&store, time));
     add_task(&store, TaskState::Failed, now).await;
     assert_eq!(findings_at(now), "warning restarts_exhausted");
@@ -316,8 +331,8 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
 
 #[tokio::test]
 async fn failing_task_changes_exactly_two_gauges() {
-    let test = store_with_service().await;
-    let store = test.store();
+    let test_store = store_with_service().await;
+    let store = test_store.store();
     let scrape = || -> BTreeSet<String> {
         let text = Gauges::new(&facts_at(&store, 0)).unwrap().encode().unwrap();
         text.lines().map(str::to_owned).collect()

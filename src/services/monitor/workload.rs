@@ -1,7 +1,7 @@
 //! A summary of the nodes, services and tasks in one store view.
 //!
 //! To keep the scan cheap, a service's tasks are decoded only if it has an unfinished update or
-//! tasks that are starting or have exited. All ages are in seconds.
+//! tasks that are starting or have exited. Each `now` is in Unix seconds.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -30,8 +30,9 @@ const PERIODIC_DELAY_SECS: i64 = 60;
 /// The maximum length of names and errors that nodes report, in characters.
 const TEXT_CHARS_MAX: usize = 300;
 
-/// Pending reasons, each with the text that identifies it in a task's error. The first match wins.
-/// Later scheduler filters come first, since the nodes they reject came closest to fitting.
+/// The reasons why a task can be pending, each with the text that identifies it in the task's
+/// error. An error can name several, and the first match here wins. The scheduler's later filters
+/// are listed first, because a node that only they reject came closest to fitting the task.
 pub(super) const PENDING_REASONS: [(&str, &str); 9] = [
     ("max_replicas", "max replicas"),
     ("host_port", "host-mode port"),
@@ -76,13 +77,13 @@ pub(super) struct NodeFacts {
 #[derive(Default)]
 pub(super) struct ServiceFacts {
     pub name: String,
+    /// The replica count or, for other modes, the number of tasks that should run.
     pub desired: u64,
     pub running: u64,
-    /// Replicas without a task.
-    pub unfilled: u64,
-    /// The time since the service last changed.
-    pub age: i64,
-    /// By reason.
+    /// Desired replicas that have no task, for example because restarts are exhausted.
+    pub missing_replicas: u64,
+    pub secs_since_update: i64,
+    /// By the reason why the tasks wait, such as one of [`PENDING_REASONS`].
     pub pending: BTreeMap<&'static str, Pending>,
     /// The name of the restarting task with the most consecutive failures, and those failures.
     pub restarting: Option<(String, Failures)>,
@@ -95,7 +96,7 @@ pub(super) struct ServiceFacts {
 #[derive(Default)]
 pub(super) struct Pending {
     pub count: u64,
-    pub age: i64,
+    pub age_secs: i64,
     pub error: String,
 }
 
@@ -112,7 +113,7 @@ pub(super) struct Rollout {
 pub(super) struct WaitingTask {
     pub name: String,
     pub state: TaskState,
-    pub age: i64,
+    pub age_secs: i64,
 }
 
 impl Workload {
@@ -129,9 +130,9 @@ impl Workload {
             let facts = service_facts(view, service, now)?;
             workload.services.insert(service.id.clone(), facts);
         }
-        for ((service_id, _), lost) in view.running_on_down_nodes()? {
+        for ((service_id, _), count_on_down_nodes) in view.running_on_down_nodes()? {
             if let Some(service) = workload.services.get_mut(service_id) {
-                service.running = service.running.saturating_sub(*lost);
+                service.running = service.running.saturating_sub(*count_on_down_nodes);
             }
         }
         workload.read_pending(view, now)?;
@@ -145,8 +146,8 @@ impl Workload {
             if let Some(service) = self.services.get_mut(&task.service_id) {
                 let pending = service.pending.entry(pending_reason(task)).or_default();
                 pending.count += 1;
-                if pending.count == 1 || age(task, now) > pending.age {
-                    pending.age = age(task, now);
+                if pending.count == 1 || age_secs(task, now) > pending.age_secs {
+                    pending.age_secs = age_secs(task, now);
                     pending.error = truncate(&task.status().err);
                 }
             }
@@ -201,8 +202,8 @@ fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFa
         name: service.spec().annotations().name.clone(),
         desired,
         running: counts.observed(TaskState::Running),
-        unfilled: desired.saturating_sub(counts.sum(|desired, _| desired <= COMPLETE)),
-        age: service
+        missing_replicas: desired.saturating_sub(counts.sum(|desired, _| desired <= COMPLETE)),
+        secs_since_update: service
             .meta()
             .updated_at
             .map_or(0, |time| now.saturating_sub(time.seconds)),
@@ -243,12 +244,12 @@ fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>
         } else if rollout
             .waiting
             .as_ref()
-            .is_none_or(|oldest| oldest.age < age(task, now))
+            .is_none_or(|oldest| oldest.age_secs < age_secs(task, now))
         {
             rollout.waiting = Some(WaitingTask {
                 name: naming::short_task_name(task),
                 state: task.status().state(),
-                age: age(task, now),
+                age_secs: age_secs(task, now),
             });
         }
     })?;
@@ -261,14 +262,15 @@ fn exited_unexpectedly(service: &Service, state: i32) -> bool {
 }
 
 /// The fields that [`fill_failures`] keeps per task, which take far less memory than the task.
-struct TaskDigest {
+struct TaskSummary {
     slot: SlotKey,
     desired_state: i32,
     state: i32,
     version: u64,
 }
 
-/// Sets `restarting` and `last_error`. Skips running tasks whose slot has no exit in its history.
+/// Sets `restarting` and `last_error`. A running task counts as restarting only if it started less
+/// than [`STABLE_SECS`] ago and an exited task of its slot is still stored.
 fn fill_failures(
     view: &ReadTx,
     service: &Service,
@@ -280,20 +282,20 @@ fn fill_failures(
             .get::<Task>(id)?
             .filter(|task| !is_outdated(service, task, None)))
     };
-    let mut digests = Vec::new();
+    let mut summaries = Vec::new();
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if exited_unexpectedly(service, task.status().state) || Failures::before(task).is_some() {
-            let digest = TaskDigest {
+            let summary = TaskSummary {
                 slot: SlotKey::of(task, service),
                 desired_state: task.desired_state,
                 state: task.status().state,
                 version: task.meta().version().index,
             };
-            digests.push((task.id.clone(), digest));
+            summaries.push((task.id.clone(), summary));
         }
     })?;
     let exited = || {
-        digests
+        summaries
             .iter()
             .filter(|(_, task)| exited_unexpectedly(service, task.state))
     };
@@ -308,12 +310,12 @@ fn fill_failures(
         return Ok(());
     }
     let slots_with_exit: HashSet<_> = exited().map(|(_, task)| &task.slot).collect();
-    for (id, digest) in &digests {
-        let is_live = digest.desired_state <= COMPLETE && digest.state != COMPLETE;
+    for (id, summary) in &summaries {
+        let is_live = summary.desired_state <= COMPLETE && summary.state != COMPLETE;
         if is_live
-            && (digest.state != RUNNING || slots_with_exit.contains(&digest.slot))
+            && (summary.state != RUNNING || slots_with_exit.contains(&summary.slot))
             && let Some(task) = get_if_up_to_date(id)?
-            && (digest.state != RUNNING || state_age(&task, now) < STABLE_SECS)
+            && (summary.state != RUNNING || secs_in_state(&task, now) < STABLE_SECS)
             && let Some(failures) = Failures::before(&task)
             && facts
                 .restarting
@@ -339,12 +341,12 @@ fn pending_reason(task: &Task) -> &'static str {
     }
 }
 
-fn age(task: &Task, now: i64) -> i64 {
+fn age_secs(task: &Task, now: i64) -> i64 {
     let created_at = task.meta().created_at;
     created_at.map_or(0, |time| now.saturating_sub(time.seconds))
 }
 
-fn state_age(task: &Task, now: i64) -> i64 {
+fn secs_in_state(task: &Task, now: i64) -> i64 {
     task::status_time(task).map_or(0, |time| now.saturating_sub(time.seconds))
 }
 

@@ -1,9 +1,9 @@
 //! Online backups, on demand and on a schedule.
 //!
 //! Each manager backs up its own state, one backup at a time, on a low-priority thread while writes
-//! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) while holding the key
-//! file's mutex, copies it to the destination, verifies the copy, and only then gives it its final
-//! name. Scheduled backups then prune this node's oldest ones.
+//! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) together with the
+//! keys that decrypt it, copies both to the destination, verifies the copy, and only then gives it
+//! its final name. Scheduled backups then prune this node's oldest ones.
 //!
 //! A failure does not affect the manager. It is logged, shown in the status and retried.
 
@@ -102,8 +102,9 @@ pub struct BackupParts {
     pub node_id: String,
     /// This manager's advertised address.
     pub address: String,
-    pub keys: Arc<KeyFile>,
+    pub key_file: Arc<KeyFile>,
     pub store: Store,
+    /// This manager's raft member.
     pub member: Handle,
     /// The ID of the recovery epoch, which changes with each forced recovery.
     pub epoch: u64,
@@ -124,7 +125,7 @@ struct Shared {
 }
 
 impl Backups {
-    /// Starts the schedule, if there is one.
+    /// Creates the service and starts the scheduled backups, if they are configured.
     pub fn start(parts: BackupParts) -> Backups {
         let backups = Backups {
             shared: Arc::new(Shared {
@@ -159,8 +160,8 @@ impl Backups {
         }
     }
 
-    /// Writes and verifies a backup, reporting progress to `observe`. Dropping the future cancels
-    /// it.
+    /// Writes and verifies a backup, reporting progress to `observe`. `requested` overrides the
+    /// configured directory. Dropping the future cancels the backup.
     pub async fn create(
         &self,
         requested: Option<PathBuf>,
@@ -215,8 +216,8 @@ impl Backups {
         let shared = &self.shared;
         let parts = &shared.parts;
         // An interrupted backup may have left its checkpoint behind.
-        let (guard, cleaner) = (shared.backup_lock.lock().await, shared.clone());
-        blocking(move || cleaner.remove_staging()).await;
+        let (guard, task_shared) = (shared.backup_lock.lock().await, shared.clone());
+        blocking(move || task_shared.remove_staging()).await;
         drop(guard);
         let Some(directory) = parts.options.directory.clone() else {
             return;
@@ -229,11 +230,11 @@ impl Backups {
         loop {
             let newest = shared.state.lock().newest_unix_s;
             let now = unix_now();
-            let due = match parts.store.len(Table::Cluster) {
+            let delay = match parts.store.len(Table::Cluster) {
                 0 => STATE_POLL_INTERVAL,
                 _ => schedule::due_in(newest, now, interval, failures),
             };
-            let next = now.saturating_add(due.as_secs().try_into().unwrap_or(i64::MAX));
+            let next = now.saturating_add(delay.as_secs().try_into().unwrap_or(i64::MAX));
             shared.state.lock().next_unix_s = Some(next);
             if shared.sleep_until(next).await.is_break() {
                 return;
@@ -288,7 +289,8 @@ impl Shared {
         }
     }
 
-    /// Sleeps until `unix_s`, ignoring backward clock jumps. Returns `Break` on shutdown.
+    /// Sleeps until the wall clock reaches `unix_s`. A backward clock jump does not extend the
+    /// sleep. Returns `Break` on shutdown.
     async fn sleep_until(&self, unix_s: i64) -> ControlFlow<()> {
         let (start_unix_s, start) = (unix_now(), Instant::now());
         loop {
@@ -357,7 +359,8 @@ impl Shared {
         let checkpoint = staging.join("tables");
         // Capture the database, keys and certificates under the key file lock. A concurrent key
         // rotation could otherwise leave data that the saved keys cannot decrypt.
-        let (ring, locked, small_files) = parts.keys.with_lock(|deks, locked| {
+        // `locked` is whether the key file is encrypted with an unlock key.
+        let (ring, locked, small_files) = parts.key_file.with_lock(|deks, locked| {
             let ring = deks
                 .ring()
                 .map_err(|error| BackupError::Keys(error.to_string()))?;
@@ -366,7 +369,7 @@ impl Shared {
             let small_files = backup::read_small_files(parts.state_dir.path())?;
             Ok::<_, BackupError>((ring, locked, small_files))
         })?;
-        let unlock_key = parts.keys.kek().key().and_then(UnlockKey::from_bytes);
+        let unlock_key = parts.key_file.kek().key().and_then(UnlockKey::from_bytes);
         let source = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),
@@ -432,7 +435,7 @@ pub fn read_passphrase(path: &Path) -> Result<Passphrase, BackupFailure> {
     Passphrase::new(&bytes).map_err(|error| invalid(error.to_string()))
 }
 
-/// Rejects a destination inside the state directory, which the backup must outlive.
+/// Rejects a destination inside the state directory, because the backup would be lost with it.
 fn require_outside(state_dir: &StateDir, directory: &Path) -> Result<(), BackupFailure> {
     let absolute = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
     if resolve_symlinks(&absolute).starts_with(state_dir.path()) {

@@ -29,8 +29,9 @@ pub fn due_in(
     }
 }
 
-/// Returns the remainder of a wait after `waited` of monotonic time. A forward clock jump shortens
-/// it, but a backward jump does not extend it.
+/// Returns the time left until `due_unix_s`, in a wait that began at `wait_start_unix_s` and has
+/// lasted `waited` by the monotonic clock. A forward jump of the wall clock shortens the wait, but
+/// a backward jump does not extend it.
 pub fn remaining(
     due_unix_s: i64,
     wait_start_unix_s: i64,
@@ -65,14 +66,17 @@ mod tests {
     #[test]
     fn backward_clock_jump_does_not_extend_wait() {
         let started = 1_900_000_000;
-        let due = started + 3600;
+        let due_at = started + 3600;
         let half = HOUR / 2;
-        assert_eq!(remaining(due, started, started, Duration::ZERO), HOUR);
-        assert_eq!(remaining(due, started, started + 1800, half), half);
+        assert_eq!(remaining(due_at, started, started, Duration::ZERO), HOUR);
+        assert_eq!(remaining(due_at, started, started + 1800, half), half);
         // The clock jumps forward, and then back by years.
-        assert_eq!(remaining(due, started, due + 5, half), Duration::ZERO);
-        assert_eq!(remaining(due, started, 1_700_000_000, half), half);
-        assert_eq!(remaining(due, started, 1_700_000_000, HOUR), Duration::ZERO);
+        assert_eq!(remaining(due_at, started, due_at + 5, half), Duration::ZERO);
+        assert_eq!(remaining(due_at, started, 1_700_000_000, half), half);
+        assert_eq!(
+            remaining(due_at, started, 1_700_000_000, HOUR),
+            Duration::ZERO
+        );
     }
 
     #[test]

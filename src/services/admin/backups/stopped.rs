@@ -28,7 +28,7 @@ pub struct OfflineBackupOptions<'a> {
     /// Directory in which to create the backup.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
-    /// Whether the node key is encrypted.
+    /// Whether the node's key file is encrypted with an unlock key (autolock).
     pub locked: bool,
     /// Proceeds if the raft log is unreadable, omitting the writes that are only in the log.
     pub without_log: bool,
@@ -37,6 +37,7 @@ pub struct OfflineBackupOptions<'a> {
 /// The result of an offline backup.
 pub struct OfflineBackup {
     pub written: CompletedBackup,
+    /// Raft log entries that were not in the database yet and were applied to the copy.
     pub replayed_entries: u64,
     /// Replayed entries that are not known to be committed.
     pub uncertain_entries: u64,
@@ -58,8 +59,8 @@ pub fn back_up_stopped(
     let info = source_info(dir, &stores, options)?;
     backup::prepare_directory(options.directory)?;
     backup::remove_partials(options.directory, &info.node_id)?;
-    // Stage under a partial backup name, so that the next backup cleans up after a crash. The name
-    // is backdated so that it differs from that of the real backup.
+    // The staging directory is named like a partial backup, so that the next backup removes it if
+    // this one crashes. The time in its name is backdated so that it differs from the real one's.
     let backdated = OffsetDateTime::now_utc() - Duration::SECOND;
     let name = BackupName::new(&info.node_id, backdated)?.partial();
     let staging = options.directory.join(name.to_string());
@@ -111,6 +112,7 @@ fn unusable(error: impl ToString) -> BackupFailure {
     BackupFailure::Unusable(error.to_string())
 }
 
+/// Describes the node and cluster that are backed up.
 fn source_info(
     dir: &StateDir,
     stores: &ReadOnlyStores,
@@ -148,8 +150,8 @@ fn source_info(
         cluster_id: subject.organization,
         node_id: subject.node_id,
         raft_id: 0,
-        // The recovery epoch is unknown. A random one matches no running manager, whereas 0 would
-        // match clusters created by swarmd 0.1.
+        // The recovery epoch, which identifies the cluster's raft history, is unknown. A random one
+        // matches no running manager, whereas 0 would match clusters created by swarmd 0.1.
         epoch: raft::membership::epoch::new_epoch_id(),
         address: String::new(),
         term: 0,

@@ -30,8 +30,8 @@ pub(super) const ASSETS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// Maximum task groups sent per node; the page draws no more cells than this. A group is the tasks
-/// of one service in one phase.
+/// Maximum task groups sent per node. A group is the tasks of one service in one [`Phase`]. The
+/// page draws one cell per task and no more cells than this, so further groups would not show.
 const GROUPS_PER_NODE_MAX: usize = 36;
 /// Maximum task groups sent in all. Nodes of a large cluster get fewer each.
 const GROUPS_MAX: usize = 50_000;
@@ -41,6 +41,7 @@ pub(super) type TasksByNode = HashMap<String, NodeTasks>;
 
 #[derive(Default)]
 pub(super) struct NodeTasks {
+    /// The number of tasks, including those of the groups that were truncated.
     total: u64,
     /// Task counts, sorted by phase and service ID and truncated to the limit per node.
     groups: BTreeMap<(Phase, String), u64>,
@@ -71,24 +72,24 @@ impl Phase {
 }
 
 /// Counts the tasks of every node in one scan, without evicting objects from the store's cache.
-pub(super) fn read_grid(view: &ReadTx) -> Result<TasksByNode, StoreError> {
-    let mut grid = TasksByNode::new();
+pub(super) fn count_tasks_by_node(view: &ReadTx) -> Result<TasksByNode, StoreError> {
+    let mut tasks_by_node = TasksByNode::new();
     let nodes = view.count::<Node>(By::All)?;
     let groups_max = (GROUPS_MAX / nodes.max(1)).clamp(1, GROUPS_PER_NODE_MAX);
     view.each::<Task>(By::All, |task| {
         let Some(phase) = Phase::of(task) else { return };
-        let NodeTasks { total, groups } = grid.entry(task.node_id.clone()).or_default();
+        let NodeTasks { total, groups } = tasks_by_node.entry(task.node_id.clone()).or_default();
         *total += 1;
         *groups.entry((phase, task.service_id.clone())).or_default() += 1;
         if groups.len() > groups_max {
             groups.pop_last();
         }
     })?;
-    Ok(grid)
+    Ok(tasks_by_node)
 }
 
 /// Returns the content of `/status.json`.
-pub(super) fn status(facts: &Facts, grid: &TasksByNode) -> Value {
+pub(super) fn status(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
     let (local, raft) = (&facts.local.status, facts.raft_status());
     let findings = checks::evaluate(facts).into_iter().map(|finding| {
         json!({
@@ -111,7 +112,7 @@ pub(super) fn status(facts: &Facts, grid: &TasksByNode) -> Value {
         "findings": Value::from_iter(findings),
         "managers": Value::from_iter(managers),
         "services": Value::from_iter(facts.workload.services.values().map(service_json)),
-        "nodes": nodes_json(facts, grid),
+        "nodes": nodes_json(facts, tasks_by_node),
     })
 }
 
@@ -161,14 +162,17 @@ fn service_json(service: &ServiceFacts) -> Value {
     })
 }
 
-fn nodes_json(facts: &Facts, grid: &TasksByNode) -> Value {
+fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
     let workload = &facts.workload;
     let nodes = workload
         .nodes
         .iter()
         .filter(|(_, node)| !node.has_paired_engine);
     Value::from_iter(nodes.map(|(id, node)| {
-        let groups = grid.get(id).into_iter().flat_map(|tasks| &tasks.groups);
+        let groups = tasks_by_node
+            .get(id)
+            .into_iter()
+            .flat_map(|tasks| &tasks.groups);
         let tasks = groups.map(|((phase, service), count)| {
             let name = workload
                 .services
@@ -181,7 +185,7 @@ fn nodes_json(facts: &Facts, grid: &TasksByNode) -> Value {
             "name": node.name,
             "state": node.state.as_str_name().to_lowercase(),
             "availability": node.availability.as_str_name().to_lowercase(),
-            "total": grid.get(id).map_or(0, |tasks| tasks.total),
+            "total": tasks_by_node.get(id).map_or(0, |tasks| tasks.total),
             "tasks": Value::from_iter(tasks),
         })
     }))
