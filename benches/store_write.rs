@@ -78,8 +78,8 @@ impl WritePath {
         match self {
             WritePath::InProcess => "in-process",
             WritePath::Bulk => "bulk",
-            WritePath::Grpc => "grpc",
-            WritePath::ThreeManagers => "three",
+            WritePath::Grpc => "grpc-unix",
+            WritePath::ThreeManagers => "three-members",
         }
     }
 
@@ -216,12 +216,11 @@ async fn run_writes(
 fn bench(
     criterion: &mut Criterion,
     runtime: &tokio::runtime::Runtime,
-    name: &str,
     path: WritePath,
     writer: &Writer,
     summary: &Summary,
 ) {
-    let mut group = criterion.benchmark_group(name);
+    let mut group = criterion.benchmark_group(format!("store_write/{}", path.name()));
     group
         .sample_size(10)
         .measurement_time(Duration::from_secs(6))
@@ -357,40 +356,13 @@ fn main() {
 
     let summary = Summary::default();
     let mut criterion = Criterion::default().configure_from_args();
-    bench(
-        &mut criterion,
-        &runtime,
-        "store_write/in-process",
-        WritePath::InProcess,
-        &Writer::Store(store.clone()),
-        &summary,
-    );
-    bench(
-        &mut criterion,
-        &runtime,
-        "store_write/bulk",
-        WritePath::Bulk,
-        &Writer::Bulk(store),
-        &summary,
-    );
-    bench(
-        &mut criterion,
-        &runtime,
-        "store_write/grpc-unix",
-        WritePath::Grpc,
-        &Writer::Grpc(client),
-        &summary,
-    );
+    let mut run = |path, writer| bench(&mut criterion, &runtime, path, &writer, &summary);
+    run(WritePath::InProcess, Writer::Store(store.clone()));
+    run(WritePath::Bulk, Writer::Bulk(store));
+    run(WritePath::Grpc, Writer::Grpc(client));
     let others = add_two_managers(&runtime, dir.path(), &node);
     let store = leader_store(&runtime, [&node, &others[0], &others[1]]);
-    bench(
-        &mut criterion,
-        &runtime,
-        "store_write/three-members",
-        WritePath::ThreeManagers,
-        &Writer::Store(store),
-        &summary,
-    );
+    run(WritePath::ThreeManagers, Writer::Store(store));
     criterion.final_summary();
     let after = sync_rate(dir.path(), CALIBRATION_TIME).expect("measure sync rate");
     let mean_sync_rate = (disk.syncs_per_second + after.syncs_per_second) / 2.0;
@@ -398,7 +370,7 @@ fn main() {
         "\nF = {:.0} before, {:.0} after: ratios to {mean_sync_rate:.0}",
         disk.syncs_per_second, after.syncs_per_second
     );
-    println!("path        callers   writes/s       F    p50 ms    p99 ms    cpu us  goal");
+    println!("path          callers   writes/s       F    p50 ms    p99 ms    cpu us  goal");
     for ((path, callers), stats) in summary.lock().iter() {
         let rate = stats.objects as f64 / stats.elapsed.as_secs_f64();
         let goal = path.goal(*callers).map(|goal| match goal {
@@ -407,7 +379,7 @@ fn main() {
         });
         let goal = goal.map(|(text, met)| format!("{text} {}", if met { "met" } else { "missed" }));
         println!(
-            "{:<12}{callers:>6}{rate:>11.0}{:>8.2}{:>10.2}{:>10.2}{:>10.1}  {}",
+            "{:<14}{callers:>6}{rate:>11.0}{:>8.2}{:>10.2}{:>10.2}{:>10.1}  {}",
             path.name(),
             rate / mean_sync_rate,
             stats.latencies_us.value_at_quantile(0.5) as f64 / 1e3,

@@ -6,8 +6,9 @@ use clap_complete::Shell;
 use comfy_table::{ContentArrangement, Table, presets};
 use prost::Message;
 use prost_reflect::{DescriptorError, DescriptorPool, DynamicMessage, SerializeOptions};
+use std::fmt::Display;
 use std::io::{self, Write};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -27,8 +28,16 @@ pub trait Row: serde::Serialize {
     fn cells(&self) -> Vec<String>;
 }
 
+/// Builds the cells of a table row from values that implement `Display`.
+#[macro_export]
+macro_rules! cells {
+    ($($value:expr),+ $(,)?) => {
+        vec![$(ToString::to_string(&$value)),+]
+    };
+}
+
 /// Prints rows in the given format. Ignores a broken pipe.
-pub fn print_rows<R: Row>(format: Format, rows: &[R]) -> io::Result<()> {
+pub fn print_rows<R: Row>(format: Format, rows: &[R]) -> anyhow::Result<()> {
     match format {
         Format::Table => print_text(&table(R::COLUMNS, rows.iter().map(Row::cells))),
         Format::Json => print_json(&rows),
@@ -48,12 +57,10 @@ pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Strin
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    let mut text = String::new();
-    for line in table.lines() {
-        text.push_str(line.trim_end());
-        text.push('\n');
-    }
-    text
+    table
+        .lines()
+        .map(|line| format!("{}\n", line.trim_end()))
+        .collect()
 }
 
 /// Replaces control characters, which could inject terminal escapes or break a table row.
@@ -80,28 +87,44 @@ pub fn error_chain(error: &anyhow::Error) -> String {
 }
 
 /// Prints a serialisable value as indented JSON.
-pub fn print_json<T: serde::Serialize>(value: &T) -> io::Result<()> {
-    let mut text = serde_json::to_string_pretty(value).map_err(io::Error::other)?;
-    text.push('\n');
-    print_text(&text)
+pub fn print_json<T: serde::Serialize>(value: &T) -> anyhow::Result<()> {
+    print_line(serde_json::to_string_pretty(value)?)
 }
 
 /// Prints a protobuf message as indented JSON; see [`message_json`].
 pub fn print_message(full_name: &str, message: &impl Message) -> anyhow::Result<()> {
-    Ok(print_json(&message_json(full_name, message)?)?)
+    print_json(&message_json(full_name, message)?)
+}
+
+/// Prints `text` for [`Format::Table`], or else `message` as [`print_message`] does.
+pub fn print_text_or_message(
+    format: Format,
+    text: &str,
+    full_name: &str,
+    message: &impl Message,
+) -> anyhow::Result<()> {
+    match format {
+        Format::Table => print_text(text),
+        Format::Json => print_message(full_name, message),
+    }
+}
+
+/// Like [`print_text`], with a trailing newline.
+pub fn print_line(line: impl Display) -> anyhow::Result<()> {
+    print_text(&format!("{line}\n"))
 }
 
 /// Writes to standard output. Ignores a broken pipe.
-pub fn print_text(text: &str) -> io::Result<()> {
+pub fn print_text(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        other => other,
+        result => Ok(result?),
     }
 }
 
 /// Prints the shell completion script for `program`.
-pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> io::Result<()> {
+pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut C::command(), program, &mut script);
     print_text(&String::from_utf8_lossy(&script))
@@ -112,9 +135,9 @@ pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> io::R
 /// numbers rather than strings.
 pub fn message_json<M: Message>(full_name: &str, message: &M) -> anyhow::Result<serde_json::Value> {
     // Cached because listings convert many messages.
-    static POOL: OnceLock<Result<DescriptorPool, DescriptorError>> = OnceLock::new();
-    let pool = POOL.get_or_init(|| DescriptorPool::decode(api::FILE_DESCRIPTOR_SET));
-    let descriptor = pool
+    static POOL: LazyLock<Result<DescriptorPool, DescriptorError>> =
+        LazyLock::new(|| DescriptorPool::decode(api::FILE_DESCRIPTOR_SET));
+    let descriptor = POOL
         .as_ref()
         .map_err(|error| anyhow::anyhow!("cannot decode protobuf descriptors: {error}"))?
         .get_message_by_name(full_name)

@@ -3,8 +3,7 @@
 
 use crate::identity::CaPassphrases;
 use crate::services::admin::backups::read_passphrase;
-use crate::storage::backup::Manifest;
-use crate::storage::backup::Passphrase;
+use crate::storage::backup::{Manifest, Passphrase};
 use anyhow::Context as _;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;

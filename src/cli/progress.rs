@@ -1,9 +1,12 @@
 //! Progress reporting for long operations, measured in bytes.
 
 use std::cell::Cell;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+
+use crate::storage::backup::Observer;
 
 /// The interval between progress lines when standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,6 +28,17 @@ impl ByteProgress {
             bar,
             next_line_at: Cell::new(LINE_INTERVAL),
         }
+    }
+
+    /// Runs a backup, restore or verification, and shows the progress that it reports.
+    pub fn track<T>(operation: impl FnOnce(Observer) -> T) -> T {
+        let progress = ByteProgress::start();
+        let result = operation(&mut |update| {
+            progress.show(update.step.name(), update.bytes_done, update.bytes_total);
+            ControlFlow::Continue(())
+        });
+        progress.finish();
+        result
     }
 
     /// Reports the progress of the current step, whose name is `step`.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub(crate) const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
+use crate::api::time;
 
 /// Parses a size such as `64m`, `1.5GiB` or `1048576`. The suffixes k, m, g and t are powers of
 /// 1024, with or without a trailing `b` or `ib`.
@@ -40,24 +40,13 @@ pub fn parse_cpus(text: &str) -> Result<i64, String> {
         || format!("invalid CPU count {text:?}: expected a number with up to nine decimals");
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_digits = |part: &str| part.chars().all(|c| c.is_ascii_digit());
-    if fraction.len() > 9
-        || !is_digits(whole)
-        || !is_digits(fraction)
-        || text.is_empty()
-        || text == "."
-    {
+    if fraction.len() > 9 || !is_digits(whole) || !is_digits(fraction) || matches!(text, "" | ".") {
         return Err(invalid());
     }
-    let whole: i64 = if whole.is_empty() {
-        0
-    } else {
-        whole.parse().map_err(|_| invalid())?
-    };
-    let fraction: i64 = format!("{fraction:0<9}").parse().map_err(|_| invalid())?;
-    whole
-        .checked_mul(NANO_CPUS_PER_CPU)
-        .and_then(|nanos| nanos.checked_add(fraction))
-        .ok_or_else(invalid)
+    // The digits of the whole part, followed by exactly nine decimals, are the number of nano-CPUs.
+    format!("{whole}{fraction:0<9}")
+        .parse()
+        .map_err(|_| invalid())
 }
 
 /// Parses a duration such as `500ms`, `1m30s` or `2160h`.
@@ -69,7 +58,7 @@ pub fn parse_duration(text: &str) -> Result<prost_types::Duration, String> {
             format!("invalid duration {text:?} ({error}): expected e.g. 10s or 1m30s")
         })?
     };
-    Ok(crate::api::time::from_std(duration))
+    Ok(time::from_std(duration))
 }
 
 /// Formats the approximate age of a timestamp, such as `2 hours ago`.
@@ -90,12 +79,8 @@ pub fn age(timestamp: Option<&prost_types::Timestamp>, now: &prost_types::Timest
 
 /// Formats a duration such as `1m 30s`. Returns an empty string for `None`.
 pub fn format_duration(duration: Option<&prost_types::Duration>) -> String {
-    match duration {
-        None => String::new(),
-        Some(duration) => {
-            humantime::format_duration(crate::api::time::to_std_or_zero(Some(duration))).to_string()
-        }
-    }
+    let format = |duration| humantime::format_duration(time::to_std_or_zero(Some(duration)));
+    duration.map_or_else(String::new, |duration| format(duration).to_string())
 }
 
 #[cfg(test)]

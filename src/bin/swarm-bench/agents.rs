@@ -11,7 +11,7 @@ use crate::timing::retry;
 use swarm_manager::agent::exec::sim::{Capacity, Plan};
 use swarm_manager::api::types::RemoveNodeRequest;
 use swarm_manager::cli::connect::{DEFAULT_SOCKET, control_socket};
-use swarm_manager::cli::output::{Format, print_text};
+use swarm_manager::cli::output::{Format, print_line};
 use swarm_manager::node::simulated::{Fleet, FleetConfig};
 
 /// File descriptors needed besides one connection per node.
@@ -126,13 +126,12 @@ pub async fn run(
 /// Reports readiness on a single line that a parent process can wait for.
 fn report_ready(format: Format, count: u64, elapsed: Duration) -> anyhow::Result<()> {
     let seconds = elapsed.as_secs_f64();
-    let text = match format {
+    print_line(match format {
         Format::Json => serde_json::json!({ "ready": count, "seconds": seconds }).to_string(),
         Format::Table => {
             format!("{count} nodes are ready after {seconds:.1}s; press Ctrl-C to stop")
         }
-    };
-    Ok(print_text(&format!("{text}\n"))?)
+    })
 }
 
 async fn reconnect_every(fleet: &Fleet, period: Duration) {

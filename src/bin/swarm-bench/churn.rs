@@ -1,7 +1,7 @@
 //! `swarm-bench churn`: checks that a manager's resource use levels off under constant change.
 //!
-//! The number of live objects stays constant, so any lasting growth is a leak. The run starts with a
-//! fixed set of [`Stack`]s. Each cycle deploys one more stack, updates some of the fixed services
+//! The number of live objects stays constant, so any lasting growth is a leak. The run starts with
+//! a fixed set of [`Stack`]s. Each cycle deploys one more stack, updates some of the fixed services
 //! and removes the new stack again. Meanwhile one service crashes in a loop and one watch client
 //! never reads.
 
@@ -20,6 +20,7 @@ use swarm_manager::api::types::{
     RestartPolicy, ServiceSpec, WatchActionKind, WatchMessage, WatchRequest,
 };
 use swarm_manager::api::{defaults, time};
+use swarm_manager::cells;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::output::{Format, Row, print_rows};
 
@@ -115,13 +116,7 @@ impl Row for Trend {
     fn cells(&self) -> Vec<String> {
         let [first, middle, last] = self.peaks.map(|peak| peak.to_string());
         let trend = if self.levels_off { "level" } else { "growing" };
-        vec![
-            self.resource.to_owned(),
-            first,
-            middle,
-            last,
-            trend.to_owned(),
-        ]
+        cells![self.resource, first, middle, last, trend]
     }
 }
 
@@ -215,12 +210,8 @@ async fn run_cycle(testbed: &Testbed, fixed_services: &[String], cycle: usize) -
     // warm-up and does not look like a leak.
     let replace_tasks =
         |spec: &mut ServiceSpec| spec.task.get_or_insert_default().force_update += 1;
-    services::update_service(
-        control,
-        &fixed_services[cycle % STACK_REPLICAS.len()],
-        replace_tasks,
-    )
-    .await?;
+    let service_id = &fixed_services[cycle % STACK_REPLICAS.len()];
+    services::update_service(control, service_id, replace_tasks).await?;
 
     testbed
         .wait_running(&stack.service_ids, STACK_REPLICAS.iter().sum())

@@ -44,10 +44,9 @@ impl DiskSpeed {
     ) -> anyhow::Result<()> {
         json["disk"] = serde_json::to_value(self)?;
         match format {
-            Format::Json => print_json(&json)?,
-            Format::Table => print_text(&format!("{self}\n{}\n", text.trim_end()))?,
+            Format::Json => print_json(&json),
+            Format::Table => print_text(&format!("{self}\n{}\n", text.trim_end())),
         }
-        Ok(())
     }
 }
 

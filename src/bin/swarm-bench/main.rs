@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use disk::DiskSpeed;
 use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
-use swarm_manager::cli::output::{Format, print_completion, print_json, print_text};
+use swarm_manager::cli::output::{Format, print_completion, print_json, print_line};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -132,8 +132,8 @@ async fn run(Cli { format, command }: Cli, stop: &CancellationToken) -> anyhow::
         Command::Disk { dir, duration } => {
             let speed = DiskSpeed::measure(&dir, duration)?;
             match format {
-                Format::Json => Ok(print_json(&speed)?),
-                Format::Table => Ok(print_text(&format!("{speed}\n"))?),
+                Format::Json => print_json(&speed),
+                Format::Table => print_line(speed),
             }
         }
         Command::Writes(args) => writes::run(format, args, stop).await,
@@ -144,6 +144,6 @@ async fn run(Cli { format, command }: Cli, stop: &CancellationToken) -> anyhow::
         Command::Agents(args) => agents::run(format, args, shutdown_signal()).await,
         Command::Orchestrate(args) => orchestrate::run(format, args).await,
         Command::Churn(args) => churn::run(format, args).await,
-        Command::Completion { shell } => Ok(print_completion::<Cli>(shell, "swarm-bench")?),
+        Command::Completion { shell } => print_completion::<Cli>(shell, "swarm-bench"),
     }
 }

@@ -50,9 +50,8 @@ pub async fn run(format: Format, args: RecoveryArgs) -> anyhow::Result<()> {
 /// Returns the time from starting the survivor to the first acknowledged write.
 async fn measure(args: &RecoveryArgs) -> anyhow::Result<Duration> {
     let mut cluster = Cluster::start(&args.cluster, args.managers).await?;
-    let control = cluster.managers[cluster.wait_healthy().await?]
-        .control()
-        .await?;
+    let leader = cluster.wait_healthy().await?;
+    let control = cluster.managers[leader].control().await?;
     create_configs(
         &control,
         args.objects,
@@ -77,12 +76,7 @@ async fn measure(args: &RecoveryArgs) -> anyhow::Result<Duration> {
     let elapsed = start.elapsed();
 
     // The count includes the config that `probe_write` created.
-    let configs = survivor
-        .status()
-        .await?
-        .object_counts
-        .remove("config")
-        .unwrap_or(0);
+    let configs = survivor.object_count("config").await?;
     anyhow::ensure!(
         configs > args.objects as u64,
         "only {configs} objects survived"

@@ -48,15 +48,9 @@ pub async fn manager_statuses(mut control: Control) -> anyhow::Result<Vec<Manage
         roles: vec![NodeRole::Manager as i32],
         ..Default::default()
     });
-    let nodes = control
-        .list_nodes(ListNodesRequest { filters })
-        .await?
-        .into_inner()
-        .nodes;
-    Ok(nodes
-        .into_iter()
-        .filter_map(|node| node.manager_status)
-        .collect())
+    let response = control.list_nodes(ListNodesRequest { filters }).await?;
+    let nodes = response.into_inner().nodes.into_iter();
+    Ok(nodes.filter_map(|node| node.manager_status).collect())
 }
 
 /// Creates a uniquely named config and returns its ID.
@@ -108,10 +102,7 @@ pub async fn fill_with_configs(control: &mut Control, total_bytes: u64) -> tonic
 /// Attempts one small write. Gives up quickly, since the write may have been forwarded to a dead
 /// leader.
 pub async fn probe_write(control: &mut Control) -> anyhow::Result<()> {
-    tokio::time::timeout(
-        Duration::from_millis(500),
-        create_config(control, vec![b'x']),
-    )
-    .await??;
+    let write = create_config(control, vec![b'x']);
+    tokio::time::timeout(Duration::from_millis(500), write).await??;
     Ok(())
 }

@@ -55,11 +55,8 @@ pub fn bare_container() -> ContainerSpec {
 /// Creates a service and returns its ID.
 pub async fn create_service(control: &Control, spec: ServiceSpec) -> anyhow::Result<String> {
     let request = CreateServiceRequest { spec: Some(spec) };
-    let response = control
-        .clone()
-        .create_service(request)
-        .await
-        .context("cannot create a service")?;
+    let response = control.clone().create_service(request).await;
+    let response = response.context("cannot create a service")?;
     Ok(response.into_inner().service.unwrap_or_default().id)
 }
 
@@ -94,10 +91,8 @@ pub async fn update_service(
 }
 
 pub async fn remove_service(control: &Control, service_id: String) -> anyhow::Result<()> {
-    control
-        .clone()
-        .remove_service(RemoveServiceRequest { service_id })
-        .await?;
+    let request = RemoveServiceRequest { service_id };
+    control.clone().remove_service(request).await?;
     Ok(())
 }
 
@@ -119,11 +114,8 @@ pub fn overlay_spec(subnet: Option<&str>) -> NetworkSpec {
 /// Creates a network and returns its ID.
 pub async fn create_network(control: &Control, spec: NetworkSpec) -> anyhow::Result<String> {
     let request = CreateNetworkRequest { spec: Some(spec) };
-    let response = control
-        .clone()
-        .create_network(request)
-        .await
-        .context("cannot create a network")?;
+    let response = control.clone().create_network(request).await;
+    let response = response.context("cannot create a network")?;
     Ok(response.into_inner().network.unwrap_or_default().id)
 }
 
@@ -143,10 +135,8 @@ async fn remove_network(control: &Control, network_id: String) -> anyhow::Result
 /// Replaces the ingress network with a /16. The default /24 is too small, because every node and
 /// every task with a published port takes an address.
 pub async fn enlarge_ingress(control: &Control) -> anyhow::Result<()> {
-    let response = control
-        .clone()
-        .list_networks(ListNetworksRequest::default())
-        .await?;
+    let request = ListNetworksRequest::default();
+    let response = control.clone().list_networks(request).await?;
     let mut networks = response.into_inner().networks.into_iter();
     if let Some(ingress) = networks.find(|network| network.spec().ingress) {
         remove_network(control, ingress.id).await?;
@@ -209,10 +199,8 @@ impl Stack {
             remove_service(control, service_id).await?;
         }
         for SecretReference { secret_id, .. } in self.secrets {
-            control
-                .clone()
-                .remove_secret(RemoveSecretRequest { secret_id })
-                .await?;
+            let request = RemoveSecretRequest { secret_id };
+            control.clone().remove_secret(request).await?;
         }
         remove_network(control, self.network_id).await
     }
@@ -226,10 +214,8 @@ async fn create_secret(control: &Control) -> anyhow::Result<SecretReference> {
         data: rand::random_iter().take(1024).collect(),
         ..Default::default()
     });
-    let response = control
-        .clone()
-        .create_secret(CreateSecretRequest { spec })
-        .await?;
+    let request = CreateSecretRequest { spec };
+    let response = control.clone().create_secret(request).await?;
     Ok(SecretReference {
         secret_id: response.into_inner().secret.unwrap_or_default().id,
         secret_name: name.clone(),

@@ -141,13 +141,7 @@ impl Testbed {
         if self.leader().is_engine() {
             return self.engine_gauge("swarm_manager_tasks_total").await;
         }
-        Ok(self
-            .leader()
-            .status()
-            .await?
-            .object_counts
-            .remove("task")
-            .unwrap_or(0))
+        self.leader().object_count("task").await
     }
 
     /// Waits until the services, which have `replicas` in total, run all their tasks. On an Engine
@@ -190,10 +184,8 @@ impl Testbed {
         service_ids: &[String],
         replicas: u64,
     ) -> anyhow::Result<()> {
-        let (stored, running) = (
-            self.stored_tasks().await?,
-            self.running_tasks(service_ids).await?,
-        );
+        let stored = self.stored_tasks().await?;
+        let running = self.running_tasks(service_ids).await?;
         let usage = self.leader().usage()?;
         eprintln!(
             "after {:.0?}: {running} of {replicas} tasks running, {stored} stored; \
@@ -270,11 +262,8 @@ impl Testbed {
             id_prefixes: vec![id_prefix.to_owned()],
             ..Default::default()
         });
-        let response = self
-            .control
-            .clone()
-            .list_nodes(ListNodesRequest { filters })
-            .await?;
+        let request = ListNodesRequest { filters };
+        let response = self.control.clone().list_nodes(request).await?;
         let mut nodes = response.into_inner().nodes;
         nodes.retain(|node| node.role() == NodeRole::Worker);
         Ok(nodes)

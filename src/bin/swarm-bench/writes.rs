@@ -93,11 +93,8 @@ pub async fn run(format: Format, args: WritesArgs, stop: &CancellationToken) -> 
 
 async fn remove_configs(control: &Control, ids: Vec<String>) -> tonic::Result<()> {
     let removals = futures::stream::iter(ids).map(async |config_id| {
-        control
-            .clone()
-            .remove_config(RemoveConfigRequest { config_id })
-            .await
-            .map(drop)
+        let request = RemoveConfigRequest { config_id };
+        control.clone().remove_config(request).await.map(drop)
     });
     removals
         .buffer_unordered(BULK_CONCURRENCY)

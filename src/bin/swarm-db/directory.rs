@@ -1,19 +1,39 @@
 //! The directory that a read-only command works on.
 
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 
 use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
 use crate::keys::node_keys;
+use crate::print::Format;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::state_dir::StateDir;
 
-/// An open state directory. A Docker Engine's swarm directory is first converted to a temporary one,
-/// so that the commands need to read only one format.
+/// The arguments that the read-only commands share.
+#[derive(clap::Args)]
+pub struct ReadArgs {
+    /// State directory of a stopped node
+    pub dir: PathBuf,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+    #[command(flatten)]
+    pub unlock: UnlockArgs,
+}
+
+impl ReadArgs {
+    pub fn open(&self) -> anyhow::Result<Directory> {
+        Directory::open(&self.dir, &self.unlock.read()?)
+    }
+}
+
+/// An open state directory. A Docker Engine's swarm directory is first converted to a temporary
+/// one, so that the commands need to read only one format.
 pub struct Directory {
     pub inspection: Inspection,
     /// The temporary conversion; `None` for a `swarmd` state directory.

@@ -29,12 +29,8 @@ pub fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys>
     let content = std::fs::read(&path)
         .map(Zeroizing::new)
         .with_context(|| format!("cannot read the node key {}", path.display()))?;
-    parse_node_keys(
-        &content,
-        &path.display().to_string(),
-        "when the node stopped",
-        keys,
-    )
+    let name = path.display().to_string();
+    parse_node_keys(&content, &name, "when the node stopped", keys)
 }
 
 /// Extracts the data keys from a node key file's contents. Errors mention the file's `name`, and

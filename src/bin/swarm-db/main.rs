@@ -69,7 +69,7 @@ enum Command {
     /// Summarize the directory and report whether a manager can start from it
     Inspect(inspect::Args),
     /// Check the indexes against the objects
-    Check(check::Args),
+    Check(directory::ReadArgs),
     /// Verify the checksums and authentication tags of every file
     Verify(verify::Args),
     /// List the objects in a table
@@ -126,9 +126,9 @@ fn main() -> ExitCode {
         Command::ManPages { dir } => clap_mangen::generate_to(Cli::command(), dir)
             .map(|()| Outcome::Success)
             .map_err(anyhow::Error::from),
-        Command::Completion { shell } => print_completion::<Cli>(shell, "swarm-db")
-            .map(|()| Outcome::Success)
-            .map_err(anyhow::Error::from),
+        Command::Completion { shell } => {
+            print_completion::<Cli>(shell, "swarm-db").map(|()| Outcome::Success)
+        }
     };
     let exit_code = outcome.map(|outcome| ExitCode::from(outcome as u8));
     exit_code.unwrap_or_else(|error| {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use swarm_manager::cli::output::table;
 
 /// Rows per table page. Each page has its own header and column widths.
-pub const PAGE_ROWS: usize = 1000;
+const PAGE_ROWS: usize = 1000;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -20,14 +20,6 @@ pub enum Format {
     Json,
     /// One YAML document.
     Yaml,
-}
-
-/// The `--format` option.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub struct FormatArgument {
-    /// Output format
-    #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
 }
 
 /// Buffered standard output.
@@ -58,15 +50,32 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Prints one value as a complete document. Any format but YAML produces JSON.
-pub fn value<T: Serialize>(out: &mut impl Write, format: Format, value: &T) -> io::Result<()> {
+/// Prints a command's result: with `print_text` for [`Format::Table`], and otherwise as `value`.
+pub fn result(
+    format: Format,
+    value: &impl Serialize,
+    print_text: impl FnOnce(&mut BufferedStdout) -> io::Result<()>,
+) -> anyhow::Result<()> {
     match format {
-        Format::Yaml => out.write_all(yaml(value)?.as_bytes()),
-        Format::Json | Format::Table => {
-            serde_json::to_writer_pretty(&mut *out, value)?;
-            writeln!(out)
-        }
+        Format::Table => to_stdout(|out| Ok(print_text(out)?)),
+        _ => document(format, value),
     }
+}
+
+/// Prints one value as a complete document. Any format but YAML produces JSON.
+pub fn document(format: Format, value: &impl Serialize) -> anyhow::Result<()> {
+    let text = match format {
+        Format::Yaml => yaml(value)?,
+        Format::Json | Format::Table => serde_json::to_string_pretty(value)? + "\n",
+    };
+    to_stdout(|out| Ok(out.write_all(text.as_bytes())?))
+}
+
+/// Joins the first `max` items with commas, and says how many more there are.
+pub fn join_first(max: usize, items: impl ExactSizeIterator<Item = String>) -> String {
+    let omitted = items.len().saturating_sub(max);
+    let rest = (omitted > 0).then(|| format!("and {omitted} more"));
+    items.take(max).chain(rest).collect::<Vec<_>>().join(", ")
 }
 
 fn yaml<T: Serialize>(value: &T) -> io::Result<String> {
@@ -80,39 +89,54 @@ pub struct Document<W> {
     open_levels: Vec<Level>,
 }
 
+#[derive(Clone, Copy)]
+enum Collection {
+    List,
+    Map,
+}
+
+impl Collection {
+    fn brackets(self) -> &'static str {
+        match self {
+            Collection::List => "[]",
+            Collection::Map => "{}",
+        }
+    }
+}
+
 /// An open list or map.
 struct Level {
-    is_list: bool,
+    collection: Collection,
     is_empty: bool,
 }
 
 impl<W: Write> Document<W> {
     /// Starts a document whose root is a map. Any format but YAML produces JSON.
     pub fn map(out: W, format: Format) -> io::Result<Document<W>> {
-        Document::new(out, format, false)
+        Document::new(out, format, Collection::Map)
     }
 
-    fn new(out: W, format: Format, is_list: bool) -> io::Result<Document<W>> {
+    fn new(out: W, format: Format, collection: Collection) -> io::Result<Document<W>> {
         let mut document = Document {
             out,
             is_yaml: format == Format::Yaml,
             open_levels: Vec::new(),
         };
-        document.begin(None, is_list)?;
+        document.begin(None, collection)?;
         Ok(document)
     }
 
     /// Opens a list in the current map.
     pub fn begin_list(&mut self, key: &str) -> io::Result<()> {
-        self.begin(Some(key), true)
+        self.begin(Some(key), Collection::List)
     }
 
     /// Opens a map in the current map.
     pub fn begin_map(&mut self, key: &str) -> io::Result<()> {
-        self.begin(Some(key), false)
+        self.begin(Some(key), Collection::Map)
     }
 
-    fn begin(&mut self, key: Option<&str>, is_list: bool) -> io::Result<()> {
+    fn begin(&mut self, key: Option<&str>, collection: Collection) -> io::Result<()> {
         if let Some(key) = key {
             self.write_separator()?;
             let quoted = serde_json::to_string(key)?;
@@ -123,10 +147,10 @@ impl<W: Write> Document<W> {
             }
         }
         if !self.is_yaml {
-            write!(self.out, "{}", if is_list { '[' } else { '{' })?;
+            write!(self.out, "{}", &collection.brackets()[..1])?;
         }
         self.open_levels.push(Level {
-            is_list,
+            collection,
             is_empty: true,
         });
         Ok(())
@@ -162,7 +186,7 @@ impl<W: Write> Document<W> {
             return Ok(());
         };
         let is_root = self.open_levels.is_empty();
-        let brackets = if level.is_list { "[]" } else { "{}" };
+        let brackets = level.collection.brackets();
         match (self.is_yaml, level.is_empty) {
             (true, true) if is_root => writeln!(self.out, "{brackets}"),
             (true, true) => writeln!(self.out, " {brackets}"),
@@ -171,10 +195,9 @@ impl<W: Write> Document<W> {
             (false, false) => write!(self.out, "\n{}", &brackets[1..]),
         }?;
         if is_root && !self.is_yaml {
-            writeln!(self.out)
-        } else {
-            Ok(())
+            writeln!(self.out)?;
         }
+        Ok(())
     }
 
     /// Writes the separator before the next element.
@@ -183,8 +206,8 @@ impl<W: Write> Document<W> {
         let Some(level) = self.open_levels.last_mut() else {
             return Ok(());
         };
-        let first = std::mem::replace(&mut level.is_empty, false);
-        match (self.is_yaml, first) {
+        let is_first = std::mem::replace(&mut level.is_empty, false);
+        match (self.is_yaml, is_first) {
             (false, true) => writeln!(self.out),
             (false, false) => writeln!(self.out, ","),
             // End the line that holds the parent key.
@@ -232,7 +255,7 @@ impl<'a, W: Write> List<'a, W> {
                 page: Vec::new(),
                 is_first_page: true,
             },
-            _ => Target::Document(Document::new(out, format, true)?),
+            _ => Target::Document(Document::new(out, format, Collection::List)?),
         };
         Ok(List { columns, target })
     }
@@ -247,10 +270,9 @@ impl<'a, W: Write> List<'a, W> {
             Target::Table { page, .. } => {
                 page.push(cells(value));
                 if page.len() == PAGE_ROWS {
-                    self.print_page()
-                } else {
-                    Ok(())
+                    self.print_page()?;
                 }
+                Ok(())
             }
             Target::Document(document) => document.item(value),
         }
@@ -290,7 +312,7 @@ mod tests {
 
     fn render(format: Format) -> String {
         let mut out = Vec::new();
-        let mut document = Document::new(&mut out, format, false).unwrap();
+        let mut document = Document::new(&mut out, format, Collection::Map).unwrap();
         document
             .field("summary", &json!({"text": "a\nb", "count": 1}))
             .unwrap();

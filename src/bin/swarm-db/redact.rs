@@ -35,10 +35,8 @@ pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Val
         Node, Service, Task, Network, Cluster, Secret, Config, Resource, Extension, Volume
     )?;
     if !show_secrets {
-        redact(
-            &mut json,
-            matches!(object.table(), Table::Secret | Table::Config),
-        );
+        let has_payload = matches!(object.table(), Table::Secret | Table::Config);
+        redact(&mut json, has_payload);
     }
     Ok(json)
 }

@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use console::style;
 use serde_json::{Value, json};
 
-use crate::Context;
+use crate::context::Context;
 use swarm_manager::api::admin::monitoring_client::MonitoringClient;
 use swarm_manager::api::admin::{DiagnoseRequest, Finding};
 use swarm_manager::cli::output::{Format, print_json, print_text, sanitize};

@@ -14,7 +14,7 @@ use swarm_manager::api::types::{Version, WatchActionKind, WatchRequest, watch_me
 use swarm_manager::cli::output::Format;
 use swarm_manager::storage::StoreObject;
 
-use crate::Context;
+use crate::context::Context;
 
 const TYPES: [&str; 7] = [
     "cluster", "config", "network", "node", "secret", "service", "task",
@@ -53,12 +53,8 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
             .map(|(_, action)| Filter::Action(*action)),
         _ => None,
     };
-    filter.ok_or_else(|| {
-        format!(
-            "expected type={} or event=create|update|remove",
-            TYPES.join("|")
-        )
-    })
+    let types = TYPES.join("|");
+    filter.ok_or_else(|| format!("expected type={types} or event=create|update|remove"))
 }
 
 /// Converts the filters to one watch entry per object type. Each action is one bit of a mask.
@@ -90,17 +86,12 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
         resume_from: args.resume_from.map(|index| Version { index }),
         include_old_object: false,
     };
-    let mut messages = WatchClient::new(context.channel.clone())
-        .watch(request)
-        .await?
-        .into_inner();
+    let mut client = WatchClient::new(context.channel.clone());
+    let mut messages = client.watch(request).await?.into_inner();
     while let Some(message) = messages.message().await? {
         let version = message.version.unwrap_or_default().index;
-        for event in message
-            .events
-            .into_iter()
-            .filter_map(|event| Event::new(version, event))
-        {
+        let changes = message.events.into_iter();
+        for event in changes.filter_map(|change| Event::new(version, change)) {
             let line = match context.format {
                 Format::Json => serde_json::to_string(&event)?,
                 Format::Table => event.to_string(),
@@ -140,13 +131,10 @@ impl Event {
             Object::Node(node) => {
                 Event::of(node, node.status.as_ref().map(|s| s.state().as_str_name()))
             }
-            Object::Service(service) => Event::of(
-                service,
-                service
-                    .update_status
-                    .as_ref()
-                    .map(|status| status.state().as_str_name()),
-            ),
+            Object::Service(service) => {
+                let status = service.update_status.as_ref();
+                Event::of(service, status.map(|s| s.state().as_str_name()))
+            }
             Object::Task(task) => {
                 Event::of(task, task.status.as_ref().map(|s| s.state().as_str_name()))
             }
@@ -177,15 +165,11 @@ impl Event {
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} {} {} {} (name={}",
-            self.time,
-            self.r#type,
-            self.action,
-            self.id,
-            self.name.escape_debug()
-        )?;
+        let Event {
+            time, action, id, ..
+        } = self;
+        let (kind, name) = (self.r#type, self.name.escape_debug());
+        write!(f, "{time} {kind} {action} {id} (name={name}")?;
         if let Some(state) = self.state {
             write!(f, ", state={state}")?;
         }

@@ -3,13 +3,17 @@
 #![allow(rustdoc::broken_intra_doc_links)]
 
 mod cluster;
+mod context;
 mod data;
 mod doctor;
+mod errors;
 mod events;
 mod explain;
+mod key_value;
 mod migrate;
 mod network;
 mod node;
+mod progress;
 mod resolve;
 mod service;
 mod task;
@@ -17,29 +21,15 @@ mod view;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use tonic::transport::Channel;
 
-use swarm_manager::api::admin::admin_client::AdminClient;
-use swarm_manager::api::admin::join_tokens_client::JoinTokensClient;
-use swarm_manager::api::admin::nodes_client::NodesClient;
-use swarm_manager::api::admin::orchestration_client::OrchestrationClient;
-use swarm_manager::api::admin::root_key_client::RootKeyClient;
-use swarm_manager::api::admin::{StatusRequest, StatusResponse};
-use swarm_manager::api::list::{self, ListRequest, Pages};
-use swarm_manager::api::types::ca_client::CaClient;
-use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::cli::connect::{self, DEFAULT_SOCKET};
+use context::Context;
+use swarm_manager::cli::connect::DEFAULT_SOCKET;
 use swarm_manager::cli::output::{self, Format};
 use swarm_manager::cli::unlock::UnlockArgs;
-use swarm_manager::services::control::error::{METADATA_VERSION_GIVEN, METADATA_VERSION_STORED};
 use swarm_manager::services::server::proxy::NO_LEADER;
-
-/// Maximum response size. Lists of a large cluster exceed gRPC's default.
-const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -138,50 +128,13 @@ enum Command {
     ManPages { dir: PathBuf },
 }
 
-/// The clients and output options shared by all commands.
-pub struct Context {
-    pub socket: PathBuf,
-    pub channel: Channel,
-    pub control: ControlClient<Channel>,
-    pub admin: AdminClient<Channel>,
-    pub ca: CaClient<Channel>,
-    pub root_key: RootKeyClient<Channel>,
-    pub orchestration: OrchestrationClient<Channel>,
-    pub tokens: JoinTokensClient<Channel>,
-    pub nodes: NodesClient<Channel>,
-    pub format: Format,
-    /// The value of `--format` if it is a template.
-    pub template: Option<String>,
-    pub no_resolve: bool,
-}
-
-impl Context {
-    /// Returns the status of the manager that swarmctl is connected to.
-    pub async fn status(&mut self) -> anyhow::Result<StatusResponse> {
-        Ok(self.admin.status(StatusRequest {}).await?.into_inner())
-    }
-
-    /// Returns all objects of a list, which the manager sends in pages.
-    pub async fn list<R: ListRequest>(&self, request: R) -> tonic::Result<Vec<R::Object>> {
-        list::all(&self.channel, request).await
-    }
-
-    /// Sends a list request whose response the caller reads page by page.
-    pub async fn pages<R: ListRequest>(
-        &self,
-        request: tonic::Request<R>,
-    ) -> tonic::Result<Pages<R::Object>> {
-        Ok(list::pages(&self.channel, request).await?.into_inner())
-    }
-}
-
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let cli = parse().unwrap_or_else(|error| error.exit());
     match run(cli).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let text = error_line(&error);
+            let text = errors::error_line(&error);
             eprintln!("Error: {text}");
             if text.starts_with(NO_LEADER) {
                 ExitCode::from(EXIT_NO_LEADER)
@@ -255,106 +208,33 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     } else {
         Format::Table
     };
-    if let Command::ManPages { dir } = &cli.command {
-        return Ok(clap_mangen::generate_to(Cli::command(), dir)?);
+    // These commands do not need a `swarmd` manager.
+    match &cli.command {
+        Command::ManPages { dir } => return Ok(clap_mangen::generate_to(Cli::command(), dir)?),
+        Command::Completion { shell } => {
+            return output::print_completion::<Cli>(*shell, "swarmctl");
+        }
+        Command::Backup(command) if command.try_run_offline(format)? => return Ok(()),
+        Command::Migrate(args) => return migrate::run(&cli.socket, format, args).await,
+        _ => {}
     }
-    if let Command::Completion { shell } = cli.command {
-        return Ok(output::print_completion::<Cli>(shell, "swarmctl")?);
-    }
-    if let Command::Backup(command) = &cli.command
-        && command.try_run_offline(format)?
-    {
-        return Ok(());
-    }
-    if let Command::Migrate(args) = &cli.command {
-        return migrate::run(&cli.socket, format, args).await;
-    }
-    let channel = connect::control_socket(&cli.socket).await?;
-    let mut context = Context {
-        socket: cli.socket,
-        channel: channel.clone(),
-        control: ControlClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
-        ca: CaClient::new(channel.clone()),
-        root_key: RootKeyClient::new(channel.clone()),
-        orchestration: OrchestrationClient::new(channel.clone()),
-        tokens: JoinTokensClient::new(channel.clone()),
-        nodes: NodesClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
-        admin: AdminClient::new(channel),
-        format,
-        template: Some(cli.format).filter(|text| text.contains("{{")),
-        no_resolve: cli.no_resolve,
-    };
+    let template = Some(cli.format).filter(|text| text.contains("{{"));
+    let context = &mut Context::connect(cli.socket, format, template, cli.no_resolve).await?;
     match cli.command {
-        Command::Cluster(command) => cluster::run(&mut context, command).await,
-        Command::Doctor => doctor::run(&context).await,
-        Command::Ca(command) => cluster::ca::run(&mut context, command).await,
-        Command::Token(command) => cluster::token::run(&mut context, command).await,
-        Command::Node(command) => node::run(&mut context, command).await,
-        Command::Service(command) => service::run(&mut context, command).await,
-        Command::Task(command) => task::run(&mut context, command).await,
-        Command::Network(command) => network::run(&mut context, command).await,
-        Command::Secret(command) => data::run(&mut context, data::Kind::Secret, command).await,
-        Command::Config(command) => data::run(&mut context, data::Kind::Config, command).await,
-        Command::Events(args) => events::run(&mut context, args).await,
-        Command::Unlock(args) => cluster::unlock::unlock(&mut context, &args).await,
-        Command::UnlockKey(args) => cluster::unlock::unlock_key(&mut context, &args).await,
-        Command::Backup(command) => cluster::backup::run(&mut context, command).await,
+        Command::Cluster(command) => cluster::run(context, command).await,
+        Command::Doctor => doctor::run(context).await,
+        Command::Ca(command) => cluster::ca::run(context, command).await,
+        Command::Token(command) => cluster::token::run(context, command).await,
+        Command::Node(command) => node::run(context, command).await,
+        Command::Service(command) => service::run(context, command).await,
+        Command::Task(command) => task::run(context, command).await,
+        Command::Network(command) => network::run(context, command).await,
+        Command::Secret(command) => data::run(context, data::Kind::Secret, command).await,
+        Command::Config(command) => data::run(context, data::Kind::Config, command).await,
+        Command::Events(args) => events::run(context, args).await,
+        Command::Unlock(args) => cluster::unlock::unlock(context, &args).await,
+        Command::UnlockKey(args) => cluster::unlock::unlock_key(context, &args).await,
+        Command::Backup(command) => cluster::backup::run(context, command).await,
         Command::Completion { .. } | Command::ManPages { .. } | Command::Migrate(_) => Ok(()),
     }
-}
-
-/// Formats an error as one line: the manager's message, or else the chain of causes.
-fn error_line(error: &anyhow::Error) -> String {
-    let status = error
-        .chain()
-        .find_map(|cause| cause.downcast_ref::<tonic::Status>());
-    let text = match status {
-        Some(status) if status.message().is_empty() => {
-            format!("the manager returned {}", status.code())
-        }
-        Some(status) => status_text(status),
-        None => output::error_chain(error),
-    };
-    text.replace(['\n', '\r'], " ")
-}
-
-/// Formats a status, adding both versions for a version conflict.
-fn status_text(status: &tonic::Status) -> String {
-    match conflicting_versions(status) {
-        Some((sent, stored)) => format!(
-            "{} (sent version {sent}, current version {stored}; retry)",
-            status.message()
-        ),
-        None => status.message().to_string(),
-    }
-}
-
-/// The backoff of a read-modify-write loop. It holds the number of version conflicts so far.
-#[derive(Default)]
-struct ConflictBackoff(u64);
-
-impl ConflictBackoff {
-    /// Each conflict means that another client's write succeeded, so this many
-    /// concurrent updates of one object can all complete.
-    const RETRIES_MAX: u64 = 100;
-
-    /// Sleeps for a random time before the next attempt. Fails with `status` if it is not a version
-    /// conflict, or if the retry limit is reached.
-    async fn back_off(&mut self, status: tonic::Status) -> tonic::Result<()> {
-        self.0 += 1;
-        if self.0 > Self::RETRIES_MAX || conflicting_versions(&status).is_none() {
-            return Err(status);
-        }
-        tokio::time::sleep(Duration::from_millis(rand::random_range(0..10 * self.0))).await;
-        Ok(())
-    }
-}
-
-/// Returns the sent and stored versions if the status is a version conflict.
-fn conflicting_versions(status: &tonic::Status) -> Option<(&str, &str)> {
-    let version = |key| status.metadata().get(key)?.to_str().ok();
-    Some((
-        version(METADATA_VERSION_GIVEN)?,
-        version(METADATA_VERSION_STORED)?,
-    ))
 }

@@ -1,8 +1,9 @@
 //! The `swarmctl network` commands.
 
-use crate::service::flags::pairs;
+use crate::context::Context;
+use crate::key_value;
+use crate::resolve;
 use crate::view::{InspectArgs, ListArgs, ListRow};
-use crate::{Context, resolve};
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 use ipnet::IpNet;
@@ -11,7 +12,8 @@ use std::net::IpAddr;
 use swarm_manager::api::admin::SubnetStatus;
 use swarm_manager::api::network;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Row, print_text};
+use swarm_manager::cells;
+use swarm_manager::cli::output::{Row, print_line};
 use swarm_manager::docker_api::{ApiVersion, NetworkResource};
 
 #[derive(Subcommand)]
@@ -81,12 +83,12 @@ impl CreateArgs {
         Ok(NetworkSpec {
             annotations: Some(Annotations {
                 name: self.name,
-                labels: pairs(&self.label)?,
+                labels: key_value::parse_all(&self.label)?,
                 ..Default::default()
             }),
             driver_config: Some(Driver {
                 name: self.driver,
-                options: pairs(&self.opt)?,
+                options: key_value::parse_all(&self.opt)?,
             }),
             ipam: (!configs.is_empty()).then_some(IpamOptions {
                 driver: None,
@@ -108,10 +110,7 @@ impl CreateArgs {
         };
         let mut configs: Vec<_> = self.subnet.iter().map(config).collect();
         let index_of = |address: IpAddr| {
-            let index = self
-                .subnet
-                .iter()
-                .position(|subnet| subnet.contains(&address));
+            let index = self.subnet.iter().position(|net| net.contains(&address));
             index.with_context(|| format!("no --subnet contains {address}"))
         };
         for range in &self.ip_range {
@@ -132,7 +131,7 @@ impl CreateArgs {
             );
             config.gateway = gateway.to_string();
         }
-        for (name, text) in pairs(&self.aux_address)? {
+        for (name, text) in key_value::parse_all(&self.aux_address)? {
             let address = text
                 .parse()
                 .with_context(|| format!("invalid --aux-address {name}"))?;
@@ -170,15 +169,15 @@ impl Row for NetworkRow {
 
     fn cells(&self) -> Vec<String> {
         let count = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
-        vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.driver.clone(),
-            self.scope.to_owned(),
+        cells![
+            self.id,
+            self.name,
+            self.driver,
+            self.scope,
             self.subnets.join(","),
             count(self.used),
             count(self.free),
-            self.status.clone(),
+            self.status
         ]
     }
 }
@@ -210,12 +209,7 @@ impl NetworkRow {
             name: network::name(network).to_owned(),
             driver: network::driver(network).to_owned(),
             scope: "swarm",
-            labels: network
-                .spec
-                .clone()
-                .and_then(|spec| spec.annotations)
-                .unwrap_or_default()
-                .labels,
+            labels: network.spec().annotations().labels.clone(),
             subnets: configs.map(|config| config.subnet.clone()).collect(),
             used: ipv4_total(|subnet| subnet.in_use),
             free: ipv4_total(|subnet| subnet.available),
@@ -235,7 +229,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 spec: Some(create.into_spec()?),
             };
             let response = context.control.create_network(request).await?.into_inner();
-            print_text(&format!("{}\n", response.network.unwrap_or_default().id))?;
+            print_line(response.network.unwrap_or_default().id)?;
         }
         Command::Ls(args) => {
             let networks = resolve::networks(context).await?;
@@ -269,7 +263,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                     ..Default::default()
                 };
                 context.control.remove_network(request).await?;
-                print_text(&format!("{id}\n"))?;
+                print_line(id)?;
             }
         }
     }

@@ -1,18 +1,29 @@
 //! Resolution of names, IDs and ID prefixes to objects.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use anyhow::bail;
 use futures::TryStreamExt as _;
 
-use crate::Context;
+use crate::context::Context;
 use swarm_manager::api::list::ListRequest;
 use swarm_manager::api::network;
-use swarm_manager::api::types;
 use swarm_manager::api::types::*;
+use swarm_manager::services::orchestrator::task::is_down;
 use swarm_manager::storage::StoreObject;
 
 pub use swarm_manager::api::naming::node_name;
+
+/// The shortest reference that is tried as an ID prefix.
+const ID_PREFIX_LEN_MIN: usize = 4;
+const SUGGESTIONS_MAX: usize = 3;
+/// Minimum [`similarity`] of a suggestion.
+const SIMILARITY_MIN: usize = 3;
+
+fn has_id_prefix(id: &str, reference: &str) -> bool {
+    reference.len() >= ID_PREFIX_LEN_MIN && id.starts_with(reference)
+}
 
 fn not_found(kind: &str, reference: &str) -> anyhow::Error {
     anyhow::anyhow!("{kind} {reference} not found")
@@ -58,20 +69,16 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
     if !matches.is_empty() {
         return single_match("service", reference, matches);
     }
-    let all = services(context).await?;
-    let has_prefix = |service: &Service| {
-        reference.len() >= ID_PREFIX_LEN_MIN && service.id.starts_with(reference)
-    };
-    if all.iter().any(has_prefix) {
-        return single_match(
-            "service",
-            reference,
-            all.into_iter().filter(has_prefix).collect(),
-        );
+    let (matches, others): (Vec<_>, Vec<_>) = services(context)
+        .await?
+        .into_iter()
+        .partition(|service| has_id_prefix(&service.id, reference));
+    if !matches.is_empty() {
+        return single_match("service", reference, matches);
     }
-    let candidates = all.iter().map(|service| {
-        let name = service_name(service).to_string();
-        (vec![name.to_lowercase(), service.id.clone()], name)
+    let candidates = others.iter().map(|service| {
+        let name = service_name(service).to_owned();
+        ([name.to_lowercase(), service.id.clone()], name)
     });
     Err(not_found_with_suggestions("service", reference, candidates))
 }
@@ -105,16 +112,15 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
     if !by_name.is_empty() {
         return single_node(reference, by_name);
     }
-    let has_prefix =
-        |node: &Node| reference.len() >= ID_PREFIX_LEN_MIN && node.id.starts_with(reference);
+    let has_prefix = |node: &Node| has_id_prefix(&node.id, reference);
     if all.iter().any(has_prefix) {
         return single_node(reference, all.into_iter().filter(has_prefix).collect());
     }
     Err(node_not_found(reference, &all))
 }
 
-/// Returns the only match. A name shared by a live node and a down one is ambiguous too: if the live
-/// node were preferred, `node rm NAME` would remove it instead of the leftover.
+/// Returns the only match. A name shared by a live node and a down one is ambiguous too: if the
+/// live node were preferred, `node rm NAME` would remove it instead of the leftover.
 fn single_node(reference: &str, matches: Vec<Node>) -> anyhow::Result<Node> {
     if matches.len() > 1 {
         let descriptions: Vec<_> = matches.iter().map(describe_node).collect();
@@ -127,49 +133,37 @@ fn single_node(reference: &str, matches: Vec<Node>) -> anyhow::Result<Node> {
 }
 
 fn describe_node(node: &Node) -> String {
-    let state = node.status.clone().unwrap_or_default().state();
+    let state = node.status().state();
     format!("{} ({}, {})", node_name(node), node.id, state.as_str_name())
 }
 
-/// The shortest reference that is tried as an ID prefix.
-const ID_PREFIX_LEN_MIN: usize = 4;
-const SUGGESTIONS_MAX: usize = 3;
-/// Minimum [`similarity`] of a suggestion.
-const SIMILARITY_MIN: usize = 3;
-
 fn node_not_found(reference: &str, all: &[Node]) -> anyhow::Error {
     let candidates = all.iter().map(|node| {
-        (
-            vec![node_name(node).to_lowercase(), node.id.clone()],
-            describe_node(node),
-        )
+        let texts = [node_name(node).to_lowercase(), node.id.clone()];
+        (texts, describe_node(node))
     });
     not_found_with_suggestions("node", reference, candidates)
 }
 
-/// Returns a "not found" error with suggestions. Each candidate is a pair of the lowercase strings
-/// to compare with `reference` and the text to show.
+/// Returns a "not found" error with suggestions. Each candidate consists of its lowercase name and
+/// its ID, which are compared with `reference`, and the text to suggest.
 fn not_found_with_suggestions(
     kind: &str,
     reference: &str,
-    candidates: impl Iterator<Item = (Vec<String>, String)>,
+    candidates: impl Iterator<Item = ([String; 2], String)>,
 ) -> anyhow::Error {
     let lower = reference.to_lowercase();
     let similar = candidates.filter_map(|(texts, label)| {
         let similarity = texts.iter().map(|text| similarity(&lower, text)).max()?;
-        (similarity >= SIMILARITY_MIN).then_some((similarity, label))
+        (similarity >= SIMILARITY_MIN).then_some((Reverse(similarity), label))
     });
-    let mut similar: Vec<(usize, String)> = similar.collect();
-    similar.sort_by(|(a, name_a), (b, name_b)| (b, name_a).cmp(&(a, name_b)));
+    let mut similar: Vec<_> = similar.collect();
+    similar.sort();
     let similar = similar.into_iter().take(SUGGESTIONS_MAX);
     let similar: Vec<String> = similar.map(|(_, label)| label).collect();
-    if similar.is_empty() {
-        not_found(kind, reference)
-    } else {
-        anyhow::anyhow!(
-            "{kind} {reference} not found; did you mean {}?",
-            similar.join(" or ")
-        )
+    match similar.join(" or ").as_str() {
+        "" => not_found(kind, reference),
+        labels => anyhow::anyhow!("{kind} {reference} not found; did you mean {labels}?"),
     }
 }
 
@@ -183,13 +177,11 @@ fn similarity(one: &str, other: &str) -> usize {
 }
 
 pub async fn nodes(context: &mut Context) -> anyhow::Result<Vec<Node>> {
-    let request = ListNodesRequest::default();
-    Ok(context.list(request).await?)
+    Ok(context.list(ListNodesRequest::default()).await?)
 }
 
 pub async fn services(context: &mut Context) -> anyhow::Result<Vec<Service>> {
-    let request = ListServicesRequest::default();
-    Ok(context.list(request).await?)
+    Ok(context.list(ListServicesRequest::default()).await?)
 }
 
 /// Returns all networks with their allocation status.
@@ -210,7 +202,7 @@ pub async fn network(context: &mut Context, name: &str) -> anyhow::Result<Networ
     {
         return Ok(all.swap_remove(index));
     }
-    all.retain(|network| name.len() >= ID_PREFIX_LEN_MIN && network.id.starts_with(name));
+    all.retain(|network| has_id_prefix(&network.id, name));
     single_match("network", name, all)
 }
 
@@ -226,6 +218,11 @@ pub async fn cluster(context: &mut Context, reference: &str) -> anyhow::Result<C
     single_match("cluster", reference, matches)
 }
 
+/// Returns the cluster object. There is only one, named `default`.
+pub async fn default_cluster(context: &mut Context) -> anyhow::Result<Cluster> {
+    cluster(context, "default").await
+}
+
 /// Finds a task by ID, ID prefix, or slot such as `web.3` (the newest task there).
 pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task> {
     let request = GetTaskRequest {
@@ -238,10 +235,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
         && let Ok(slot) = slot.parse::<u64>()
     {
         let service = service(context, name).await?;
-        let filters = list_tasks_request::Filters {
-            service_ids: vec![service.id],
-            ..Default::default()
-        };
+        let filters = service_filter([service.id]);
         let tasks = tasks_where(context, filters, |task| task.slot == slot).await?;
         let created = |task: &Task| {
             let stamp = task.meta().created_at;
@@ -258,6 +252,27 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
         ..Default::default()
     };
     single_match("task", reference, tasks(context, filters).await?)
+}
+
+/// Returns a filter for the tasks of any of these services. Without IDs, it matches all tasks.
+pub fn service_filter(ids: impl IntoIterator<Item = String>) -> list_tasks_request::Filters {
+    list_tasks_request::Filters {
+        service_ids: ids.into_iter().collect(),
+        ..Default::default()
+    }
+}
+
+/// Returns a filter for the tasks on one node.
+pub fn node_filter(id: &str) -> list_tasks_request::Filters {
+    list_tasks_request::Filters {
+        node_ids: vec![id.to_owned()],
+        ..Default::default()
+    }
+}
+
+/// Returns all tasks of a service, including stopped ones.
+pub async fn service_tasks(context: &mut Context, id: &str) -> anyhow::Result<Vec<Task>> {
+    tasks(context, service_filter([id.to_owned()])).await
 }
 
 pub async fn tasks(
@@ -341,9 +356,7 @@ impl Names {
         }
         let nodes = nodes(context).await?;
         let services = services(context).await?;
-        let down = nodes
-            .iter()
-            .filter(|node| node.status().state() == node_status::State::Down);
+        let down = nodes.iter().filter(|node| is_down(node));
         Ok(Names {
             down_since: down
                 .filter_map(|node| Some((node.id.clone(), node.meta().updated_at?)))
@@ -379,11 +392,6 @@ pub fn service_name(service: &Service) -> &str {
 
 pub fn cluster_name(cluster: &Cluster) -> &str {
     cluster.spec().annotations().name.as_str()
-}
-
-/// Returns the object version for an update request.
-pub fn version(meta: &Option<types::Meta>) -> Option<Version> {
-    meta.as_ref().and_then(|meta| meta.version)
 }
 
 #[cfg(test)]

@@ -7,14 +7,15 @@ use clap::Subcommand;
 use futures::TryStreamExt as _;
 use tonic::Request;
 
-use crate::Context;
+use crate::context::Context;
 use crate::resolve::{self, Names};
 use crate::view::{self, InspectArgs, ListArgs, ListRow, capitalize};
 use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Row, print_text};
+use swarm_manager::cells;
+use swarm_manager::cli::output::{Row, print_line};
 use swarm_manager::cli::units::age;
 use swarm_manager::services::orchestrator::task::{
     is_completed_job_task, is_terminal, slot_order_key,
@@ -105,15 +106,15 @@ impl Row for TaskRow<'_> {
         } else {
             " (node down)"
         };
-        vec![
+        cells![
             self.args.short_id(&self.id),
             format!("{indent}{}", self.name),
             self.args.short_image(&self.image),
-            self.node.clone(),
+            self.node,
             capitalize(&self.desired_state),
             format!("{} {}{stale}", capitalize(&self.state), self.age),
-            self.error.clone(),
-            self.ports.clone(),
+            self.error,
+            self.ports
         ]
     }
 }
@@ -159,7 +160,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                     task_id: task.id.clone(),
                 };
                 context.control.remove_task(request).await?;
-                print_text(&format!("{}\n", task.id))?;
+                print_line(&task.id)?;
             }
             Ok(())
         }
@@ -197,7 +198,7 @@ async fn prune(
                 task_id: task.id.clone(),
             };
             resolve::if_found(context.control.remove_task(request).await)?;
-            print_text(&format!("{}\n", task.id))?;
+            print_line(&task.id)?;
         }
     }
     Ok(())
@@ -236,11 +237,9 @@ pub async fn list(
     let mut pages = context.pages(Request::new(request)).await?;
     let mut sorted = Vec::new();
     while let Some(tasks) = pages.try_next().await? {
-        sorted.extend(
-            tasks
-                .iter()
-                .map(|task| (row(&names, task, &args), Reverse(slot_order_key(task)))),
-        );
+        for task in &tasks {
+            sorted.push((row(&names, task, &args), Reverse(slot_order_key(task))));
+        }
     }
     sorted.sort_by(|(a, order_a), (b, order_b)| {
         (&a.service, a.slot, &a.name, order_a).cmp(&(&b.service, b.slot, &b.name, order_b))
@@ -255,7 +254,7 @@ pub async fn list(
 }
 
 fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
-    let status = task.status.clone().unwrap_or_default();
+    let status = task.status();
     let is_active = status.state() <= TaskState::Running;
     let stale_since = names.down_since(&task.node_id).filter(|_| is_active);
     TaskRow {
@@ -281,7 +280,7 @@ fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
         node_id: task.node_id.clone(),
         image: task.spec().container().image.clone(),
         ports: view::ports(status.port_status.iter().flat_map(|status| &status.ports)),
-        labels: task.service_annotations.clone().unwrap_or_default().labels,
+        labels: task.service_annotations().labels.clone(),
         is_history: false,
         args,
     }

@@ -3,10 +3,13 @@
 use anyhow::ensure;
 use serde_json::{Value, json};
 
-use crate::Context;
+use crate::context::Context;
+use crate::key_value;
 use swarm_manager::api::template::render;
 use swarm_manager::api::types::PortConfig;
-use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, print_text, table};
+use swarm_manager::cli::output::{
+    Row, message_json, print_json, print_line, print_rows, print_text, table,
+};
 use swarm_manager::docker_api::ToJson;
 
 /// A row of a list that takes [`ListArgs`].
@@ -23,7 +26,7 @@ pub trait ListRow: Row {
 #[derive(clap::Args)]
 pub struct ListArgs {
     /// Show only matching entries, such as name=web or label=tier=front
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = key_value::parse)]
     pub filter: Vec<(String, String)>,
     /// Print only IDs
     #[arg(short, long)]
@@ -68,18 +71,13 @@ impl ListArgs {
             });
         }
         if self.quiet {
-            print_text(
-                &rows
-                    .iter()
-                    .flat_map(|row| [row.id(), "\n"])
-                    .collect::<String>(),
-            )?;
+            let ids: String = rows.iter().flat_map(|row| [row.id(), "\n"]).collect();
+            print_text(&ids)
         } else if let Some(template) = &context.template {
-            print_text(&render_rows(template, &rows)?)?;
+            print_text(&render_rows(template, &rows)?)
         } else {
-            print_rows(context.format, &rows)?;
+            print_rows(context.format, &rows)
         }
-        Ok(())
     }
 }
 
@@ -169,21 +167,14 @@ impl InspectArgs {
         let template = self.template.as_ref().filter(|format| *format != "json");
         for document in documents {
             match template.or(context.template.as_ref()) {
-                Some(template) => print_text(&(render(template, document)? + "\n"))?,
-                None if self.pretty => print_text(&(serde_saphyr::to_string(document)? + "\n"))?,
+                Some(template) => print_line(render(template, document)?)?,
+                None if self.pretty => print_line(serde_saphyr::to_string(document)?)?,
                 None if self.raw => print_json(document)?,
-                None => return Ok(print_json(&documents)?),
+                None => return print_json(&documents),
             }
         }
         Ok(())
     }
-}
-
-/// Parses `KEY[=VALUE]`.
-pub fn pair(text: &str) -> anyhow::Result<(String, String)> {
-    let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    anyhow::ensure!(!key.is_empty(), "{text:?} has no key: expected KEY=VALUE");
-    Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Converts `READY` to `Ready`.

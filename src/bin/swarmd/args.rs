@@ -81,8 +81,8 @@ pub enum Command {
         /// State directory of the node
         #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
         state_dir: PathBuf,
-        /// Leave even if the cluster would lose its quorum or tasks cannot be removed. A manager that
-        /// cannot be demoted moves its state to the quarantine directory
+        /// Leave even if the cluster would lose its quorum or tasks cannot be removed. A manager
+        /// that cannot be demoted moves its state to the quarantine directory
         #[arg(short, long)]
         force: bool,
     },
@@ -351,23 +351,17 @@ pub struct UnsupportedFlags {
 impl Cli {
     /// Returns the first unsupported flag or combination.
     pub fn unsupported_flag(&self) -> Option<&'static str> {
-        let unsupported = &self.unsupported;
-        let checks = [
-            (!unsupported.external_ca.is_empty(), "--external-ca"),
-            (unsupported.listen_debug.is_some(), "--listen-debug"),
-            (
-                !self.node.sim.is_empty() && self.node.executor != ExecutorName::Sim,
-                "--sim without --executor sim",
-            ),
-            (
-                self.node.generic_node_resources.is_some()
-                    && self.node.executor != ExecutorName::Process,
-                "--generic-node-resources without --executor process",
-            ),
-        ];
-        checks
-            .into_iter()
-            .find(|(is_used, _)| *is_used)
-            .map(|(_, flag)| flag)
+        let node = &self.node;
+        if !self.unsupported.external_ca.is_empty() {
+            Some("--external-ca")
+        } else if self.unsupported.listen_debug.is_some() {
+            Some("--listen-debug")
+        } else if !node.sim.is_empty() && node.executor != ExecutorName::Sim {
+            Some("--sim without --executor sim")
+        } else if node.generic_node_resources.is_some() && node.executor != ExecutorName::Process {
+            Some("--generic-node-resources without --executor process")
+        } else {
+            None
+        }
     }
 }

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser;
+use tokio_util::sync::CancellationToken;
 
 use crate::args::{Cli, NodeFlags};
-use crate::{node_config, shutdown_on_signal};
+use crate::settings::node_config;
+use swarm_manager::api::list;
 use swarm_manager::api::types::ListClustersRequest;
-use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::docker_api::LocalNode;
 use swarm_manager::node::addresses::DEFAULT_REMOTE_PORT;
 use swarm_manager::node::daemon::{Daemon, DaemonConfig};
@@ -19,7 +20,11 @@ use swarm_manager::node::daemon::{Daemon, DaemonConfig};
 const UI_PORT: u16 = 9324;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn run(state_dir: Option<PathBuf>, socket: Option<PathBuf>) -> anyhow::Result<()> {
+pub async fn run(
+    state_dir: Option<PathBuf>,
+    socket: Option<PathBuf>,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     let temporary;
     let state_dir = match state_dir {
         Some(dir) => std::path::absolute(dir)?,
@@ -36,11 +41,7 @@ pub async fn run(state_dir: Option<PathBuf>, socket: Option<PathBuf>) -> anyhow:
     let ui = SocketAddr::from(([127, 0, 0, 1], free_port(UI_PORT)?));
     flags.listen_ui = Some(ui);
     let address = flags.listen_addr.clone();
-    let daemon = Daemon::new(
-        node_config(flags)?,
-        DaemonConfig::default(),
-        shutdown_on_signal()?,
-    )?;
+    let daemon = Daemon::new(node_config(flags)?, DaemonConfig::default(), shutdown)?;
     let status = daemon.status();
     tokio::spawn(async move {
         let local_node = || status.borrow().clone();
@@ -70,13 +71,8 @@ async fn print_welcome(
     ui: SocketAddr,
 ) -> anyhow::Result<()> {
     anyhow::ensure!(!node.managers.is_empty(), "the node has not registered");
-    let mut control = ControlClient::new(node.state.channel()?);
-    let mut response = control
-        .list_clusters(ListClustersRequest::default())
-        .await?
-        .into_inner();
-    let tokens = response
-        .clusters
+    let mut clusters = list::all(&node.state.channel()?, ListClustersRequest::default()).await?;
+    let tokens = clusters
         .pop()
         .and_then(|cluster| cluster.root_ca?.join_tokens);
     let tokens = tokens.context("the cluster has no join tokens")?;

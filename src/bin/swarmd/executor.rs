@@ -14,10 +14,8 @@ use swarm_manager::node::{ExecutorFactory, ExecutorParts};
 /// Returns a factory for the executor that the flags select. With `--pair-engine`, the Docker
 /// Engine runs the tasks and `swarmd` runs none.
 pub fn factory(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
-    if flags.pair_engine.is_some() {
-        return Ok(none_factory());
-    }
     match flags.executor {
+        _ if flags.pair_engine.is_some() => Ok(none_factory()),
         ExecutorName::Process => process_factory(flags),
         ExecutorName::None => Ok(none_factory()),
         ExecutorName::Sim => sim_factory(&flags.sim),

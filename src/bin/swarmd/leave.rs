@@ -39,11 +39,8 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
             quarantine.display()
         );
     }
-    if response.tasks_left > 0 {
-        println!(
-            "{} tasks may still be running on this host.",
-            response.tasks_left
-        );
+    if let count @ 1.. = response.tasks_left {
+        println!("{count} tasks may still be running on this host.");
     }
     Ok(())
 }
@@ -55,13 +52,10 @@ fn leave_offline(state_dir: &Path) -> anyhow::Result<()> {
         bail!("there is no state directory at {}", state_dir.display());
     }
     let state_dir = StateDir::open(state_dir).context("cannot erase the node")?;
-    if let Some(path) = locked::erase_or_quarantine(&state_dir)? {
-        println!(
-            "The node's state was moved to {}. Its tasks may still be running.",
-            path.display()
-        );
-        return Ok(());
-    }
-    println!("Erased the node's state. Its tasks may still be running.");
+    let outcome = match locked::erase_or_quarantine(&state_dir)? {
+        Some(path) => format!("The node's state was moved to {}", path.display()),
+        None => "Erased the node's state".to_owned(),
+    };
+    println!("{outcome}. Its tasks may still be running.");
     Ok(())
 }

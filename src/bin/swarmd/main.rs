@@ -12,34 +12,28 @@ mod executor;
 mod leave;
 mod notify;
 mod preview;
+mod settings;
 
 use std::io::IsTerminal as _;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use args::{BackupFlags, Cli, Command, KeyFlags, LogLevel, NodeFlags};
-use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
-use swarm_manager::api::types::node_spec::Availability;
+use args::{Cli, Command, KeyFlags, LogLevel, NodeFlags};
+use swarm_manager::agent::exec::process::{shim_main, spawn::raise_open_files_limit};
 use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
-use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
-use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig, claim_flag};
+use swarm_manager::node::daemon::{Daemon, DaemonConfig, claim_flag};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
-use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
+use swarm_manager::services::admin::backups::BackupOptions;
 use swarm_manager::storage::safety::OneShotFlag;
-
-/// The shortest `--backup-interval`, apart from 0, which disables the schedule.
-const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
 const EXIT_USAGE: u8 = 2;
@@ -66,66 +60,60 @@ fn main() -> ExitCode {
         Some(flag) => Err(anyhow::anyhow!("{flag} is not supported")),
         None => dispatch(cli),
     };
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("Error: {}", error_chain(&error));
-            if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
-                eprintln!("{TOKEN_HINT}");
-                return ExitCode::from(EXIT_USAGE);
-            }
-            ExitCode::FAILURE
+    result.unwrap_or_else(|error| {
+        eprintln!("Error: {}", error_chain(&error));
+        if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
+            eprintln!("{TOKEN_HINT}");
+            return ExitCode::from(EXIT_USAGE);
         }
-    }
+        ExitCode::FAILURE
+    })
 }
 
 fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
-        Some(Command::Shim { .. }) => Ok(swarm_manager::agent::exec::process::shim_main()),
-        Some(Command::Completion { shell }) => {
-            print_completion::<Cli>(shell, "swarmd")?;
-            Ok(ExitCode::SUCCESS)
-        }
-        Some(Command::ManPages { dir }) => {
-            clap_mangen::generate_to(Cli::command(), dir)?;
-            Ok(ExitCode::SUCCESS)
-        }
+        Some(Command::Shim { .. }) => return Ok(shim_main()),
+        Some(Command::Completion { shell }) => print_completion::<Cli>(shell, "swarmd")?,
+        Some(Command::ManPages { dir }) => clap_mangen::generate_to(Cli::command(), dir)?,
         Some(Command::Leave {
             state_dir, force, ..
-        }) => {
-            build_runtime()?.block_on(leave::run(&state_dir, force))?;
-            Ok(ExitCode::SUCCESS)
-        }
+        }) => build_runtime()?.block_on(leave::run(&state_dir, force))?,
         Some(Command::Dev {
             state_dir,
             listen_control_api,
             log_level,
         }) => {
-            start_logging(log_level, false)?;
-            build_runtime()?.block_on(dev::run(state_dir, listen_control_api))?;
-            Ok(ExitCode::SUCCESS)
+            start_logging(log_level, /* json */ false)?;
+            let run =
+                async { dev::run(state_dir, listen_control_api, shutdown_on_signal()?).await };
+            build_runtime()?.block_on(run)?;
         }
-        None => {
-            start_logging(cli.node.log_level, cli.node.log_json)?;
-            raise_open_files_limit();
-            if cli.node.dry_run {
-                preview::print(&cli.node, &cli.keys)?;
-                return Ok(ExitCode::SUCCESS);
-            }
-            if let Err(error) = validate_flags(&cli.node, &cli.backups) {
-                eprintln!("Error: {}", error_chain(&error));
-                return Ok(ExitCode::from(EXIT_USAGE));
-            }
-            let claimed_flag = claim_recovery_flag(&cli.node)?;
-            let backups = backup_options(cli.backups)?;
-            let daemon = daemon_config(&cli.node)?;
-            build_runtime()?.block_on(run_node(daemon, cli.node, claimed_flag, backups, cli.keys))
-        }
+        None => return start_node(cli),
     }
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Claims the one-shot flag, if any, that could discard acknowledged writes, so that it takes effect
-/// only in this process (see [`claim_flag`]). `--rejoin` carries that risk only with `--join-addr`.
+/// Runs `swarmd` without a subcommand.
+fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
+    start_logging(cli.node.log_level, cli.node.log_json)?;
+    raise_open_files_limit();
+    if cli.node.dry_run {
+        preview::print(&cli.node, &cli.keys)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Err(error) = settings::validate_flags(&cli.node, &cli.backups) {
+        eprintln!("Error: {}", error_chain(&error));
+        return Ok(ExitCode::from(EXIT_USAGE));
+    }
+    let claimed_flag = claim_recovery_flag(&cli.node)?;
+    let backups = settings::backup_options(cli.backups)?;
+    let daemon = settings::daemon_config(&cli.node)?;
+    build_runtime()?.block_on(run_node(daemon, cli.node, claimed_flag, backups, cli.keys))
+}
+
+/// Claims the one-shot flag, if any, that could discard acknowledged writes, so that it takes
+/// effect only in this process (see [`claim_flag`]). `--rejoin` has that risk only with
+/// `--join-addr`.
 fn claim_recovery_flag(flags: &NodeFlags) -> anyhow::Result<Option<OneShotFlag>> {
     if flags.force_new_cluster {
         claim_flag(&flags.state_dir, OneShotFlag::ForceNewCluster)
@@ -189,7 +177,7 @@ async fn run_node(
             unlock_key: None,
             ca_passphrases: Arc::new(CaPassphrases::from_env()?),
         },
-        ..node_config(flags)?
+        ..settings::node_config(flags)?
     };
     let daemon = Daemon::new(config, daemon, shutdown_on_signal()?)?;
     let status = daemon.status();
@@ -208,141 +196,6 @@ async fn run_node(
         }
         result => result.map(|()| ExitCode::SUCCESS),
     }
-}
-
-/// Builds the daemon's configuration. Must run before any thread is started, because taking the
-/// socket that systemd has passed in modifies the environment.
-fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
-    let mut api_socket = None;
-    if let Some(path) = flags.listen_docker_api.clone() {
-        let own_group = rustix::process::getegid().as_raw();
-        let group = match &flags.docker_api_group {
-            Some(name) => group_id(name)?,
-            None if rustix::process::geteuid().is_root() => group_id("docker").unwrap_or(own_group),
-            None => own_group,
-        };
-        let inherited = listenfd::ListenFd::from_env().take_unix_listener(0);
-        let inherited = inherited.context("cannot use the inherited socket")?;
-        api_socket = Some(ApiSocket {
-            path,
-            group,
-            inherited,
-        });
-    }
-    Ok(DaemonConfig {
-        wait_for_init: flags.wait_for_init,
-        api_socket,
-        engine_socket: flags.pair_engine.clone(),
-    })
-}
-
-/// Rejects values that no restart can make valid. Addresses and files are not checked here, because
-/// a missing one may exist by the next start.
-fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> {
-    if flags.join_token.is_some() && flags.join_addr.is_none() {
-        bail!("--join-token needs --join-addr: the address of a manager of the cluster");
-    }
-    if flags.raft_tick.is_zero() {
-        bail!("--raft-tick must be longer than zero");
-    }
-    if flags.heartbeat_tick == 0 || flags.election_tick <= flags.heartbeat_tick {
-        bail!("--election-tick must be larger than --heartbeat-tick, which must be at least 1");
-    }
-    let interval = backups.backup_interval;
-    if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
-        bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
-    }
-    if backups.backup_keep == 0 {
-        bail!("--backup-keep must be at least 1");
-    }
-    parse_availability(&flags.availability)?;
-    flags.network.config()?;
-    executor::factory(flags).map(drop)
-}
-
-fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
-    // The paired Engine is a node too and reports the plain hostname; keep the two names distinct.
-    let paired_hostname = flags.pair_engine.is_some().then(|| {
-        format!(
-            "{}-swarmd",
-            rustix::system::uname().nodename().to_string_lossy()
-        )
-    });
-    let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
-    let listen_remote = parse_socket_addr("--listen-addr", &flags.listen_addr)?;
-    if let Some(address) = &flags.advertise_addr {
-        // Validate it now: a worker would otherwise notice a bad address only once it is promoted.
-        advertise(Some(address), listen_remote, &all_addresses()?)?;
-    }
-    Ok(NodeConfig {
-        listen_remote,
-        availability: parse_availability(&flags.availability)?,
-        network: flags.network.config()?,
-        executor: executor::factory(&flags)?,
-        state_dir: flags.state_dir,
-        join_addr: flags.join_addr,
-        join_token: flags.join_token,
-        hostname: flags.hostname.or(paired_hostname),
-        advertise_remote: flags.advertise_addr,
-        control_socket: flags.listen_control_api,
-        control_group,
-        metrics: flags.listen_metrics,
-        ui: flags.listen_ui,
-        raft_tick: flags.raft_tick,
-        heartbeat_ticks: flags.heartbeat_tick,
-        election_ticks: flags.election_tick,
-        accept_log_loss: flags.accept_log_loss,
-        allow_engine_managers: flags.allow_engine_managers,
-        gossip: flags.gossip == args::GossipMode::Auto && flags.pair_engine.is_none(),
-        backups: BackupOptions::default(),
-        force_new_cluster: flags.force_new_cluster,
-        discard_uncommitted: flags.discard_uncommitted,
-        rejoin: flags.rejoin,
-        claimed_flag: None,
-        keys: NodeKeys::default(),
-    })
-}
-
-fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
-    let interval = flags.backup_interval;
-    let absolute = |path: PathBuf| {
-        std::path::absolute(&path).with_context(|| format!("cannot use {}", path.display()))
-    };
-    if let Some(path) = &flags.backup_passphrase_file {
-        // Fail at startup rather than at the first backup.
-        read_passphrase(path)?;
-    }
-    Ok(BackupOptions {
-        interval: (flags.backup_dir.is_some() && !interval.is_zero()).then_some(interval),
-        directory: flags.backup_dir.map(absolute).transpose()?,
-        keep: flags.backup_keep as usize,
-        passphrase_file: flags.backup_passphrase_file.map(absolute).transpose()?,
-    })
-}
-
-fn parse_availability(text: &str) -> anyhow::Result<Availability> {
-    match text {
-        "active" => Ok(Availability::Active),
-        "pause" => Ok(Availability::Pause),
-        "drain" => Ok(Availability::Drain),
-        other => bail!("invalid --availability {other:?}: active, pause or drain"),
-    }
-}
-
-/// Resolves a group name or number to its ID.
-fn group_id(group: &str) -> anyhow::Result<u32> {
-    if let Ok(id) = group.parse() {
-        return Ok(id);
-    }
-    let groups = std::fs::read_to_string("/etc/group").context("cannot read /etc/group")?;
-    groups
-        .lines()
-        .filter_map(|line| {
-            let mut fields = line.split(':');
-            (fields.next() == Some(group)).then(|| fields.nth(1)?.parse().ok())?
-        })
-        .next()
-        .with_context(|| format!("this system has no group {group:?}"))
 }
 
 /// Returns a token that SIGINT or SIGTERM cancels. A further SIGINT exits immediately.

@@ -8,6 +8,7 @@ use crate::api::admin::{
     ExplainServiceResponse, NodeShare, RejectedNode, RejectionReport, SimulateServiceResponse,
     TaskExplanation,
 };
+use crate::cells;
 use prost_types::Timestamp;
 
 /// Renders a task's state and the reason for it.
@@ -24,11 +25,9 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
         "" => "none yet".to_owned(),
         id => format!("{} ({id})", explanation.node_name),
     };
+    let title = format!("{} ({})", explanation.name, explanation.task_id);
     let mut text = labeled_lines(&[
-        (
-            "Task",
-            format!("{} ({})", explanation.name, explanation.task_id),
-        ),
+        ("Task", title),
         ("State", state),
         ("Node", node),
         ("Stage", explanation.stage.clone()),
@@ -41,26 +40,16 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
 
 /// Renders the reasons why a service's tasks are not running.
 pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
-    let mut lines = vec![
-        (
-            "Service",
-            format!("{} ({})", response.name, response.service_id),
-        ),
-        (
-            "Running",
-            format!("{} of {}", response.running, response.desired),
-        ),
-    ];
+    let title = format!("{} ({})", response.name, response.service_id);
+    let running = format!("{} of {}", response.running, response.desired);
+    let mut lines = vec![("Service", title), ("Running", running)];
     if !response.update_state.is_empty() {
         // The stored message does not tell a rollback from an update, so add that here.
+        let message = &response.update_message;
         let update = match response.update_state.as_str() {
-            "ROLLBACK_STARTED" => format!("rolling back ({})", response.update_message),
-            "ROLLBACK_PAUSED" => {
-                response
-                    .update_message
-                    .replacen("update paused", "rollback paused", 1)
-            }
-            _ => response.update_message.clone(),
+            "ROLLBACK_STARTED" => format!("rolling back ({message})"),
+            "ROLLBACK_PAUSED" => message.replacen("update paused", "rollback paused", 1),
+            _ => message.clone(),
         };
         lines.push(("Update", update));
     }
@@ -77,49 +66,30 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         let Some(example) = &waiting.example else {
             continue;
         };
-        let _ = match waiting.tasks {
-            1 => write!(text, "\n1 task is waiting:\n"),
-            tasks => write!(
-                text,
-                "\n{tasks} tasks are waiting for the same reason, for example:\n"
-            ),
+        text += &match waiting.tasks {
+            1 => "\n1 task is waiting:\n".to_owned(),
+            tasks => format!("\n{tasks} tasks are waiting for the same reason, for example:\n"),
         };
         text.push_str(&task(example, now));
     }
-    if response.omitted > 0 {
-        let _ = write!(
-            text,
-            "\n{} more tasks are waiting for other reasons.\n",
-            response.omitted
-        );
+    if let omitted @ 1.. = response.omitted {
+        text += &format!("\n{omitted} more tasks are waiting for other reasons.\n");
     }
     text
 }
 
 /// Renders where the tasks of a simulated service would be placed, and why nodes were rejected.
 pub fn simulation(response: &SimulateServiceResponse) -> String {
-    let mut text = format!(
-        "{} of {} tasks would find a node. Nothing was changed.\n",
-        response.placed, response.tried
-    );
-    if response.tried < response.desired {
-        let _ = writeln!(
-            text,
-            "Simulated {} of {} tasks.",
-            response.tried, response.desired
-        );
+    let (placed, tried) = (response.placed, response.tried);
+    let mut text = format!("{placed} of {tried} tasks would find a node. Nothing was changed.\n");
+    if tried < response.desired {
+        let _ = writeln!(text, "Simulated {tried} of {} tasks.", response.desired);
     }
     for note in &response.notes {
         let _ = writeln!(text, "Note: {}.", output::sanitize(note));
     }
     if !response.nodes.is_empty() {
-        let cells = |node: &NodeShare| {
-            vec![
-                node.name.clone(),
-                node.tasks.to_string(),
-                node.present.to_string(),
-            ]
-        };
+        let cells = |node: &NodeShare| cells![node.name, node.tasks, node.present];
         text.push('\n');
         let columns = ["NODE", "TASKS", "EXISTING"];
         text.push_str(&output::table(&columns, response.nodes.iter().map(cells)));
@@ -153,11 +123,7 @@ fn rejection_table(rejections: &[RejectionReport]) -> String {
         if others > 0 {
             names.push(format!("{others} more"));
         }
-        vec![
-            rejection.nodes.to_string(),
-            rejection.text.clone(),
-            names.join(", "),
-        ]
+        cells![rejection.nodes, rejection.text, names.join(", ")]
     };
     let columns = ["NODES", "REASON", "EXAMPLES"];
     let table = output::table(&columns, rejections.iter().map(cells));

@@ -11,9 +11,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::args::{ClusterArgs, sibling_program};
 use super::engine::EngineHost;
 use super::usage::Usage;
-use super::{ClusterArgs, sibling_program};
 use crate::requests::{Control, manager_statuses};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{StatusRequest, StatusResponse};
@@ -156,11 +156,8 @@ impl Manager {
     }
 
     pub fn pid(&self) -> anyhow::Result<u32> {
-        Ok(self
-            .process
-            .as_ref()
-            .context("the manager was killed")?
-            .id())
+        let process = self.process.as_ref().context("the manager was killed")?;
+        Ok(process.id())
     }
 
     pub fn is_engine(&self) -> bool {
@@ -201,6 +198,12 @@ impl Manager {
         let mut admin = AdminClient::new(control_socket(&self.control_socket).await?);
         let response = timeout(QUERY_TIMEOUT, admin.status(StatusRequest::default())).await;
         Ok(response.context("status request timed out")??.into_inner())
+    }
+
+    /// Returns the number of objects in one table of a `swarmd`'s store, such as `task`.
+    pub async fn object_count(&self, table: &str) -> anyhow::Result<u64> {
+        let counts = self.status().await?.object_counts;
+        Ok(counts.get(table).copied().unwrap_or(0))
     }
 
     /// Returns the sum of the Prometheus series that start with `prefix`, if there are any.

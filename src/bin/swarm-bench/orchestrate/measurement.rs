@@ -90,11 +90,8 @@ impl Stopwatch {
         let seconds = self.start.elapsed().as_secs_f64();
         let leader = testbed.leader();
         // A restarted manager is a new process, whose usage began at zero.
-        let before = self
-            .usage_by_pid
-            .get(&leader.pid()?)
-            .copied()
-            .unwrap_or_default();
+        let before = self.usage_by_pid.get(&leader.pid()?);
+        let before = before.copied().unwrap_or_default();
         let after = leader.usage()?;
         let generator_cpu = testbed.generator_cpu()?.saturating_sub(self.generator_cpu);
         let indexes = self.last_index.zip(last_index(leader).await?);

@@ -71,14 +71,14 @@ impl Run {
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         self.replace_tasks(&service_id, UNLIMITED_PARALLELISM)
             .await?;
-        self.record(&stopwatch, format!("update of all {} at once", self.tasks))
-            .await?;
+        let work = format!("update of all {} at once", self.tasks);
+        self.record(&stopwatch, work).await?;
 
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         services::remove_service(&self.testbed.control, service_id).await?;
         self.wait_stored_tasks(|count| count == 0).await?;
-        self.record(&stopwatch, format!("removal of {} replicas", self.tasks))
-            .await
+        let work = format!("removal of {} replicas", self.tasks);
+        self.record(&stopwatch, work).await
     }
 
     /// Replaces tasks one at a time and reports the average per step.
@@ -164,12 +164,8 @@ impl Run {
             };
             self.record_p99(work, numbers.count(), create).await?;
         }
-        let list = async || {
-            Ok(control
-                .clone()
-                .list_services(ListServicesRequest::default())
-                .await?)
-        };
+        let request = ListServicesRequest::default;
+        let list = async || Ok(control.clone().list_services(request()).await?);
         self.record_p99("list services, p99".to_owned(), 100, list)
             .await
     }
@@ -180,18 +176,15 @@ impl Run {
         self.testbed.add_nodes(self.nodes).await?;
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         tokio::time::sleep(idle_time).await;
-        self.record(&stopwatch, format!("{} idle nodes", self.nodes))
-            .await?;
+        let work = format!("{} idle nodes", self.nodes);
+        self.record(&stopwatch, work).await?;
 
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         let killed_at = SystemTime::now();
         self.testbed.restart_leader().await?;
         self.testbed.wait_nodes_ready(killed_at).await?;
-        self.record(
-            &stopwatch,
-            format!("{} nodes ready again after a crash", self.nodes),
-        )
-        .await
+        let work = format!("{} nodes ready again after a crash", self.nodes);
+        self.record(&stopwatch, work).await
     }
 
     /// Measures the start of all tasks, in services of [`LARGE_SERVICE_REPLICAS`].
@@ -209,11 +202,8 @@ impl Run {
         let requests = specs.map(|spec| services::create_service(&self.testbed.control, spec));
         let service_ids = futures::future::try_join_all(requests).await?;
         self.testbed.wait_running(&service_ids, self.tasks).await?;
-        self.record(
-            &stopwatch,
-            format!("{} tasks on {} nodes", self.tasks, self.nodes),
-        )
-        .await
+        let work = format!("{} tasks on {} nodes", self.tasks, self.nodes);
+        self.record(&stopwatch, work).await
     }
 
     /// Measures the time from killing the leader until a new service's task is assigned to a node,
@@ -233,18 +223,12 @@ impl Run {
             .wait(async || services::create_service(&testbed.control, spec()).await)
             .await?;
         self.wait_assigned(service_id).await?;
-        self.record(
-            &stopwatch,
-            format!("new leader schedules, with {} tasks", self.tasks),
-        )
-        .await?;
+        let work = format!("new leader schedules, with {} tasks", self.tasks);
+        self.record(&stopwatch, work).await?;
 
         self.testbed.wait_nodes_ready(killed_at).await?;
-        self.record(
-            &stopwatch,
-            format!("{} nodes ready on the new leader", self.nodes),
-        )
-        .await
+        let work = format!("{} nodes ready on the new leader", self.nodes);
+        self.record(&stopwatch, work).await
     }
 
     /// Measures `swarmctl config ls` with `total_mb` of configs.
@@ -270,11 +254,8 @@ impl Run {
             "swarmctl failed: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        self.record(
-            &stopwatch,
-            format!("config ls with {total_mb} MB of configs"),
-        )
-        .await
+        let work = format!("config ls with {total_mb} MB of configs");
+        self.record(&stopwatch, work).await
     }
 
     async fn create_large_overlay(&self) -> Result<String> {
@@ -300,13 +281,12 @@ impl Run {
             spec.update.get_or_insert_default().parallelism = parallelism;
         })
         .await?;
-        let final_state = async || match services::get_service(control, service_id)
-            .await?
-            .update_status()
-            .state()
-        {
-            state @ (UpdateState::Completed | UpdateState::Paused) => Ok(state),
-            _ => anyhow::bail!("the update is still in progress"),
+        let final_state = async || {
+            let service = services::get_service(control, service_id).await?;
+            match service.update_status().state() {
+                state @ (UpdateState::Completed | UpdateState::Paused) => Ok(state),
+                _ => anyhow::bail!("the update is still in progress"),
+            }
         };
         let state = self.testbed.wait(final_state).await?;
         ensure!(state == UpdateState::Completed, "the update was paused");
@@ -331,12 +311,8 @@ impl Run {
             }),
         };
         let check = async || {
-            let response = self
-                .testbed
-                .control
-                .clone()
-                .list_tasks(request.clone())
-                .await?;
+            let mut control = self.testbed.control.clone();
+            let response = control.list_tasks(request.clone()).await?;
             let tasks = response.into_inner().tasks;
             ensure!(
                 tasks.iter().any(|task| !task.node_id.is_empty()),

@@ -1,7 +1,6 @@
 //! `swarm-db backup`: a backup of a stopped node.
 
 use std::io::{self, Write as _};
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use super::Outcome;
@@ -45,13 +44,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         locked: keys.locked,
         without_log: args.without_log,
     };
-    let progress = ByteProgress::start();
-    let result = back_up_stopped(&dir, &keys.ring, &options, &mut |update| {
-        progress.show(update.step.name(), update.bytes_done, update.bytes_total);
-        ControlFlow::Continue(())
-    });
-    progress.finish();
-    let result = result?;
+    let result =
+        ByteProgress::track(|observer| back_up_stopped(&dir, &keys.ring, &options, observer))?;
     if result.replayed_entries > 0 {
         eprintln!(
             "applied {} log entries to the backup, {} of them not known to be committed",

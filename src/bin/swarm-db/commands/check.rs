@@ -2,34 +2,20 @@
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::path::PathBuf;
 
 use serde_json::{Map, Value, json};
 
 use super::Outcome;
-use crate::directory::Directory;
-use crate::print::{self, Format, FormatArgument};
-use swarm_manager::cli::unlock::UnlockArgs;
+use crate::directory::ReadArgs;
+use crate::print;
 use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::check::Report;
 
-#[derive(clap::Args)]
-pub struct Args {
-    /// State directory of a stopped node
-    dir: PathBuf,
-    #[command(flatten)]
-    format: FormatArgument,
-    #[command(flatten)]
-    unlock: UnlockArgs,
-}
-
 /// Prints the report. The outcome is `Corrupt` if the indexes are inconsistent.
-pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
-    let report = inspection.check()?;
-    print::to_stdout(|out| match args.format.format {
-        Format::Table => Ok(out.write_all(text(&report).as_bytes())?),
-        format => Ok(print::value(out, format, &json(&report))?),
+pub fn run(args: &ReadArgs) -> anyhow::Result<Outcome> {
+    let report = args.open()?.check()?;
+    print::result(args.format, &json(&report), |out| {
+        out.write_all(text(&report).as_bytes())
     })?;
     Ok(Outcome::from_intact(report.is_clean()))
 }

@@ -9,11 +9,11 @@ use serde_json::Value;
 
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
-use crate::print::{self, Document, Format, FormatArgument, List};
+use crate::print::{self, Document, Format, List};
 use crate::redact::object_json;
+use swarm_manager::cells;
 use swarm_manager::cli::output::table;
-use swarm_manager::cli::unlock;
-use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::cli::unlock::{self, UnlockArgs};
 use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff, line};
 use swarm_manager::storage::{AnyObject, Table};
 
@@ -38,8 +38,9 @@ pub struct Args {
     first: PathBuf,
     /// State directory to compare with
     second: PathBuf,
-    #[command(flatten)]
-    format: FormatArgument,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
     #[command(flatten)]
     unlock: UnlockArgs,
     /// File containing the second node's unlock key, if it differs
@@ -85,16 +86,15 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     // usually happens only to long output, which means that there were differences.
     let mut outcome = Outcome::Different;
     print::to_stdout(|out| {
-        let format = args.format.format;
-        let summaries = match format {
+        let summaries = match args.format {
             Format::Table => print_table(out, &first, &second, args)?,
-            _ => print_document(out, format, &first, &second, args)?,
+            _ => print_document(out, &first, &second, args)?,
         };
-        outcome = match () {
-            () if summaries.iter().any(|summary| summary.unreadable > 0) => Outcome::Corrupt,
-            () if summaries.iter().all(DiffSummary::is_same) => Outcome::Success,
-            () => Outcome::Different,
-        };
+        if summaries.iter().any(|summary| summary.unreadable > 0) {
+            outcome = Outcome::Corrupt;
+        } else if summaries.iter().all(DiffSummary::is_same) {
+            outcome = Outcome::Success;
+        }
         Ok(())
     })?;
     Ok(outcome)
@@ -127,16 +127,14 @@ fn print_table(
         for_each_difference(first, second, args.show_secrets, |row| list.add(row, cells))?;
     list.end()?;
     let rows = summaries.iter().map(|summary| {
-        let numbers = [
+        cells![
+            summary.table,
             summary.same,
             summary.added,
             summary.removed,
             summary.changed,
-            summary.unreadable,
-        ];
-        let mut cells = vec![summary.table.to_owned()];
-        cells.extend(numbers.iter().map(u64::to_string));
-        cells
+            summary.unreadable
+        ]
     });
     let columns = ["TABLE", "SAME", "ADDED", "REMOVED", "CHANGED", "UNREADABLE"];
     write!(out, "\n{}", table(&columns, rows))?;
@@ -145,12 +143,11 @@ fn print_table(
 
 fn print_document(
     out: &mut impl Write,
-    format: Format,
     first: &Inspection,
     second: &Inspection,
     args: &Args,
 ) -> anyhow::Result<Vec<DiffSummary>> {
-    let mut document = Document::map(out, format)?;
+    let mut document = Document::map(out, args.format)?;
     document.begin_list("differences")?;
     let summaries =
         for_each_difference(first, second, args.show_secrets, |row| document.item(row))?;
@@ -161,24 +158,10 @@ fn print_document(
 }
 
 fn cells(row: &DiffRow) -> Vec<String> {
-    let fields = match &row.reason {
-        Some(reason) => reason.clone(),
-        None => {
-            let listed = row.fields.iter().take(LISTED_FIELDS_MAX);
-            let mut paths: Vec<String> = listed.map(|field| field.path.clone()).collect();
-            if let Some(more @ 1..) = row.fields.len().checked_sub(LISTED_FIELDS_MAX) {
-                paths.push(format!("and {more} more"));
-            }
-            paths.join(", ")
-        }
-    };
-    vec![
-        row.change.to_owned(),
-        row.table.to_owned(),
-        row.id.clone(),
-        row.name.clone(),
-        fields,
-    ]
+    let paths = row.fields.iter().map(|field| field.path.clone());
+    let paths = print::join_first(LISTED_FIELDS_MAX, paths);
+    let fields = row.reason.as_ref().unwrap_or(&paths);
+    cells![row.change, row.table, row.id, row.name, fields]
 }
 
 fn to_row(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<DiffRow> {
@@ -221,17 +204,13 @@ fn changed_fields(
     let both = |show| anyhow::Ok([object_json(old, show)?, object_json(new, show)?]);
     let (unredacted, shown) = (both(true)?, both(show_secrets)?);
     let mut differences = Vec::new();
-    compare(
-        "",
-        unredacted.each_ref(),
-        shown.each_ref(),
-        &mut differences,
-    );
+    let (unredacted, shown) = (unredacted.each_ref(), shown.each_ref());
+    compare("", unredacted, shown, &mut differences);
     Ok(differences)
 }
 
-/// Collects the differences below the JSON `path`. They are found in `unredacted`, but reported with
-/// the values from `shown`. Both arrays hold the old value, then the new one.
+/// Collects the differences below the JSON `path`. They are found in `unredacted`, but reported
+/// with the values from `shown`. Both arrays hold the old value, then the new one.
 fn compare(path: &str, unredacted: [&Value; 2], shown: [&Value; 2], differences: &mut Vec<Field>) {
     if unredacted[0] == unredacted[1] {
         return;

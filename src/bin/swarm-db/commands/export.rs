@@ -13,9 +13,8 @@ use prost::Message as _;
 use serde::Serialize;
 
 use super::{Outcome, continue_if};
-use crate::directory::Directory;
-use crate::print::{self, Format, FormatArgument};
-use swarm_manager::cli::unlock::UnlockArgs;
+use crate::directory::ReadArgs;
+use crate::print::{self, Format};
 use swarm_manager::raft::convert::entry_to_wire;
 use swarm_manager::storage::files::{parent_of, sync_directory};
 use swarm_manager::storage::inspect::Inspection;
@@ -51,27 +50,19 @@ Exit status: 0 on success, 2 if unreadable log entries were omitted, 1 on any ot
 #[derive(clap::Args)]
 #[command(after_help = EXPORT_EXAMPLES)]
 pub struct ExportArgs {
-    /// State directory of a stopped node
-    dir: PathBuf,
+    #[command(flatten)]
+    read: ReadArgs,
     /// File to write; must not exist
     file: PathBuf,
-    #[command(flatten)]
-    format: FormatArgument,
-    #[command(flatten)]
-    unlock: UnlockArgs,
 }
 
 #[derive(clap::Args)]
 #[command(after_help = DECRYPT_EXAMPLES)]
 pub struct DecryptArgs {
-    /// State directory of a stopped node
-    dir: PathBuf,
+    #[command(flatten)]
+    read: ReadArgs,
     /// Directory to create; must not exist
     out: PathBuf,
-    #[command(flatten)]
-    format: FormatArgument,
-    #[command(flatten)]
-    unlock: UnlockArgs,
 }
 
 #[derive(Serialize)]
@@ -98,8 +89,8 @@ struct LogSummary {
 
 /// Writes a snapshot to a file.
 pub fn export(args: &ExportArgs) -> anyhow::Result<Outcome> {
-    validate_output_path(&args.dir, &args.file)?;
-    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
+    validate_output_path(&args.read.dir, &args.file)?;
+    let inspection = args.read.open()?;
     eprintln!("{PLAINTEXT_WARNING}");
     let path = &args.file;
     let context = || format!("cannot write {}", path.display());
@@ -107,14 +98,14 @@ pub fn export(args: &ExportArgs) -> anyhow::Result<Outcome> {
     let summary = write_snapshot(&inspection, file.as_file_mut(), path)?;
     file.persist_noclobber(path).with_context(context)?;
     sync_directory(parent_of(path)).with_context(context)?;
-    print_summary(&summary, args.format.format)?;
+    print_summary(&summary, args.read.format)?;
     Ok(Outcome::Success)
 }
 
 /// Writes a snapshot and the raft log to a directory. Reports corruption if entries were omitted.
 pub fn decrypt(args: &DecryptArgs) -> anyhow::Result<Outcome> {
-    validate_output_path(&args.dir, &args.out)?;
-    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
+    validate_output_path(&args.read.dir, &args.out)?;
+    let inspection = args.read.open()?;
     eprintln!("{PLAINTEXT_WARNING}");
     let out = &args.out;
     let context = || format!("cannot write {}", out.display());
@@ -138,7 +129,7 @@ pub fn decrypt(args: &DecryptArgs) -> anyhow::Result<Outcome> {
     sync_directory(parent).with_context(context)?;
     let is_complete = log.omitted == 0;
     summary.log = Some(log);
-    print_summary(&summary, args.format.format)?;
+    print_summary(&summary, args.read.format)?;
     Ok(Outcome::from_intact(is_complete))
 }
 
@@ -236,22 +227,19 @@ fn write_entries(inspection: &Inspection, file: File, applied: u64) -> anyhow::R
 }
 
 fn print_summary(summary: &ExportSummary, format: Format) -> anyhow::Result<()> {
-    print::to_stdout(|out| match format {
-        Format::Table => {
+    print::result(format, summary, |out| {
+        writeln!(
+            out,
+            "{}: snapshot at index {} (term {}), {} bytes",
+            summary.path, summary.applied, summary.applied_term, summary.bytes
+        )?;
+        if let Some(log) = &summary.log {
             writeln!(
                 out,
-                "{}: snapshot at index {} (term {}), {} bytes",
-                summary.path, summary.applied, summary.applied_term, summary.bytes
+                "{} log entries ({} to {}), committed at least to index {}",
+                log.entries, log.first, log.last, log.known_committed
             )?;
-            if let Some(log) = &summary.log {
-                writeln!(
-                    out,
-                    "{} log entries ({} to {}), committed at least to index {}",
-                    log.entries, log.first, log.last, log.known_committed
-                )?;
-            }
-            Ok(())
         }
-        format => Ok(print::value(out, format, summary)?),
+        Ok(())
     })
 }

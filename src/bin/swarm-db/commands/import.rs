@@ -11,10 +11,11 @@ use serde::Deserialize;
 
 use super::Outcome;
 use crate::docker::{self, Mode, OnCorruption, Source, Summary, TempConversion};
-use crate::print::{self, Format, FormatArgument};
+use crate::print::{self, Format};
 use crate::staging::Staging;
 use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
+use swarm_manager::cells;
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::pki::cert::Certificate;
@@ -55,8 +56,9 @@ pub struct Args {
     /// With --takeover: import the intact part of a corrupt raft log. Later writes are lost
     #[arg(long, conflicts_with = "in_place")]
     accept_log_loss: bool,
-    #[command(flatten)]
-    format: FormatArgument,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
     #[command(flatten)]
     unlock: UnlockArgs,
 }
@@ -111,10 +113,7 @@ impl EngineState {
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let summary = import(args)?;
-    print::to_stdout(|out| match args.format.format {
-        Format::Table => Ok(print_text(out, args, &summary)?),
-        format => Ok(print::value(out, format, &summary)?),
-    })?;
+    print::result(args.format, &summary, |out| print_text(out, args, &summary))?;
     Ok(Outcome::Success)
 }
 
@@ -143,9 +142,8 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
     let mut summary = if args.dry_run {
         let mut summary = TempConversion::create(&mut source, mode)?.1.summary;
         if let Err(error) = check_running_managers(&summary, mode) {
-            summary
-                .warnings
-                .push(format!("an import would fail now: {error}"));
+            let warning = format!("an import would fail now: {error}");
+            summary.warnings.push(warning);
         }
         summary
     } else {
@@ -153,21 +151,15 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         let (dir, certificates) = (staging.path(), staging.path().join("certificates"));
         // Keep the node's TLS key and unlock key. The raft data gets a new encryption key.
         let key_file = KeyFile::new(&certificates, source.kek.clone());
-        key_file.write(
-            &source.cert_and_key.certificate_pem,
-            &source.cert_and_key.key,
-            None,
-        )?;
+        let node = &source.cert_and_key;
+        key_file.write(&node.certificate_pem, &node.key, None)?;
         write_atomic(&tls::root_path(&certificates), &root_pem, FILE_MODE)?;
         let summary = docker::convert(&mut source, &dir, &key_file.data_keys()?, mode)?.1;
         check_running_managers(&summary, mode)?;
 
         let settings = engine.node_settings(&source.identity.address, args.advertise_addr);
-        write_atomic(
-            &dir.join("node.json"),
-            &serde_json::to_vec_pretty(&settings)?,
-            FILE_MODE,
-        )?;
+        let settings = serde_json::to_vec_pretty(&settings)?;
+        write_atomic(&dir.join("node.json"), &settings, FILE_MODE)?;
         let manager_list = args.source.join("state.json");
         if args.in_place && manager_list.exists() && remotes::load(&manager_list).is_ok() {
             write_atomic(&dir.join("state.json"), &fs::read(manager_list)?, FILE_MODE)?;
@@ -183,9 +175,8 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         ));
     }
     if summary.objects.contains_key("volume") {
-        summary
-            .warnings
-            .push("swarmd keeps CSI volumes, but cannot attach them to tasks".into());
+        let warning = "swarmd keeps CSI volumes, but cannot attach them to tasks";
+        summary.warnings.push(warning.into());
     }
     Ok(summary)
 }
@@ -222,10 +213,9 @@ fn check_arguments(args: &Args) -> anyhow::Result<()> {
     let existing_ancestor = std::path::absolute(target)?
         .ancestors()
         .find_map(|dir| dir.canonicalize().ok());
+    let canonical_source = source.canonicalize()?;
     ensure!(
-        !existing_ancestor
-            .unwrap_or_default()
-            .starts_with(source.canonicalize()?),
+        !existing_ancestor.is_some_and(|dir| dir.starts_with(canonical_source)),
         "{} is inside the source; choose another directory",
         target.display()
     );
@@ -274,7 +264,7 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
     let rows = summary
         .objects
         .iter()
-        .map(|(name, count)| vec![name.to_string(), count.to_string()]);
+        .map(|(name, count)| cells![name, count]);
     writeln!(out, "{}", table(&["TABLE", "OBJECTS"], rows))?;
     for warning in &summary.warnings {
         writeln!(out, "warning: {warning}")?;

@@ -1,15 +1,15 @@
 //! `swarm-db inspect`: prints a directory's status, raft state and objects.
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::objects::{COLUMNS, cells};
 use super::{Outcome, continue_if};
-use crate::directory::Directory;
+use crate::directory::{Directory, ReadArgs};
 use crate::docker::Summary;
-use crate::print::{self, Document, Format, FormatArgument, List};
+use crate::print::{self, Document, Format, List};
+use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
-use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::inspect::{
     DbReport, Inspection, LogReport, ObjectLine, Part, Report, line,
 };
@@ -17,24 +17,20 @@ use swarm_manager::storage::{StoreError, Table};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// State directory of a stopped node
-    dir: PathBuf,
     #[command(flatten)]
-    format: FormatArgument,
+    read: ReadArgs,
     /// Objects listed per table; 0 lists all
     #[arg(long, default_value_t = 100)]
     limit: usize,
-    #[command(flatten)]
-    unlock: UnlockArgs,
 }
 
 /// Prints the report. Succeeds if a manager can start from the directory.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let keys = args.unlock.read()?;
-    let inspection = Directory::open(&args.dir, &keys)?;
+    let keys = args.read.unlock.read()?;
+    let inspection = Directory::open(&args.read.dir, &keys)?;
     let mut report = inspection.report();
     if let Some(docker) = &inspection.docker {
-        describe_docker_source(&mut report, &args.dir, &docker.summary);
+        describe_docker_source(&mut report, &args.read.dir, &docker.summary);
     } else if report.startup.usable
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
@@ -48,7 +44,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         0 => usize::MAX,
         limit => limit,
     };
-    print::to_stdout(|out| match args.format.format {
+    print::to_stdout(|out| match args.read.format {
         Format::Table => print_text(out, &inspection, &report, limit),
         format => print_document(out, format, &inspection, &report, limit),
     })?;
@@ -84,11 +80,9 @@ fn print_text(
         Part::Read(log) => fields.extend(log_summary(log)),
         Part::Unreadable(reason) => fields.push(("Log", format!("unreadable: {reason}"))),
     }
-    fields.extend(
-        inspection
-            .epoch()
-            .map(|epoch| ("Epoch", format!("{epoch:x}"))),
-    );
+    if let Some(epoch) = inspection.epoch() {
+        fields.push(("Epoch", format!("{epoch:x}")));
+    }
     match &report.database {
         Part::Read(db) => fields.extend(db_summary(db)),
         Part::Unreadable(reason) => fields.push(("Database", format!("unreadable: {reason}"))),
@@ -96,13 +90,9 @@ fn print_text(
     if let Some(docker) = &inspection.docker {
         fields.retain(|(name, _)| !matches!(*name, "Epoch" | "Database" | "Member since"));
         fields.insert(1, ("Format", "Docker Engine".into()));
-        fields.extend(
-            docker
-                .summary
-                .unknown_fields
-                .iter()
-                .map(|field| ("Unknown field", field.clone())),
-        );
+        for field in &docker.summary.unknown_fields {
+            fields.push(("Unknown field", field.clone()));
+        }
     }
     for (name, value) in fields {
         writeln!(out, "{name:<16} {value}")?;
@@ -112,11 +102,11 @@ fn print_text(
     };
     if !db.members.is_empty() {
         let rows = db.members.iter().map(|member| {
-            vec![
+            cells![
                 format_raft_id(member.raft_id),
-                member.node_id.clone(),
-                member.address.clone(),
-                if member.voter { "voter" } else { "learner" }.into(),
+                member.node_id,
+                member.address,
+                if member.voter { "voter" } else { "learner" }
             ]
         });
         let columns = ["RAFT ID", "NODE ID", "ADDRESS", "ROLE"];
@@ -124,12 +114,12 @@ fn print_text(
     }
     if !report.checkpoints.is_empty() {
         let rows = report.checkpoints.iter().map(|checkpoint| {
-            vec![
-                checkpoint.label.index.to_string(),
-                checkpoint.label.term.to_string(),
-                checkpoint.created.clone(),
-                checkpoint.label.objects.values().sum::<u64>().to_string(),
-                checkpoint.path.clone(),
+            cells![
+                checkpoint.label.index,
+                checkpoint.label.term,
+                checkpoint.created,
+                checkpoint.label.objects.values().sum::<u64>(),
+                checkpoint.path
             ]
         });
         let columns = ["CHECKPOINT", "TERM", "CREATED", "OBJECTS", "PATH"];
@@ -217,15 +207,9 @@ fn list_objects(
 fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
     let mut fields = Vec::new();
     if let Some(member) = &log.member {
-        fields.push((
-            "Raft member",
-            format!(
-                "{} of node {}, {}",
-                format_raft_id(member.raft_id),
-                member.node_id,
-                member.address,
-            ),
-        ));
+        let raft_id = format_raft_id(member.raft_id);
+        let text = format!("{raft_id} of node {}, {}", member.node_id, member.address);
+        fields.push(("Raft member", text));
         fields.push(("Member since", member.created.clone()));
         fields.push(("Cluster", member.cluster_id.clone()));
     }
@@ -247,19 +231,12 @@ fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
 
 fn db_summary(db: &DbReport) -> Vec<(&'static str, String)> {
     let removed: Vec<String> = db.removed.iter().map(|id| format_raft_id(*id)).collect();
-    let mut fields = vec![
-        (
-            "Applied",
-            format!("{} (term {})", db.applied, db.applied_term),
-        ),
-        (
-            "Database",
-            format!(
-                "{}, layout {}, created by release {}, {} bytes",
-                db.path, db.layout, db.created_by, db.bytes
-            ),
-        ),
-    ];
+    let applied = format!("{} (term {})", db.applied, db.applied_term);
+    let database = format!(
+        "{}, layout {}, created by release {}, {} bytes",
+        db.path, db.layout, db.created_by, db.bytes
+    );
+    let mut fields = vec![("Applied", applied), ("Database", database)];
     if !removed.is_empty() {
         fields.push(("Removed members", removed.join(", ")));
     }

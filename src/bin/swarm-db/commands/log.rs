@@ -1,16 +1,14 @@
 //! `swarm-db log`: lists raft log entries and their changes.
 
-use std::path::PathBuf;
-
 use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::{Outcome, continue_if};
-use crate::directory::Directory;
-use crate::print::{self, FormatArgument, List};
+use crate::directory::ReadArgs;
+use crate::print::{self, List};
 use crate::redact::object_json;
-use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::cells;
 use swarm_manager::storage::inspect::{EntryLine, MemberChange};
 
 const COLUMNS: [&str; 6] = ["INDEX", "TERM", "KIND", "BYTES", "COMMITTED", "CHANGES"];
@@ -29,8 +27,8 @@ Exit status: 0 on success, 2 if an entry cannot be read, 1 if the log cannot be 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// State directory of a stopped node
-    dir: PathBuf,
+    #[command(flatten)]
+    read: ReadArgs,
     /// Index of the first entry to print
     #[arg(long, default_value_t = 0)]
     from: u64,
@@ -46,10 +44,6 @@ pub struct Args {
     /// With --objects: print secrets, keys and tokens too
     #[arg(long, requires = "objects")]
     show_secrets: bool,
-    #[command(flatten)]
-    format: FormatArgument,
-    #[command(flatten)]
-    unlock: UnlockArgs,
 }
 
 /// An entry with its objects.
@@ -64,7 +58,7 @@ struct EntryOutput<'a> {
 
 /// Prints the entries. The outcome is `Corrupt` if any is unreadable or missing.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let inspection = Directory::open(&args.dir, &args.unlock.read()?)?;
+    let inspection = args.read.open()?;
     let range = inspection
         .entry_range()
         .context("cannot read the raft log")?;
@@ -76,7 +70,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     }
     let (mut all_readable, mut entries_printed) = (true, 0u64);
     print::to_stdout(|out| {
-        let mut list = List::new(out, args.format.format, &COLUMNS)?;
+        let mut list = List::new(out, args.read.format, &COLUMNS)?;
         let mut result: anyhow::Result<()> = Ok(());
         inspection.each_entry(args.from..=args.to, |line| {
             all_readable &= line.unreadable.is_none();
@@ -116,13 +110,13 @@ fn cells(line: &EntryLine) -> Vec<String> {
         (false, true) => "yes",
         (false, false) => "unknown",
     };
-    vec![
-        line.index.to_string(),
-        line.term.to_string(),
-        line.kind.name().to_owned(),
-        line.bytes.to_string(),
-        committed.to_owned(),
-        summarize(line),
+    cells![
+        line.index,
+        line.term,
+        line.kind.name(),
+        line.bytes,
+        committed,
+        summarize(line)
     ]
 }
 
@@ -133,14 +127,11 @@ fn summarize(line: &EntryLine) -> String {
     if let Some(change) = &line.change {
         return member_change_text(change);
     }
-    let listed = line.actions.iter().take(LISTED_CHANGES_MAX);
-    let mut words: Vec<String> = listed
-        .map(|action| format!("{} {} {}", action.action, action.table, action.id))
-        .collect();
-    if let Some(more @ 1..) = line.actions.len().checked_sub(LISTED_CHANGES_MAX) {
-        words.push(format!("and {more} more"));
-    }
-    words.join(", ")
+    let changes = line
+        .actions
+        .iter()
+        .map(|action| format!("{} {} {}", action.action, action.table, action.id));
+    print::join_first(LISTED_CHANGES_MAX, changes)
 }
 
 fn member_change_text(change: &MemberChange) -> String {

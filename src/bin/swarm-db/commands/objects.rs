@@ -2,15 +2,14 @@
 
 use std::io;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 
 use super::{Outcome, continue_if};
-use crate::directory::Directory;
-use crate::print::{self, FormatArgument, List};
+use crate::directory::{Directory, ReadArgs};
+use crate::print::{self, List};
 use crate::redact::object_json;
-use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::cells;
 use swarm_manager::storage::inspect::{Inspection, ObjectLine, check_lookup, index_by_name, line};
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 
@@ -19,15 +18,11 @@ pub const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
 
 #[derive(clap::Args)]
 pub struct CommonArgs {
-    /// State directory of a stopped node
-    dir: PathBuf,
+    #[command(flatten)]
+    read: ReadArgs,
     /// Table: cluster, config, extension, network, node, resource, secret, service, task or volume
     #[arg(value_parser = parse_table)]
     table: Table,
-    #[command(flatten)]
-    format: FormatArgument,
-    #[command(flatten)]
-    unlock: UnlockArgs,
 }
 
 const LIST_EXAMPLES: &str = "\
@@ -83,7 +78,7 @@ fn parse_table(name: &str) -> Result<Table, String> {
 
 impl CommonArgs {
     fn open(&self) -> anyhow::Result<Directory> {
-        let inspection = Directory::open(&self.dir, &self.unlock.read()?)?;
+        let inspection = self.read.open()?;
         inspection
             .check_database_open()
             .context("cannot read the database")?;
@@ -92,13 +87,7 @@ impl CommonArgs {
 }
 
 pub fn cells(line: &ObjectLine) -> Vec<String> {
-    vec![
-        line.id.clone(),
-        line.name.clone(),
-        line.detail.clone(),
-        line.version.to_string(),
-        line.updated.clone(),
-    ]
+    cells![line.id, line.name, line.detail, line.version, line.updated]
 }
 
 impl ListArgs {
@@ -143,7 +132,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
     let inspection = args.common.open()?;
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
-        let mut list = List::new(out, args.common.format.format, &COLUMNS)?;
+        let mut list = List::new(out, args.common.read.format, &COLUMNS)?;
         let mut print_result: io::Result<()> = Ok(());
         let scan_result = args.for_each_selected(&inspection, |object| {
             match object {
@@ -167,7 +156,7 @@ pub fn get(args: &GetArgs) -> anyhow::Result<Outcome> {
     let inspection = args.common.open()?;
     let object = find(&inspection, args.common.table, &args.object)?;
     let json = object_json(&object, args.show_secrets)?;
-    print::to_stdout(|out| Ok(print::value(out, args.common.format.format, &json)?))?;
+    print::document(args.common.read.format, &json)?;
     Ok(Outcome::Success)
 }
 

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use super::Outcome;
 use crate::directory::Directory;
 use crate::docker::is_docker_directory;
-use crate::print::{self, Format, FormatArgument};
+use crate::print::{self, Format};
+use swarm_manager::cells;
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::raft::RecoveryPlan;
@@ -38,8 +39,9 @@ pub struct Args {
     /// State directories (or copies) of all surviving managers, which must be stopped
     #[arg(long, value_name = "DIR", num_args = 1.., required = true)]
     plan: Vec<PathBuf>,
-    #[command(flatten)]
-    format: FormatArgument,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
     #[command(flatten)]
     unlock: UnlockArgs,
 }
@@ -70,31 +72,23 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     for survivor in &mut plan.survivors {
         survivor.state_dir = with_source_paths(survivor.state_dir.clone());
     }
-    print::to_stdout(|out| match args.format.format {
-        Format::Table => print_text(out, &plan),
-        format => Ok(print::value(out, format, &plan)?),
-    })?;
+    print::result(args.format, &plan, |out| print_text(out, &plan))?;
     Ok(Outcome::Success)
 }
 
-fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> anyhow::Result<()> {
+fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> {
     let rows = plan.survivors.iter().map(|survivor| {
-        vec![
-            survivor.state_dir.clone(),
-            survivor.node_id.clone(),
-            survivor.last.to_string(),
-            survivor.last_term.to_string(),
-            survivor.commit.to_string(),
-            survivor.loses.to_string(),
+        cells![
+            survivor.state_dir,
+            survivor.node_id,
+            survivor.last,
+            survivor.last_term,
+            survivor.commit,
+            survivor.loses
         ]
     });
     writeln!(out, "{}", table(&COLUMNS, rows))?;
-    let RecoveryPlan {
-        voters,
-        present,
-        needed,
-        ..
-    } = plan;
+    let (present, voters, needed) = (plan.present, plan.voters, plan.needed);
     if plan.has_quorum() {
         writeln!(
             out,

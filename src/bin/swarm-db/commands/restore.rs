@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use super::Outcome;
@@ -52,13 +51,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     }
     let ring = parse_node_keys(&key_file, &name, &key_valid_when, &args.unlock.read()?)?.ring;
     warn_if_ca_passphrase_missing(backup.manifest());
-    let progress = ByteProgress::start();
-    let restored = backup::restore(&backup, &args.dir, &ring, &mut |update| {
-        progress.show(update.step.name(), update.bytes_done, update.bytes_total);
-        ControlFlow::Continue(())
-    });
-    progress.finish();
-    restored?;
+    ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
     let _ = io::stdout().write_all(report(&backup, &args.dir.display().to_string()).as_bytes());
     Ok(Outcome::Success)
 }

@@ -1,7 +1,6 @@
 //! `swarm-db verify`: verifies every checksum and authentication tag.
 
 use std::io::Write;
-use std::path::PathBuf;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
@@ -9,11 +8,11 @@ use serde_json::Value;
 
 use super::Outcome;
 use super::check;
-use crate::directory::Directory;
+use crate::directory::{Directory, ReadArgs};
 use crate::docker::{Corruption, Summary};
-use crate::print::{self, Format, FormatArgument};
+use crate::print::{self, Format};
+use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
-use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::OpenError;
 use swarm_manager::storage::inspect::verify::{Fault, Part, PartSummary, Verification};
 
@@ -37,15 +36,11 @@ const ADVICE_NO_DATA_LOST: &str = "the corrupt log entries are already applied a
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// State directory of a stopped node
-    dir: PathBuf,
+    #[command(flatten)]
+    read: ReadArgs,
     /// Also check the indexes, as `swarm-db check` does
     #[arg(long)]
     index: bool,
-    #[command(flatten)]
-    format: FormatArgument,
-    #[command(flatten)]
-    unlock: UnlockArgs,
 }
 
 #[derive(Serialize)]
@@ -58,34 +53,31 @@ struct Output<'a> {
 }
 
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let keys = args.unlock.read()?;
-    let inspection = match Directory::open(&args.dir, &keys) {
+    let keys = args.read.unlock.read()?;
+    let inspection = match Directory::open(&args.read.dir, &keys) {
         Ok(inspection) => inspection,
         Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
             eprintln!("Error: {}", error_chain(&error));
             return Ok(Outcome::Corrupt);
         }
-        Err(error) if args.format.format == Format::Table => return Err(error),
+        Err(error) if args.read.format == Format::Table => return Err(error),
         // For an Engine's directory, `open` itself finds corruption. Report it as JSON or YAML.
         Err(error) => {
-            let Corruption {
-                file,
-                offset,
-                reason,
-            } = error.downcast()?;
+            let corruption: Corruption = error.downcast()?;
+            let file = &corruption.file;
             let mut verification = Verification::default();
             let part = if file.extension() == Some("snap".as_ref()) {
                 Part::Snapshots
             } else {
                 Part::LogFiles
             };
-            verification.add_fault(part, &file, offset, reason);
+            verification.add_fault(part, file, corruption.offset, corruption.reason);
             let output = Output {
                 clean: false,
                 verification: &verification,
                 index: None,
             };
-            print::to_stdout(|out| Ok(print::value(out, args.format.format, &output)?))?;
+            print::document(args.read.format, &output)?;
             return Ok(Outcome::Corrupt);
         }
     };
@@ -103,30 +95,21 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     if inspection.docker.is_none()
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
-        verification.add_fault(Part::NodeFiles, &args.dir, None, error_chain(&error));
+        verification.add_fault(Part::NodeFiles, &args.read.dir, None, error_chain(&error));
     }
-    let index = if args.index {
-        Some(inspection.check()?)
-    } else {
-        None
-    };
+    let index = args.index.then(|| inspection.check()).transpose()?;
     let index_is_clean = index.as_ref().is_none_or(|index| index.is_clean());
     let is_clean = verification.is_clean() && index_is_clean;
-    print::to_stdout(|out| match args.format.format {
-        Format::Table => {
-            print_text(out, &verification, &inspection)?;
-            if let Some(index) = &index {
-                write!(out, "\n{}", check::text(index))?;
-            }
-            Ok(())
-        }
-        format => {
-            let output = Output {
-                clean: is_clean,
-                verification: &verification,
-                index: index.as_ref().map(check::json),
-            };
-            Ok(print::value(out, format, &output)?)
+    let output = Output {
+        clean: is_clean,
+        verification: &verification,
+        index: index.as_ref().map(check::json),
+    };
+    print::result(args.read.format, &output, |out| {
+        print_text(out, &verification, &inspection)?;
+        match &index {
+            Some(index) => write!(out, "\n{}", check::text(index)),
+            None => Ok(()),
         }
     })?;
     Ok(Outcome::from_intact(is_clean))
@@ -155,15 +138,15 @@ fn print_text(
     out: &mut impl Write,
     report: &Verification,
     inspection: &Directory,
-) -> anyhow::Result<()> {
+) -> std::io::Result<()> {
     let rows = report.parts.iter().map(|part| {
         let (name, unit) = part.part.name_and_unit();
         let faults = report.faults.iter().filter(|fault| fault.part == part.part);
-        vec![
-            name.to_owned(),
+        cells![
+            name,
             format!("{} {unit}", part.verified),
-            part.bytes.to_string(),
-            faults.count().to_string(),
+            part.bytes,
+            faults.count()
         ]
     });
     let columns = ["PART", "VERIFIED", "BYTES", "FAULTS"];
@@ -173,9 +156,7 @@ fn print_text(
     }
     for fault in &report.faults {
         match fault.offset {
-            Some(offset) => {
-                writeln!(out, "{}, offset {offset}: {}", fault.file, fault.reason)?;
-            }
+            Some(offset) => writeln!(out, "{}, offset {offset}: {}", fault.file, fault.reason)?,
             None => writeln!(out, "{}: {}", fault.file, fault.reason)?,
         }
     }

@@ -92,35 +92,21 @@ pub fn convert(
     ring: &DekRing,
     mode: Mode,
 ) -> anyhow::Result<(Inspection, Summary)> {
+    let entries = source.scan.entries.iter();
     let mut converter = Converter {
-        log_bytes: source
-            .scan
-            .entries
-            .iter()
-            .map(|entry| entry.frame.len() as u64)
-            .sum(),
+        log_bytes: entries.map(|entry| entry.frame.len() as u64).sum(),
         copied_bytes: 0,
         expected: Digests::default(),
         progress: ByteProgress::start(),
     };
-    let plan = converter
-        .write(source, target, ring, mode)
-        .map_err(|error| {
-            if error.is::<Corruption>() {
-                error
-            } else {
-                error.context(format!(
-                    "cannot convert the raft data into {}",
-                    target.display()
-                ))
-            }
-        })?;
+    let plan = match converter.write(source, target, ring, mode) {
+        Err(error) if error.is::<Corruption>() => return Err(error),
+        result => result
+            .with_context(|| format!("cannot convert the raft data into {}", target.display()))?,
+    };
 
-    let inspection = Inspection::open(
-        StateDir::open_shared(target)?,
-        ring,
-        &RaftStoreOptions::default(),
-    )?;
+    let dir = StateDir::open_shared(target)?;
+    let inspection = Inspection::open(dir, ring, &RaftStoreOptions::default())?;
     let status = inspection.report().startup;
     ensure!(status.usable, Corruption::new(&source.path, status.text));
     let (mut actual, mut unknown_fields) = (Digests::default(), UnknownFields::default());
@@ -173,8 +159,8 @@ struct Converter {
 
 impl Converter {
     /// Writes the raft data to `target`. Returns the plan that `--force-new-cluster` would follow.
-    /// Only a takeover executes it, but both modes need its list of the members as of the end of the
-    /// source's log.
+    /// Only a takeover executes it, but both modes need its list of the members as of the end of
+    /// the source's log.
     fn write(
         &mut self,
         source: &mut Source,
@@ -215,11 +201,8 @@ impl Converter {
         )?;
         // The log's header has the member's original address; replace it with the current one.
         let identity = &mut source.identity;
-        if let Some(member) = plan
-            .members
-            .iter()
-            .find(|member| member.raft_id == identity.raft_id)
-        {
+        let mut members = plan.members.iter();
+        if let Some(member) = members.find(|member| member.raft_id == identity.raft_id) {
             identity.address.clone_from(&member.addr);
             log.set_identity(identity.clone())?;
         }
@@ -255,11 +238,8 @@ impl Converter {
         incoming.accept(metadata.index(), metadata.term())?;
         // The callback reports no size, so the progress is an estimate of one batch per call.
         let installed = incoming.install(&|| {
-            self.progress.show(
-                "snapshot",
-                installed_bytes.replace(installed_bytes.get() + BATCH_BYTES as u64),
-                total,
-            );
+            let done = installed_bytes.replace(installed_bytes.get() + BATCH_BYTES as u64);
+            self.progress.show("snapshot", done, total);
             true
         })?;
         ensure!(

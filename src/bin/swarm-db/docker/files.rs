@@ -8,8 +8,8 @@ use anyhow::{Context as _, ensure};
 use swarm_manager::identity::DekHeaders;
 use swarm_manager::identity::keys::dek::{self, Dek, RecordError};
 
-/// The suffixes that successive Docker versions gave the `wal` and `snap` directories, newest first.
-/// Only the newest layout is encrypted.
+/// The suffixes that successive Docker versions gave the `wal` and `snap` directories, newest
+/// first. Only the newest layout is encrypted.
 const LAYOUT_SUFFIXES: [&str; 3] = ["-v3-encrypted", "-v3", ""];
 /// The maximum size of a protobuf message, and so of a snapshot file.
 const FILE_BYTES_MAX: u64 = 2 << 30;
@@ -99,11 +99,8 @@ impl RaftFiles {
 
 /// Splits a name of the form `HEX-HEX.extension` into its numbers.
 fn parse_name(path: PathBuf, extension: &str) -> Option<(u64, u64, PathBuf)> {
-    let stem = path
-        .file_name()?
-        .to_str()?
-        .strip_suffix(extension)?
-        .strip_suffix('.')?;
+    let name = path.file_name()?.to_str()?;
+    let stem = name.strip_suffix(extension)?.strip_suffix('.')?;
     let (first, second) = stem.split_once('-')?;
     let [first, second] = [first, second].map(|number| u64::from_str_radix(number, 16).ok());
     Some((first?, second?, path))

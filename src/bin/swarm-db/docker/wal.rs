@@ -1,9 +1,10 @@
 //! A reader for a Docker Engine's raft log, which has the format of etcd's write-ahead log.
 //!
 //! A segment, named `SEQUENCE-INDEX.wal`, is a series of 8-byte aligned frames: a length word, a
-//! `walpb.Record` and padding. One CRC-32C runs over the data of all records. The file is append-only:
-//! when raft overwrites entries, the new entry replaces all earlier ones from its index on. The log
-//! is therefore scanned once to locate the surviving entries, which are then read one at a time.
+//! `walpb.Record` and padding. One CRC-32C runs over the data of all records. The file is
+//! append-only: when raft overwrites entries, the new entry replaces all earlier ones from its
+//! index on. The log is therefore scanned once to locate the surviving entries, which are then read
+//! one at a time.
 
 use std::fs::File;
 use std::ops::Range;
@@ -124,11 +125,8 @@ impl Wal {
         }
         // Terms never decrease along a log. Entries of an older term than the snapshot's are thus
         // stale: a snapshot from the leader has replaced them.
-        if scan
-            .entries
-            .first()
-            .is_some_and(|entry| entry.term < start.term)
-        {
+        let first_entry = scan.entries.first();
+        if first_entry.is_some_and(|entry| entry.term < start.term) {
             scan.entries.clear();
         }
         if scan.corruption.is_none() && scan.state.commit() > scan.last().index {
@@ -146,10 +144,8 @@ impl Wal {
             .iter()
             .rposition(|segment| segment.first_index <= next);
         let first = first.ok_or_else(|| {
-            Corruption::new(
-                &self.raft_files.dir,
-                format!("no segment or snapshot holds entry {next}"),
-            )
+            let reason = format!("no segment or snapshot holds entry {next}");
+            Corruption::new(&self.raft_files.dir, reason)
         })?;
         for (number, segment) in self.segments.iter().enumerate().skip(first) {
             ensure!(

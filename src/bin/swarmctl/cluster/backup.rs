@@ -1,13 +1,13 @@
 //! `swarmctl backup`: create, list and verify backups.
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use tonic::transport::Channel;
 
-use crate::Context;
+use super::quorum::has_reachable_leader;
+use crate::context::Context;
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::create_backup_response::Event;
 use swarm_manager::api::admin::{
@@ -15,7 +15,8 @@ use swarm_manager::api::admin::{
     StatusRequest,
 };
 use swarm_manager::api::time;
-use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_text};
+use swarm_manager::cells;
+use swarm_manager::cli::output::{Format, print_text, print_text_or_message, table};
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::units::age;
@@ -103,11 +104,7 @@ pub async fn create(
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
     let status = admin.status(StatusRequest {}).await?.into_inner();
-    // `leader_raft_id` is not enough: it keeps naming a lost leader until the election timeout.
-    let reachable = || super::voters(&status).filter(|member| member.reachable);
-    let has_leader = reachable().any(|member| member.raft_id == status.leader_raft_id)
-        && reachable().count() >= super::quorum_size(&status);
-    if !has_leader && !status.locked {
+    if !has_reachable_leader(&status) && !status.locked {
         let since = time::now()
             .seconds
             .saturating_sub_unsigned(status.leaderless_seconds);
@@ -128,60 +125,32 @@ pub async fn create(
         }
     };
     progress.finish();
-    match format {
-        Format::Json => print_message("swarmmanager.v1.BackupInfo", &info)?,
-        Format::Table => print_text(&format!("{}\n", info.path))?,
-    }
+    let text = format!("{}\n", info.path);
+    print_text_or_message(format, &text, "swarmmanager.v1.BackupInfo", &info)?;
     if info.locked {
         eprintln!("Restoring this backup requires the current unlock key. Keep that key.");
     }
     Ok(())
 }
 
-#[derive(serde::Serialize)]
-struct BackupRow {
-    path: String,
-    created: String,
-    state: String,
-    node: String,
-    /// The applied raft index.
-    index: u64,
-    size: String,
-    #[serde(rename = "sealed")]
-    has_passphrase: bool,
-}
+const COLUMNS: [&str; 7] = [
+    "BACKUP", "CREATED", "STATE", "NODE", "INDEX", "SIZE", "SEALED",
+];
 
-impl Row for BackupRow {
-    const COLUMNS: &'static [&'static str] = &[
-        "BACKUP", "CREATED", "STATE", "NODE", "INDEX", "SIZE", "SEALED",
-    ];
-    fn cells(&self) -> Vec<String> {
-        let has_passphrase = if self.has_passphrase { "yes" } else { "no" };
-        vec![
-            self.path.clone(),
-            self.created.clone(),
-            self.state.clone(),
-            self.node.clone(),
-            self.index.to_string(),
-            self.size.clone(),
-            has_passphrase.to_owned(),
-        ]
-    }
-}
-
-fn row(info: &BackupInfo) -> BackupRow {
-    BackupRow {
-        path: info.path.clone(),
-        created: ago(info.created_unix_seconds),
-        state: match info.reason.as_str() {
+/// Returns a table row. INDEX is the applied raft index; SEALED means encrypted with a passphrase.
+fn row(info: &BackupInfo) -> Vec<String> {
+    cells![
+        info.path,
+        ago(info.created_unix_seconds),
+        match info.reason.as_str() {
             "" => info.state.clone(),
             reason => format!("{}: {reason}", info.state),
         },
-        node: info.node_id.clone(),
-        index: info.applied_index,
-        size: format!("{:.1} MiB", info.bytes as f64 / (1 << 20) as f64),
-        has_passphrase: info.sealed,
-    }
+        info.node_id,
+        info.applied_index,
+        format!("{:.1} MiB", info.bytes as f64 / (1 << 20) as f64),
+        if info.sealed { "yes" } else { "no" },
+    ]
 }
 
 async fn list(context: &mut Context) -> anyhow::Result<()> {
@@ -191,15 +160,12 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
 }
 
 fn print_list(format: Format, response: &ListBackupsResponse) -> anyhow::Result<()> {
-    if format == Format::Json {
-        return print_message("swarmmanager.v1.ListBackupsResponse", response);
-    }
-    let rows: Vec<BackupRow> = response.backups.iter().map(row).collect();
-    print_rows(format, &rows)?;
+    let mut text = table(&COLUMNS, response.backups.iter().map(row));
     if let Some(schedule) = &response.schedule {
-        print_text(&format!("\n{}\n", schedule_text(schedule)))?;
+        text += &format!("\n{}\n", schedule_text(schedule));
     }
-    Ok(())
+    let type_name = "swarmmanager.v1.ListBackupsResponse";
+    print_text_or_message(format, &text, type_name, response)
 }
 
 fn list_offline(dir: &Path, format: Format) -> anyhow::Result<()> {
@@ -218,13 +184,7 @@ fn list_offline(dir: &Path, format: Format) -> anyhow::Result<()> {
 
 fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     let backup = Backup::open(path, passphrase.read()?.as_ref())?;
-    let progress = ByteProgress::start();
-    let verified = backup.verify(&mut |update| {
-        progress.show(update.step.name(), update.bytes_done, update.bytes_total);
-        ControlFlow::Continue(())
-    });
-    progress.finish();
-    verified?;
+    ByteProgress::track(|observer| backup.verify(observer))?;
     warn_if_ca_passphrase_missing(backup.manifest());
     let (header, manifest) = (backup.header(), backup.manifest());
     let objects: u64 = manifest.objects.values().sum();
@@ -233,8 +193,7 @@ fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
         header.applied,
         manifest.files.len(),
         header.bytes
-    ))?;
-    Ok(())
+    ))
 }
 
 /// Summarizes the backup schedule in one line.
@@ -247,9 +206,8 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
         (_, true) => ", one is being written".to_owned(),
         (0, false) => ", on demand only".to_owned(),
         (_, false) => {
-            let remaining = schedule
-                .next_unix_seconds
-                .saturating_sub(time::now().seconds);
+            let now = time::now().seconds;
+            let remaining = schedule.next_unix_seconds.saturating_sub(now);
             match u64::try_from(remaining).unwrap_or(0) {
                 0 => ", next one due now".to_owned(),
                 remaining => {

@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
+use serde_json::json;
 use tokio::time::Instant;
-use tonic::metadata::MetadataValue;
 
-use crate::Context;
-use crate::resolve::{self, version};
-use crate::service::wait::Progress;
+use crate::context::{Context, request_with_flag};
+use crate::progress::Progress;
+use crate::resolve;
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{self, Format, print_json, print_text};
 use swarm_manager::cli::units::{format_duration, parse_duration};
-use swarm_manager::identity::pki::cert::Certificate as X509;
-use swarm_manager::identity::pki::cert::sha256;
+use swarm_manager::identity::pki::cert::{Certificate as X509, sha256};
 use swarm_manager::identity::pki::pem::normalize_bundle;
 use swarm_manager::services::ca::progress::{PendingNode, Progress as Rotation};
 use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
@@ -100,9 +99,9 @@ pub struct WaitArgs {
 pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Show { pem: true } => {
-            let cluster = resolve::cluster(context, "default").await?;
+            let cluster = resolve::default_cluster(context).await?;
             let root = cluster.root_ca.unwrap_or_default();
-            Ok(print_text(&String::from_utf8_lossy(&root.ca_cert))?)
+            print_text(&String::from_utf8_lossy(&root.ca_cert))
         }
         Command::Show { pem: false } => show(context).await,
         Command::Rotate(args) => rotate(context, args).await,
@@ -125,30 +124,26 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-/// Applies `edit` to the cluster's CA configuration. `header` is the key of a gRPC metadata flag to
+/// Applies `edit` to the cluster's CA configuration. `flag` is the key of a gRPC metadata flag to
 /// send along. If there is no flag and `edit` changes nothing, no request is sent.
 async fn update(
     context: &mut Context,
-    header: Option<&'static str>,
+    flag: Option<&'static str>,
     edit: impl FnOnce(&mut CaConfig, &RootCa) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let cluster = resolve::cluster(context, "default").await?;
+    let cluster = resolve::default_cluster(context).await?;
     let mut spec = cluster.spec.clone().unwrap_or_default();
-    let root = cluster.root_ca.clone().unwrap_or_default();
-    edit(spec.ca_config.get_or_insert_default(), &root)?;
-    if Some(&spec) == cluster.spec.as_ref() && header.is_none() {
+    edit(spec.ca_config.get_or_insert_default(), cluster.root_ca())?;
+    if Some(&spec) == cluster.spec.as_ref() && flag.is_none() {
         return Ok(());
     }
-    let mut request = tonic::Request::new(UpdateClusterRequest {
+    let update = UpdateClusterRequest {
         cluster_id: cluster.id.clone(),
-        cluster_version: version(&cluster.meta),
+        cluster_version: cluster.meta().version,
         spec: Some(spec),
         rotation: None,
-    });
-    if let Some(header) = header {
-        let value = MetadataValue::from_static("true");
-        request.metadata_mut().insert(header, value);
-    }
+    };
+    let request = request_with_flag(update, flag);
     context.control.update_cluster(request).await?;
     Ok(())
 }
@@ -206,8 +201,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
     };
     update(context, args.force.then_some(METADATA_FORCE), edit).await?;
     if args.detach {
-        print_text("Root CA rotation started; see `swarmctl ca show` for progress.\n")?;
-        return Ok(());
+        return print_text("Root CA rotation started; see `swarmctl ca show` for progress.\n");
     }
     wait_for_rotation(context, args.wait.timeout).await
 }
@@ -217,15 +211,13 @@ async fn abort(context: &mut Context) -> anyhow::Result<()> {
         bail!("no root CA rotation is in progress");
     }
     update(context, Some(METADATA_ABORT_ROTATION), |_, _| Ok(())).await?;
-    print_text("Root CA rotation aborted.\n")?;
-    Ok(())
+    print_text("Root CA rotation aborted.\n")
 }
 
 /// Returns the cluster and the progress of its rotation, if any.
 async fn load_rotation(context: &mut Context) -> anyhow::Result<(Cluster, Option<Rotation>)> {
-    let cluster = resolve::cluster(context, "default").await?;
-    let root = cluster.root_ca.as_ref();
-    if root.is_none_or(|root| root.root_rotation.is_none()) {
+    let cluster = resolve::default_cluster(context).await?;
+    if cluster.root_ca().root_rotation.is_none() {
         return Ok((cluster, None));
     }
     let nodes = resolve::nodes(context).await?;
@@ -240,16 +232,12 @@ async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> 
     loop {
         let (cluster, rotation) = load_rotation(context).await?;
         let Some(rotation) = rotation else {
-            progress.done();
+            progress.finish();
             let root = cluster.root_ca.unwrap_or_default();
-            print_text(&format!("The root CA is {}\n", root.ca_cert_hash))?;
-            return Ok(());
+            return print_text(&format!("The root CA is {}\n", root.ca_cert_hash));
         };
-        let first_pending = rotation
-            .pending
-            .first()
-            .map(pending_text)
-            .unwrap_or_default();
+        let first_pending = rotation.pending.first();
+        let first_pending = first_pending.map_or(String::new(), pending_text);
         let (done, total) = (rotation.rotated() as u64, rotation.nodes as u64);
         progress.show(done, total, &first_pending);
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
@@ -272,68 +260,53 @@ fn pending_text(node: &PendingNode) -> String {
 
 async fn show(context: &mut Context) -> anyhow::Result<()> {
     let (cluster, rotation) = load_rotation(context).await?;
-    let root = cluster.root_ca.clone().unwrap_or_default();
-    let config = cluster.spec.and_then(|spec| spec.ca_config);
-    let config = config.unwrap_or_default();
+    let (root, config) = (cluster.root_ca(), cluster.spec().ca_config());
     let (name, expires) = name_and_expiry(&root.ca_cert);
-    let next = root.root_rotation.as_ref().map(|next| &next.ca_cert);
-    let next = next.map(|next| (digest(next), name_and_expiry(next)));
+    let validity = format_duration(config.node_cert_expiry.as_ref());
+    // The certificate of the root that a rotation in progress will switch to.
+    let next_cert = &root.root_rotation().ca_cert;
     if context.format == Format::Json {
-        let rotation = rotation
-            .zip(next)
-            .map(|(rotation, (digest, (name, expires)))| {
-                let pending = rotation.pending.iter().map(|node| {
-                    serde_json::json!({
-                        "node_id": node.node_id, "hostname": node.hostname, "reason": node.reason,
-                    })
-                });
-                serde_json::json!({
-                    "digest": digest, "name": name, "expires": expires, "nodes": rotation.nodes,
-                    "rotated": rotation.rotated(), "left": pending.collect::<Vec<_>>(),
-                })
-            });
-        let urls: Vec<&str> = config
-            .external_cas
-            .iter()
-            .map(|ca| ca.url.as_str())
-            .collect();
-        print_json(&serde_json::json!({
+        let urls: Vec<_> = config.external_cas.iter().map(|ca| &ca.url).collect();
+        return print_json(&json!({
             "digest": root.ca_cert_hash, "name": name, "expires": expires,
-            "cert_expiry": format_duration(config.node_cert_expiry.as_ref()),
-            "external_cas": urls, "rotation": rotation,
-        }))?;
-        return Ok(());
+            "cert_expiry": validity, "external_cas": urls,
+            "rotation": rotation.map(|rotation| rotation_json(&rotation, next_cert)),
+        }));
     }
     let mut text = format!("Root CA:      {}\n", root.ca_cert_hash);
-    text.push_str(&format!("Name:         {name}\nExpires:      {expires}\n"));
-    let validity = format_duration(config.node_cert_expiry.as_ref());
-    text.push_str(&format!("Cert expiry:  {validity}\n"));
+    text += &format!("Name:         {name}\nExpires:      {expires}\nCert expiry:  {validity}\n");
     let nodes = resolve::nodes(context).await?;
-    if let Some(first) = crate::node::earliest_expiry_text(nodes.iter()) {
-        text.push_str(&format!("Next expiry:  {first}\n"));
+    if let Some(expiry) = crate::node::earliest_expiry_text(nodes.iter()) {
+        text += &format!("Next expiry:  {expiry}\n");
     }
     for external in &config.external_cas {
         let root_digest = match external.ca_cert.as_slice() {
             [] => root.ca_cert_hash.clone(),
             pem => digest(pem),
         };
-        text.push_str(&format!(
-            "External CA:  {} for {root_digest}\n",
-            external.url
-        ));
+        text += &format!("External CA:  {} for {root_digest}\n", external.url);
     }
-    if let Some((rotation, (digest, (name, expires)))) = rotation.zip(next) {
-        text.push_str(&format!(
-            "Next root CA: {digest} ({name}, expires {expires})\nRotation:     {} of {} nodes rotated\n\n",
-            rotation.rotated(),
-            rotation.nodes
-        ));
+    if let Some(rotation) = rotation {
+        let (digest, (name, expires)) = (digest(next_cert), name_and_expiry(next_cert));
+        let (done, total) = (rotation.rotated(), rotation.nodes);
+        text += &format!("Next root CA: {digest} ({name}, expires {expires})\n");
+        text += &format!("Rotation:     {done} of {total} nodes rotated\n\n");
         let rows = rotation.pending.into_iter();
         let rows = rows.map(|node| vec![node.node_id, node.hostname, node.reason]);
-        text.push_str(&output::table(&["NODE", "HOSTNAME", "REASON"], rows));
+        text += &output::table(&["NODE", "HOSTNAME", "REASON"], rows);
     }
-    print_text(&text)?;
-    Ok(())
+    print_text(&text)
+}
+
+fn rotation_json(rotation: &Rotation, next_cert: &[u8]) -> serde_json::Value {
+    let (name, expires) = name_and_expiry(next_cert);
+    let pending = rotation.pending.iter().map(
+        |node| json!({ "node_id": node.node_id, "hostname": node.hostname, "reason": node.reason }),
+    );
+    json!({
+        "digest": digest(next_cert), "name": name, "expires": expires, "nodes": rotation.nodes,
+        "rotated": rotation.rotated(), "left": pending.collect::<Vec<_>>(),
+    })
 }
 
 /// Returns the common name and expiry of the first certificate.

@@ -3,25 +3,32 @@
 pub(super) mod backup;
 pub(super) mod ca;
 mod consistency;
+mod quorum;
 pub(super) mod token;
 pub(super) mod unlock;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::Context;
-use crate::resolve::{self, cluster_name, version};
+use crate::context::Context;
+use crate::errors::ConflictBackoff;
+use crate::key_value;
+use crate::resolve::{self, cluster_name};
 use swarm_manager::api::admin::{MemberStatus, RotateDataKeyRequest, StatusResponse};
 use swarm_manager::api::types::*;
+use swarm_manager::cells;
 use swarm_manager::cli::output::{
-    self, Format, Row, print_json, print_message, print_rows, print_text,
+    self, Format, Row, print_json, print_line, print_message, print_rows, print_text,
+    print_text_or_message,
 };
 use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
 use swarm_manager::services::control::MAX_REPLICAS_LABEL;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
+use token::TokenRole;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -69,10 +76,10 @@ pub struct UpdateArgs {
     max_replicas: Option<u64>,
     /// How long to keep failed tasks of slots removed by scaling down (default 5m)
     #[arg(long, value_parser = humantime::parse_duration)]
-    failed_task_retention: Option<std::time::Duration>,
+    failed_task_retention: Option<Duration>,
     /// Remove workers that have no tasks and have been down this long, such as 720h (0s disables)
     #[arg(long, value_parser = humantime::parse_duration)]
-    down_node_retention: Option<std::time::Duration>,
+    down_node_retention: Option<Duration>,
     /// Validity period of node certificates, such as 2160h
     #[arg(long, value_parser = parse_duration)]
     cert_expiry: Option<prost_types::Duration>,
@@ -102,21 +109,6 @@ pub struct UpdateArgs {
     rotate_unlock_key: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum TokenRole {
-    Worker,
-    Manager,
-}
-
-impl TokenRole {
-    pub fn name(self) -> &'static str {
-        match self {
-            TokenRole::Worker => "worker",
-            TokenRole::Manager => "manager",
-        }
-    }
-}
-
 #[derive(serde::Serialize)]
 struct ClusterRow {
     id: String,
@@ -130,12 +122,12 @@ impl Row for ClusterRow {
     const COLUMNS: &'static [&'static str] =
         &["ID", "NAME", "TASK HISTORY", "HEARTBEAT", "CERT EXPIRY"];
     fn cells(&self) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.task_history.to_string(),
-            self.heartbeat_period.clone(),
-            self.certificate_expiry.clone(),
+        cells![
+            self.id,
+            self.name,
+            self.task_history,
+            self.heartbeat_period,
+            self.certificate_expiry
         ]
     }
 }
@@ -149,7 +141,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
         Command::Update(args) => {
-            let mut conflicts = crate::ConflictBackoff::default();
+            let mut conflicts = ConflictBackoff::default();
             while let Err(error) = update(context, &args).await {
                 conflicts.back_off(error.downcast()?).await?;
             }
@@ -161,8 +153,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 async fn rotate_data_key(context: &mut Context) -> anyhow::Result<()> {
     let request = RotateDataKeyRequest {};
     context.admin.rotate_data_key(request).await?;
-    print_text("Data key rotation started; see `swarmctl cluster status` for progress.\n")?;
-    Ok(())
+    print_text("Data key rotation started; see `swarmctl cluster status` for progress.\n")
 }
 
 /// Summarizes the current or last rotation of the key that encrypts this manager's data at rest.
@@ -185,11 +176,8 @@ fn data_key_text(status: &StatusResponse) -> Option<String> {
 
 async fn status(context: &mut Context) -> anyhow::Result<()> {
     let status = context.status().await?;
-    if context.format == Format::Json {
-        return print_message("swarmmanager.v1.StatusResponse", &status);
-    }
-    print_text(&status_text(&status))?;
-    Ok(())
+    let type_name = "swarmmanager.v1.StatusResponse";
+    print_text_or_message(context.format, &status_text(&status), type_name, &status)
 }
 
 fn status_text(status: &StatusResponse) -> String {
@@ -204,47 +192,31 @@ fn status_text(status: &StatusResponse) -> String {
         .members
         .iter()
         .find(|member| member.raft_id == status.leader_raft_id && status.leader_raft_id != 0);
+    let leader_text = match leader {
+        _ if status.is_leader => "this node".into(),
+        Some(leader) if leader.node_id == status.node_id => "this node, not ready yet".into(),
+        Some(leader) => format!("{} at {}", leader.node_id, leader.addr),
+        None => "none".into(),
+    };
+    let raft_log = format!(
+        "{} to {}, committed {}, applied {}",
+        status.first_index, status.last_index, status.commit_index, status.applied_index
+    );
+    let uptime = humantime::format_duration(Duration::from_secs(status.uptime_seconds));
+    let objects = status.object_counts.iter().filter(|(_, count)| **count > 0);
+    let objects = objects.map(|(table, count)| format!("{table} {count}"));
     let mut fields = vec![
         ("Cluster", status.cluster_id.clone()),
         ("Node", status.node_id.clone()),
         ("Version", status.version.clone()),
-        (
-            "Leader",
-            match leader {
-                _ if status.is_leader => "this node".into(),
-                Some(leader) if leader.node_id == status.node_id => {
-                    "this node, not ready yet".into()
-                }
-                Some(leader) => format!("{} at {}", leader.node_id, leader.addr),
-                None => "none".into(),
-            },
-        ),
-        ("Managers", quorum_text(status)),
+        ("Leader", leader_text),
+        ("Managers", quorum::text(status)),
         ("Epoch", format!("{:x}", status.epoch)),
         ("Raft term", status.term.to_string()),
-        (
-            "Raft log",
-            format!(
-                "{} to {}, committed {}, applied {}",
-                status.first_index, status.last_index, status.commit_index, status.applied_index
-            ),
-        ),
-        (
-            "Uptime",
-            format_duration(Some(&prost_types::Duration {
-                seconds: status.uptime_seconds as i64,
-                nanos: 0,
-            })),
-        ),
+        ("Raft log", raft_log),
+        ("Uptime", uptime.to_string()),
+        ("Objects", objects.collect::<Vec<_>>().join(", ")),
     ];
-    let objects = status
-        .object_counts
-        .iter()
-        .filter(|(_, count)| **count > 0)
-        .map(|(table, count)| format!("{table} {count}"))
-        .collect::<Vec<_>>()
-        .join(", ");
-    fields.push(("Objects", objects));
     for warning in &status.warnings {
         fields.push(("Warning", warning.clone()));
     }
@@ -259,27 +231,19 @@ fn status_text(status: &StatusResponse) -> String {
                     are off; see `swarmctl migrate plan`";
         fields.push(("Migration", text.to_owned()));
     }
-    if let Some(versions) = version_mismatch_text(status) {
-        fields.push(("Upgrade", versions));
-    }
+    fields.extend(version_mismatch_text(status).map(|text| ("Upgrade", text)));
     for member in status.members.iter().filter(|member| member.learner) {
         fields.push(("Learner", learner_text(status, member)));
     }
     if !status.log_repair.is_empty() {
-        fields.push((
-            "Repaired",
-            format!(
-                "{}; no data was lost, but check the disk",
-                status.log_repair
-            ),
-        ));
+        let text = format!(
+            "{}; no data was lost, but check the disk",
+            status.log_repair
+        );
+        fields.push(("Repaired", text));
     }
-    if let Some(ticks) = tick_mismatch_text(status) {
-        fields.push(("Raft ticks", ticks));
-    }
-    if let Some(data_key) = data_key_text(status) {
-        fields.push(("Data key", data_key));
-    }
+    fields.extend(tick_mismatch_text(status).map(|text| ("Raft ticks", text)));
+    fields.extend(data_key_text(status).map(|text| ("Data key", text)));
     if let Some(state) = &status.root_key
         && (state.passphrase || state.protection != "plain")
     {
@@ -298,24 +262,20 @@ fn status_text(status: &StatusResponse) -> String {
         text.push_str(&format!("{:<11} {value}\n", format!("{name}:")));
     }
     text.push('\n');
-    text.push_str(&output::table(
-        &[
-            "RAFT ID",
-            "NODE",
-            "ADDRESS",
-            "VERSION",
-            "LEADER",
-            "REACHABLE",
-            "MATCH",
-            "LAG",
-        ],
-        status
-            .members
-            .iter()
-            .map(|member| member_cells(status, member)),
-    ));
+    let columns = [
+        "RAFT ID",
+        "NODE",
+        "ADDRESS",
+        "VERSION",
+        "LEADER",
+        "REACHABLE",
+        "MATCH",
+        "LAG",
+    ];
+    let members = status.members.iter();
+    text += &output::table(&columns, members.map(|member| member_cells(status, member)));
     if leader.is_none() {
-        text.push_str(&no_leader_text(status));
+        text.push_str(&quorum::no_leader_text(status));
     } else if !status.is_leader {
         text.push_str("\nMatch and lag are known to the leader only.\n");
     }
@@ -331,10 +291,8 @@ fn describe_differences<T: Ord>(
     let mut nodes_by_value: BTreeMap<T, Vec<&str>> = BTreeMap::new();
     for member in &status.members {
         if let Some(value) = value(member) {
-            nodes_by_value
-                .entry(value)
-                .or_default()
-                .push(&member.node_id);
+            let nodes = nodes_by_value.entry(value).or_default();
+            nodes.push(&member.node_id);
         }
     }
     let texts = nodes_by_value
@@ -381,95 +339,40 @@ fn learner_text(status: &StatusResponse, member: &MemberStatus) -> String {
     )
 }
 
-fn voters(status: &StatusResponse) -> impl Iterator<Item = &MemberStatus> {
-    status.members.iter().filter(|member| !member.learner)
-}
-
 fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
     // Only the leader tracks replication progress.
-    let (matched, lag) = if status.is_leader {
-        (
-            member.match_index.to_string(),
-            status
-                .last_index
-                .saturating_sub(member.match_index)
-                .to_string(),
-        )
-    } else {
-        ("-".to_string(), "-".to_string())
+    let if_leader = |value: u64| {
+        if status.is_leader {
+            value.to_string()
+        } else {
+            "-".to_owned()
+        }
     };
-    vec![
+    cells![
         format!("{:x}", member.raft_id),
-        member.node_id.clone(),
-        member.addr.clone(),
+        member.node_id,
+        member.addr,
         match member.version.as_str() {
-            "" if member.engine => "Docker".to_string(),
-            "" => "unknown".to_string(),
-            version => version.to_string(),
+            "" if member.engine => "Docker",
+            "" => "unknown",
+            version => version,
         },
-        if member.leader { "yes" } else { "" }.to_string(),
-        if member.reachable { "yes" } else { "no" }.to_string(),
-        matched,
-        lag,
+        if member.leader { "yes" } else { "" },
+        if member.reachable { "yes" } else { "no" },
+        if_leader(member.match_index),
+        if_leader(status.last_index.saturating_sub(member.match_index)),
     ]
-}
-
-fn quorum_size(status: &StatusResponse) -> usize {
-    swarm_manager::raft::quorum(voters(status).count())
-}
-
-fn quorum_text(status: &StatusResponse) -> String {
-    let reachable = voters(status).filter(|member| member.reachable).count();
-    format!(
-        "{reachable} of {} reachable, {} needed",
-        voters(status).count(),
-        quorum_size(status)
-    )
-}
-
-/// Explains why there is no leader, with the recovery steps if the quorum is lost.
-fn no_leader_text(status: &StatusResponse) -> String {
-    if !status.warnings.is_empty() {
-        return "\nThere is no leader; tasks keep running. Resolve the warnings above first. If a \
-                majority is permanently lost, see docs/operations.md.\n"
-            .to_owned();
-    }
-    let missing: Vec<String> = voters(status)
-        .filter(|member| !member.reachable)
-        .map(|member| format!("{} at {}", member.node_id, member.addr))
-        .collect();
-    if missing.is_empty() {
-        return "\nThere is no leader at the moment; the managers are electing one.\n".to_string();
-    }
-    let (needed, total) = (quorum_size(status), voters(status).count());
-    let more = needed.saturating_sub(total - missing.len());
-    if more == 0 {
-        return format!(
-            "\nThere is no leader at the moment. Not reachable: {}.\n",
-            missing.join(", ")
-        );
-    }
-    format!(
-        "\nThe managers have no quorum: {more} more must come back. Missing: {}.\nUntil then, \
-         tasks keep running but the cluster cannot be changed. If the missing managers are \
-         permanently lost, stop this one and start it with:\n  swarmd --force-new-cluster (and its usual flags)\n",
-        missing.join(", ")
-    )
 }
 
 async fn list(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
     let clusters = resolve::clusters(context).await?;
     if quiet {
-        let ids: String = clusters
+        return clusters
             .iter()
-            .map(|cluster| format!("{}\n", cluster.id))
-            .collect();
-        print_text(&ids)?;
-        return Ok(());
+            .try_for_each(|cluster| print_line(&cluster.id));
     }
     let rows: Vec<ClusterRow> = clusters.iter().map(row).collect();
-    print_rows(context.format, &rows)?;
-    Ok(())
+    print_rows(context.format, &rows)
 }
 
 fn row(cluster: &Cluster) -> ClusterRow {
@@ -489,10 +392,10 @@ async fn inspect(context: &mut Context, reference: &str) -> anyhow::Result<()> {
 }
 
 async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
-    let cluster = resolve::cluster(context, "default").await?;
+    let cluster = resolve::default_cluster(context).await?;
     let tokens = cluster.root_ca().join_tokens();
     if context.format == Format::Json {
-        return Ok(print_json(&add_tokens(json!({}), tokens))?);
+        return print_json(&add_tokens(json!({}), tokens));
     }
     let status = context.status().await?;
     let address = status
@@ -503,8 +406,7 @@ async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
     print_text(&format!(
         "Worker:   {}\nManager:  {}\n\nA Docker Engine joins as a worker with:\n  docker swarm join --token {} {address}\n",
         tokens.worker, tokens.manager, tokens.worker
-    ))?;
-    Ok(())
+    ))
 }
 
 /// Adds the join tokens to a JSON object.
@@ -549,17 +451,12 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
         spec.raft.get_or_insert_default().keep_old_snapshots = count;
     }
     if args.log_driver.is_some() || !args.log_opt.is_empty() {
-        let driver = spec
-            .task_defaults
-            .get_or_insert_default()
-            .log_driver
-            .get_or_insert_default();
+        let task_defaults = spec.task_defaults.get_or_insert_default();
+        let driver = task_defaults.log_driver.get_or_insert_default();
         if let Some(name) = &args.log_driver {
             driver.name.clone_from(name);
         }
-        driver
-            .options
-            .extend(crate::service::flags::pairs(&args.log_opt)?);
+        driver.options.extend(key_value::parse_all(&args.log_opt)?);
     }
     if let Some(lock) = args.autolock {
         spec.encryption_config
@@ -573,11 +470,11 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     };
     let rotates_a_key = args.rotate_join_token.is_some() || args.rotate_unlock_key;
     if Some(&spec) == cluster.spec.as_ref() && !rotates_a_key {
-        return Ok(print_text(&format!("{}\n", cluster.id))?);
+        return print_line(&cluster.id);
     }
     let request = UpdateClusterRequest {
         cluster_id: cluster.id.clone(),
-        cluster_version: version(&cluster.meta),
+        cluster_version: cluster.meta().version,
         spec: Some(spec),
         rotation: Some(rotation),
     };
@@ -594,19 +491,19 @@ async fn print_update(
 ) -> anyhow::Result<()> {
     let has_new_key = args.autolock.is_some() || args.rotate_unlock_key;
     if has_new_key {
-        // Print the unlock key before any other request can fail. An operator who never saw it could
-        // not restart a manager.
+        // Print the unlock key before any other request can fail. An operator who never saw it
+        // could not restart a manager.
         let key = unlock::fetch_key(context).await?;
         if args.rotate_join_token.is_some() && context.format == Format::Json {
             let tokens = cluster.root_ca().join_tokens();
-            return Ok(print_json(&add_tokens(unlock::key_json(key), tokens))?);
+            return print_json(&add_tokens(unlock::key_json(key), tokens));
         }
         unlock::print_key(context.format, key)?;
     }
     if args.rotate_join_token.is_some() {
         print_tokens(context).await?;
     } else if !has_new_key {
-        print_text(&format!("{}\n", cluster.id))?;
+        print_line(&cluster.id)?;
     }
     Ok(())
 }

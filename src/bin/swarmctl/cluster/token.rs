@@ -2,19 +2,34 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 
-use super::TokenRole;
-use crate::Context;
+use crate::context::Context;
+use crate::key_value;
 use crate::resolve::Names;
 use swarm_manager::api::admin::{
     CreateJoinTokenRequest, JoinToken, ListJoinTokensRequest, RevokeJoinTokenRequest,
 };
 use swarm_manager::api::time;
-use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_text};
+use swarm_manager::cli::output::{Format, Row, print_line, print_rows, print_text_or_message};
 
 /// Maximum number of joined nodes shown per token.
 const NODES_SHOWN: usize = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum TokenRole {
+    Worker,
+    Manager,
+}
+
+impl TokenRole {
+    fn name(self) -> &'static str {
+        match self {
+            TokenRole::Worker => "worker",
+            TokenRole::Manager => "manager",
+        }
+    }
+}
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -62,17 +77,13 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 role: role.name().to_owned(),
                 lifetime_seconds: expires.as_secs(),
                 uses_max: uses,
-                labels: crate::service::flags::pairs(&label)?,
+                labels: key_value::parse_all(&label)?,
             };
             let response = context.tokens.create_join_token(request).await?;
             let response = response.into_inner();
-            match context.format {
-                Format::Table => print_text(&format!("{}\n", response.text))?,
-                Format::Json => {
-                    print_message("swarmmanager.v1.CreateJoinTokenResponse", &response)?;
-                }
-            }
-            Ok(())
+            let text = format!("{}\n", response.text);
+            let type_name = "swarmmanager.v1.CreateJoinTokenResponse";
+            print_text_or_message(context.format, &text, type_name, &response)
         }
         Command::Ls => list(context).await,
         Command::Revoke { token: tokens } => {
@@ -80,7 +91,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 let request = RevokeJoinTokenRequest { token };
                 let response = context.tokens.revoke_join_token(request).await?;
                 let token = response.into_inner().token.unwrap_or_default();
-                print_text(&format!("{}\n", token.id))?;
+                print_line(&token.id)?;
             }
             Ok(())
         }
@@ -96,12 +107,9 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
         }
         _ => Names::default(),
     };
-    let rows: Vec<TokenRow> = response
-        .tokens
-        .iter()
-        .map(|token| row(token, &names))
-        .collect();
-    Ok(print_rows(context.format, &rows)?)
+    let tokens = response.tokens.iter();
+    let rows: Vec<_> = tokens.map(|token| row(token, &names)).collect();
+    print_rows(context.format, &rows)
 }
 
 #[derive(serde::Serialize)]

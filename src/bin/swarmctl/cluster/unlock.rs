@@ -9,13 +9,13 @@ use anyhow::{Context as _, bail};
 use console::Term;
 use zeroize::Zeroizing;
 
-use crate::Context;
-use crate::resolve::{self, version};
-use swarm_manager::api::admin::{
-    ProtectRootKeyRequest, RootKeyState, StatusRequest, UnlockRequest,
-};
+use crate::context::Context;
+use crate::resolve;
+use swarm_manager::api::admin::root_key_client::RootKeyClient;
+use swarm_manager::api::admin::{ProtectRootKeyRequest, RootKeyState, UnlockRequest};
+use swarm_manager::api::types::ca_client::CaClient;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Format, print_json, print_message, print_text};
+use swarm_manager::cli::output::{Format, print_json, print_text, print_text_or_message};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 
@@ -58,27 +58,24 @@ pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let status = context.admin.status(StatusRequest {}).await;
-        if status.is_ok_and(|status| !status.into_inner().locked) {
-            print_text("The manager is unlocked.\n")?;
-            return Ok(());
+        if context.status().await.is_ok_and(|status| !status.locked) {
+            return print_text("The manager is unlocked.\n");
         }
     }
-    print_text("The key was accepted; the manager is still starting.\n")?;
-    Ok(())
+    print_text("The key was accepted; the manager is still starting.\n")
 }
 
 /// Prints the unlock key of the cluster, after replacing it if `--rotate` is given.
 pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::Result<()> {
     if args.rotate {
-        let cluster = resolve::cluster(context, "default").await?;
+        let cluster = resolve::default_cluster(context).await?;
         let spec = cluster.spec.clone().unwrap_or_default();
         if !spec.encryption_config().auto_lock_managers {
             bail!("autolock is off; enable it with `swarmctl cluster update --autolock=true`");
         }
         let request = UpdateClusterRequest {
             cluster_id: cluster.id.clone(),
-            cluster_version: version(&cluster.meta),
+            cluster_version: cluster.meta().version,
             spec: Some(spec),
             rotation: Some(KeyRotation {
                 manager_unlock_key: true,
@@ -89,16 +86,16 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
     }
     match fetch_key(context).await? {
         Some(key) if args.quiet && context.format == Format::Table => {
-            print_text(&Zeroizing::new(format!("{}\n", *key)))?
+            print_text(&Zeroizing::new(format!("{}\n", *key)))
         }
-        key => print_key(context.format, key)?,
+        key => print_key(context.format, key),
     }
-    Ok(())
 }
 
 /// Returns the unlock key as text, or `None` if autolock is off.
 pub async fn fetch_key(context: &mut Context) -> anyhow::Result<Option<Zeroizing<String>>> {
-    let response = context.ca.get_unlock_key(GetUnlockKeyRequest {}).await?;
+    let mut client = CaClient::new(context.channel.clone());
+    let response = client.get_unlock_key(GetUnlockKeyRequest {}).await?;
     let bytes = Zeroizing::new(response.into_inner().unlock_key);
     Ok(UnlockKey::from_bytes(&bytes).map(|key| key.text()))
 }
@@ -108,7 +105,7 @@ pub fn key_json(key: Option<Zeroizing<String>>) -> serde_json::Value {
 }
 
 /// Prints the unlock key, or that there is none.
-pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> std::io::Result<()> {
+pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> anyhow::Result<()> {
     if format == Format::Json {
         return print_json(&key_json(key));
     }
@@ -125,11 +122,9 @@ pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> std::io::Res
 
 /// Asks the leader to re-encrypt the root CA key with its passphrase.
 pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
-    let response = context.root_key.protect(ProtectRootKeyRequest {}).await?;
+    let mut client = RootKeyClient::new(context.channel.clone());
+    let response = client.protect(ProtectRootKeyRequest {}).await?;
     let state = response.into_inner();
-    if context.format == Format::Json {
-        return print_message("swarmmanager.v1.RootKeyState", &state);
-    }
     let change = if state.changed {
         "was re-encrypted"
     } else {
@@ -140,7 +135,8 @@ pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
         "The root CA key {change}.\nProtection on leader {leader}: {}.\n",
         root_key_protection(&state)
     );
-    Ok(print_text(&text)?)
+    let type_name = "swarmmanager.v1.RootKeyState";
+    print_text_or_message(context.format, &text, type_name, &state)
 }
 
 /// Describes how the root CA key is encrypted. `state.passphrase` is true if the reporting manager

@@ -6,12 +6,13 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use futures::TryStreamExt as _;
-use tonic::metadata::MetadataValue;
 
+use crate::context::{Context, request_with_flag};
+use crate::resolve;
 use crate::view::ListRow;
-use crate::{Context, resolve};
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
+use swarm_manager::cells;
 use swarm_manager::cli::output::Row;
 use swarm_manager::cli::units::age;
 use swarm_manager::services::control::METADATA_OMIT_DATA;
@@ -63,12 +64,7 @@ impl Row for Entry {
     const COLUMNS: &'static [&'static str] = &["ID", "NAME", "CREATED", "UPDATED"];
     fn cells(&self) -> Vec<String> {
         let age = |timestamp: &str| age(timestamp.parse().ok().as_ref(), &time::now());
-        vec![
-            self.id.clone(),
-            self.name.clone(),
-            age(&self.created),
-            age(&self.updated),
-        ]
+        cells![self.id, self.name, age(&self.created), age(&self.updated)]
     }
 }
 
@@ -109,23 +105,17 @@ impl Kind {
 
     pub(super) async fn list(self, context: &mut Context) -> Result<Vec<Entry>> {
         if self == Kind::Secret {
-            let entries = context
-                .list(ListSecretsRequest::default())
-                .await?
-                .into_iter()
-                .map(|secret| {
-                    let spec = secret.spec.unwrap_or_default();
-                    Entry {
-                        driver: spec.driver.map(|driver| driver.name),
-                        ..Entry::new(secret.id, secret.meta, spec.annotations, spec.templating)
-                    }
-                });
+            let secrets = context.list(ListSecretsRequest::default()).await?;
+            let entries = secrets.into_iter().map(|secret| {
+                let spec = secret.spec.unwrap_or_default();
+                Entry {
+                    driver: spec.driver.map(|driver| driver.name),
+                    ..Entry::new(secret.id, secret.meta, spec.annotations, spec.templating)
+                }
+            });
             return Ok(entries.collect());
         }
-        let mut request = tonic::Request::new(ListConfigsRequest::default());
-        request
-            .metadata_mut()
-            .insert(METADATA_OMIT_DATA, MetadataValue::from_static("true"));
+        let request = request_with_flag(ListConfigsRequest::default(), Some(METADATA_OMIT_DATA));
         let configs = context.pages(request).await?.try_concat().await?;
         let entries = configs.into_iter().map(|config| {
             let spec = config.spec.unwrap_or_default();
@@ -183,14 +173,12 @@ impl Kind {
     pub(super) async fn remove(self, context: &mut Context, reference: &str) -> Result<String> {
         let id = self.resolve(context, reference).await?;
         if self == Kind::Secret {
-            let request = RemoveSecretRequest {
-                secret_id: id.clone(),
-            };
+            let secret_id = id.clone();
+            let request = RemoveSecretRequest { secret_id };
             context.control.remove_secret(request).await?;
         } else {
-            let request = RemoveConfigRequest {
-                config_id: id.clone(),
-            };
+            let config_id = id.clone();
+            let request = RemoveConfigRequest { config_id };
             context.control.remove_config(request).await?;
         }
         Ok(id)
@@ -198,7 +186,7 @@ impl Kind {
 }
 
 /// Reads a file, or standard input for `-`.
-pub fn read(path: &Path) -> Result<Vec<u8>> {
+pub fn read_input(path: &Path) -> Result<Vec<u8>> {
     let mut data = Vec::new();
     let result = if path == Path::new("-") {
         std::io::stdin().take(READ_BYTES_MAX).read_to_end(&mut data)

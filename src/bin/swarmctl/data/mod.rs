@@ -8,10 +8,12 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use clap::Subcommand;
 
-use crate::view::{InspectArgs, ListArgs, pair};
-use crate::{Context, resolve};
-use kind::{Entry, read};
-use swarm_manager::cli::output::print_text;
+use crate::context::Context;
+use crate::key_value;
+use crate::resolve;
+use crate::view::{InspectArgs, ListArgs};
+use kind::{Entry, read_input};
+use swarm_manager::cli::output::print_line;
 
 pub use kind::Kind;
 
@@ -27,7 +29,7 @@ pub enum Command {
         #[arg(default_value = "-")]
         file: PathBuf,
         /// Label to set
-        #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
+        #[arg(short, long, value_name = "KEY=VALUE", value_parser = key_value::parse)]
         label: Vec<(String, String)>,
         /// Fetch a secret's value from this plugin instead of storing it
         #[arg(short, long, conflicts_with = "file")]
@@ -74,7 +76,7 @@ pub async fn run(context: &mut Context, kind: Kind, command: Command) -> anyhow:
             let data = if driver.is_some() {
                 Vec::new()
             } else {
-                read(&file)?
+                read_input(&file)?
             };
             let entry = Entry {
                 name,
@@ -83,7 +85,7 @@ pub async fn run(context: &mut Context, kind: Kind, command: Command) -> anyhow:
                 template_driver,
                 ..Default::default()
             };
-            print_text(&(kind.create(context, &entry, data).await? + "\n"))?;
+            print_line(kind.create(context, &entry, data).await?)?;
         }
         Command::Rotate(args) => rotate::run(context, kind, args).await?,
         Command::Ls(args) => {
@@ -115,7 +117,7 @@ pub async fn run(context: &mut Context, kind: Kind, command: Command) -> anyhow:
         }
         Command::Rm { names } => {
             for name in names {
-                print_text(&(kind.remove(context, &name).await? + "\n"))?;
+                print_line(kind.remove(context, &name).await?)?;
             }
         }
     }

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::kind::{Entry, Kind, read};
+use super::kind::{Entry, Kind, read_input};
+use crate::context::Context;
+use crate::errors::error_line;
 use crate::resolve::{self, service_name};
 use crate::service::convergence::update_state;
 use crate::service::{self, flags::container_mut, wait::WaitOptions};
-use crate::{Context, error_line};
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::{Service, ServiceSpec};
-use swarm_manager::cli::output::print_text;
+use swarm_manager::cli::output::print_line;
 use swarm_manager::services::orchestrator::task::is_job;
 
 /// The label that holds the base name, which is the name of the first version.
@@ -61,8 +62,9 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
         let current = oldest_in_use.unwrap_or(newest);
         // A rollback of `next` returns to the version in its `REPLACES_LABEL`, normally `current`.
-        // But if services are still switching to `newest`, that version is not known to work. `next`
-        // then keeps the label that it copied from `newest`, so that a rollback skips `newest`.
+        // But if services are still switching to `newest`, that version is not known to work.
+        // `next` then keeps the label that it copied from `newest`, so that a rollback skips
+        // `newest`.
         let is_newest_unproven = current.id == newest.id
             && versions.iter().any(|old| replaces(newest, old))
             && services
@@ -72,7 +74,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             next.labels
                 .insert(REPLACES_LABEL.into(), current.id.clone());
         }
-        next.id = kind.create(context, &next, read(file)?).await?;
+        next.id = kind.create(context, &next, read_input(file)?).await?;
         next
     } else if args.rollback {
         let previous = versions.iter().find(|version| replaces(newest, version));
@@ -82,7 +84,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     } else {
         newest.clone()
     };
-    print_text(&format!("{}\n", target.name))?;
+    print_line(&target.name)?;
 
     let wait = WaitOptions::with_timeout(args.wait_timeout);
     for (index, service) in services.iter().enumerate() {
@@ -137,11 +139,8 @@ async fn list_versions(context: &mut Context, kind: Kind, reference: &str) -> Re
     let mut base = reference.to_owned();
     if !all.iter().any(|entry| base_name(entry) == base) {
         let id = kind.resolve(context, reference).await?;
-        base = all
-            .iter()
-            .find(|entry| entry.id == id)
-            .map_or(reference, base_name)
-            .to_owned();
+        let entry = all.iter().find(|entry| entry.id == id);
+        base = entry.map_or(reference, base_name).to_owned();
     }
     all.retain(|entry| base_name(entry) == base);
     all.sort_by_key(version_number);
@@ -211,10 +210,8 @@ fn next_name(newest: &Entry, all: &[Entry]) -> String {
     loop {
         version += 1;
         let name = format!("{}-v{version}", base_name(newest));
-        if !all
-            .iter()
-            .any(|entry| entry.name.eq_ignore_ascii_case(&name))
-        {
+        let has_name = |entry: &Entry| entry.name.eq_ignore_ascii_case(&name);
+        if !all.iter().any(has_name) {
             return name;
         }
     }

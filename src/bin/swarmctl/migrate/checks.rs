@@ -11,8 +11,8 @@ use swarm_manager::api::naming::{is_host_image, node_name};
 use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
-use swarm_manager::api::types::task_spec::Runtime;
-use swarm_manager::api::types::{Cluster, ContainerSpec, Node, Service, node_status};
+use swarm_manager::api::types::{Cluster, Node, Service};
+use swarm_manager::services::orchestrator::task::is_down;
 
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
@@ -45,13 +45,8 @@ impl fmt::Display for Finding {
         let (shown, rest) = self
             .objects
             .split_at(self.objects.len().min(NAMES_SHOWN_MAX));
-        write!(
-            f,
-            "{:?}: {}: {}",
-            self.severity,
-            self.problem,
-            shown.join(", ").escape_debug()
-        )?;
+        let (severity, problem, names) = (self.severity, self.problem, shown.join(", "));
+        write!(f, "{severity:?}: {problem}: {}", names.escape_debug())?;
         if !rest.is_empty() {
             write!(f, " and {} more", rest.len())?;
         }
@@ -116,9 +111,7 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
     findings.add(
         Severity::Risk,
         "nodes that are down cannot learn the new manager addresses",
-        node_names(state, |node| {
-            node.status().state() == node_status::State::Down
-        }),
+        node_names(state, is_down),
         "Start or remove them, or they will have to leave and join again.",
     );
     let rotation = inventory.cluster.root_ca().root_rotation.as_ref();
@@ -128,10 +121,7 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
         rotation.map(|_| inventory.cluster.id.clone()),
         "Wait for it to finish.",
     );
-    let members = state
-        .local_status
-        .iter()
-        .flat_map(|local_status| &local_status.members);
+    let members = state.local_status.iter().flat_map(|status| &status.members);
     findings.add(
         Severity::Blocker,
         "swarmd does not allow Engine managers",
@@ -144,11 +134,8 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
         Severity::Note,
         "services mount the Docker socket",
         inventory.service_names(|service| {
-            container(service).is_some_and(|spec| {
-                spec.mounts
-                    .iter()
-                    .any(|mount| mount.source.ends_with("/docker.sock"))
-            })
+            let mut mounts = service.spec().task().container().mounts.iter();
+            mounts.any(|mount| mount.source.ends_with("/docker.sock"))
         }),
         "Their tasks on managers must restart after the socket has moved.",
     );
@@ -182,14 +169,11 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         "Upgrade swarmd, or stop using these settings.",
     );
     let managers = node_names(state, is_manager);
+    let has_no_margin = managers.len() < 3;
     findings.add(
         Severity::Note,
         "there is no quorum margin, because the only managers are",
-        if managers.len() < 3 {
-            managers
-        } else {
-            Vec::new()
-        },
+        managers.into_iter().filter(|_| has_no_margin),
         "Writes stop while any manager is down, including a swarmd that has just joined.",
     );
     let addrs: BTreeSet<_> = state.swarmd_managers().filter_map(raft_addr).collect();
@@ -258,22 +242,16 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         are_revocations_unchecked.then(|| inventory.cluster.id.clone()),
         "Only a swarmd leader lists them. If over 10,000 nodes were removed, rotate the root CA.",
     );
+    let removed = inventory.removed_nodes.iter().flatten();
     let blacklisted = &inventory.cluster.blacklisted_certificates;
     findings.add(
         Severity::Risk,
         "Engines would accept the certificates of removed nodes",
-        inventory
-            .removed_nodes
-            .iter()
-            .flatten()
-            .filter(|id| !blacklisted.contains_key(*id))
-            .cloned(),
+        removed.filter(|id| !blacklisted.contains_key(*id)).cloned(),
         "Rotate the root CA, then pass --force.",
     );
-    let root_key = state
-        .local_status
-        .as_ref()
-        .and_then(|local_status| local_status.root_key.as_ref());
+    let status = state.local_status.as_ref();
+    let root_key = status.and_then(|status| status.root_key.as_ref());
     findings.add(
         Severity::Blocker,
         "the root CA key is encrypted in cluster",
@@ -285,9 +263,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     findings.add(
         Severity::Blocker,
         "Engines cannot schedule process tasks",
-        inventory.service_names(|service| {
-            container(service).is_some_and(|spec| is_host_image(&spec.image))
-        }),
+        inventory.service_names(|service| is_host_image(&service.spec().task().container().image)),
         "Remove these services.",
     );
     findings.add(
@@ -330,19 +306,8 @@ fn stranded_engines(state: &State) -> Vec<String> {
 }
 
 fn node_names(state: &State, matches: impl Fn(&Node) -> bool) -> Vec<String> {
-    state
-        .nodes
-        .iter()
-        .filter(|node| matches(node))
-        .map(node_name)
-        .collect()
-}
-
-fn container(service: &Service) -> Option<&ContainerSpec> {
-    match service.spec().task.as_ref()?.runtime.as_ref()? {
-        Runtime::Container(spec) => Some(spec),
-        _ => None,
-    }
+    let nodes = state.nodes.iter().filter(|node| matches(node));
+    nodes.map(node_name).collect()
 }
 
 fn publishes_port(service: &Service, port: u16) -> bool {

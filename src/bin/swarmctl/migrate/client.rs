@@ -24,7 +24,7 @@ use tonic::{Code, Request};
 
 use super::checks::Inventory;
 use super::steps::{Direction, State, Step};
-use crate::RESPONSE_BYTES_MAX;
+use crate::context::RESPONSE_BYTES_MAX;
 
 /// Any list response of the Control API, with its objects still encoded.
 #[derive(prost::Message)]
@@ -40,18 +40,18 @@ pub struct Client {
 
 impl Client {
     pub async fn connect(swarmd_socket: &Path, engine_socket: &Path) -> anyhow::Result<Client> {
-        if let Ok(channel) = control_socket(swarmd_socket).await {
-            return Ok(Client {
-                channel,
-                is_swarmd: true,
-            });
-        }
-        let channel = engine_control_socket(engine_socket).await.with_context(|| format!(
-                "cannot reach swarmd at {} or a Docker Engine manager; run this as root on a manager", swarmd_socket.display()))?;
-        Ok(Client {
-            channel,
-            is_swarmd: false,
-        })
+        let (channel, is_swarmd) = match control_socket(swarmd_socket).await {
+            Ok(channel) => (Ok(channel), true),
+            Err(_) => (engine_control_socket(engine_socket).await, false),
+        };
+        let channel = channel.with_context(|| {
+            format!(
+                "cannot reach swarmd at {} or a Docker Engine manager; run this as root on a \
+                 manager",
+                swarmd_socket.display()
+            )
+        })?;
+        Ok(Client { channel, is_swarmd })
     }
 
     pub fn admin(&self) -> AdminClient<Channel> {
@@ -68,20 +68,11 @@ impl Client {
     }
 
     pub async fn state(&self) -> anyhow::Result<State> {
-        let mut nodes = self
-            .control()
-            .list_nodes(ListNodesRequest::default())
-            .await?
-            .into_inner()
-            .nodes;
+        let request = ListNodesRequest::default();
+        let mut nodes = self.control().list_nodes(request).await?.into_inner().nodes;
         nodes.sort_by_cached_key(node_name);
         let local_status = if self.is_swarmd {
-            Some(
-                self.admin()
-                    .status(StatusRequest::default())
-                    .await?
-                    .into_inner(),
-            )
+            Some(self.admin().status(StatusRequest {}).await?.into_inner())
         } else {
             None
         };
@@ -138,10 +129,8 @@ impl Client {
     /// would drop the unknown fields.
     async fn unknown_fields(&self) -> anyhow::Result<Vec<String>> {
         if self.is_swarmd {
-            let response = self
-                .migration()?
-                .find_unknown_fields(FindUnknownFieldsRequest {})
-                .await?;
+            let request = FindUnknownFieldsRequest {};
+            let response = self.migration()?.find_unknown_fields(request).await?;
             return Ok(response.into_inner().fields);
         }
         let mut grpc = tonic::client::Grpc::new(self.channel.clone())
@@ -165,26 +154,20 @@ impl Client {
     pub async fn perform(&self, step: &Step, state: &State) -> anyhow::Result<()> {
         match step {
             Step::TakeLeadership => {
-                self.migration()?
-                    .request_leadership(RequestLeadershipRequest {})
-                    .await?;
+                let request = RequestLeadershipRequest {};
+                self.migration()?.request_leadership(request).await?;
             }
             Step::DemoteEngines(_) => {
-                self.migration()?
-                    .demote_engines(DemoteEnginesRequest {})
-                    .await?;
+                let request = DemoteEnginesRequest {};
+                self.migration()?.demote_engines(request).await?;
             }
             Step::PromoteEngines(_) => {
-                self.migration()?
-                    .promote_engines(PromoteEnginesRequest {})
-                    .await?;
+                let request = PromoteEnginesRequest {};
+                self.migration()?.promote_engines(request).await?;
             }
             Step::DemoteSwarmd { id, .. } => {
-                if let Some(node) = state
-                    .nodes
-                    .iter()
-                    .find(|node| node.id == *id && is_desired_manager(node))
-                {
+                let node = state.nodes.iter().find(|node| node.id == *id);
+                if let Some(node) = node.filter(|node| is_desired_manager(node)) {
                     self.demote_and_drain(node.clone()).await?;
                 }
             }

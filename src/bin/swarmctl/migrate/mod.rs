@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Subcommand;
-use swarm_manager::cli::output::{Format, print_json, print_text};
+use swarm_manager::cli::output::{Format, print_json, print_line, print_text};
 use swarm_manager::cli::passphrase::PassphraseArgs;
 
 use crate::cluster::backup;
+use crate::errors::error_line;
 use checks::{Finding, Severity};
 use client::Client;
 use steps::{Direction, RiskPolicy, State, Step};
@@ -121,24 +122,15 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     }
     // Skip the backup if this `swarmd` is being demoted, because its manager could stop midway.
     if !steps.is_empty() && state.local_swarmd_is_manager() {
-        if args.backup_dir.is_none() {
-            let schedule = state
-                .local_status
-                .and_then(|status| status.backups)
-                .unwrap_or_default();
-            ensure!(
-                !schedule.directory.is_empty(),
-                "cannot take a backup: pass --backup-dir"
-            );
-        }
+        let schedule = state.local_status.and_then(|status| status.backups);
+        let has_default_dir = schedule.is_some_and(|schedule| !schedule.directory.is_empty());
+        ensure!(
+            args.backup_dir.is_some() || has_default_dir,
+            "cannot take a backup: pass --backup-dir"
+        );
         print_text("==> take a backup\n")?;
-        backup::create(
-            client.admin(),
-            Format::Table,
-            args.backup_dir.clone(),
-            &args.passphrase,
-        )
-        .await?;
+        let dir = args.backup_dir.clone();
+        backup::create(client.admin(), Format::Table, dir, &args.passphrase).await?;
     }
     migration.run_steps(args).await
 }
@@ -148,7 +140,7 @@ fn print_plan(
     direction: Direction,
     steps: &[Step],
     findings: &[Finding],
-) -> std::io::Result<()> {
+) -> anyhow::Result<()> {
     let steps: Vec<String> = steps.iter().map(Step::to_string).collect();
     if format == Format::Json {
         return print_json(&serde_json::json!({ "steps": steps, "findings": findings }));
@@ -160,9 +152,7 @@ fn print_plan(
     for (number, step) in (1..).zip(steps) {
         print_text(&format!("{number:>3}. {step}\n"))?;
     }
-    findings
-        .iter()
-        .try_for_each(|finding| print_text(&format!("{finding}\n")))
+    findings.iter().try_for_each(print_line)
 }
 
 fn ensure_unblocked(findings: &[Finding], risks: RiskPolicy) -> anyhow::Result<()> {
@@ -195,7 +185,7 @@ impl Migration<'_> {
         let (mut current, mut transfers) = (None, 0);
         while let Some(next) = self.complete_step(current.as_ref(), args).await? {
             if args.step && current.is_some() {
-                return Ok(print_text(&format!("Next step: {next}.\n"))?);
+                return print_text(&format!("Next step: {next}.\n"));
             }
             transfers += u32::from(next == Step::TakeLeadership);
             ensure!(
@@ -205,11 +195,11 @@ impl Migration<'_> {
             print_text(&format!("==> {next}\n"))?;
             current = Some(next);
         }
-        Ok(print_text(&format!("Done: {}.\n", self.direction.goal()))?)
+        print_text(&format!("Done: {}.\n", self.direction.goal()))
     }
 
-    /// Repeats `step` until it is done. Returns the step that follows it, or `None` if the migration
-    /// is complete. If `step` is `None`, performs nothing and returns the first step.
+    /// Repeats `step` until it is done. Returns the step that follows it, or `None` if the
+    /// migration is complete. If `step` is `None`, performs nothing and returns the first step.
     async fn complete_step(
         &self,
         step: Option<&Step>,
@@ -224,7 +214,7 @@ impl Migration<'_> {
             let reason = match attempt.context("the manager does not respond") {
                 Ok(Ok(next)) if next.as_ref() != step || next.is_none() => return Ok(next),
                 Ok(Ok(_)) => step.map_or("", Step::delay_reason).to_owned(),
-                Ok(Err(error)) | Err(error) => crate::error_line(&error),
+                Ok(Err(error)) | Err(error) => error_line(&error),
             };
             ensure!(
                 started.elapsed() < timeout,

@@ -109,12 +109,8 @@ impl State {
                 .engine_managers()
                 .filter(|engine| !self.is_paired_with_manager(engine))
                 .partition(|engine| self.has_swarmd_on_host(engine));
-            steps.extend(
-                without_swarmd
-                    .into_iter()
-                    .map(node_name)
-                    .map(Step::StartSwarmd),
-            );
+            let hosts = without_swarmd.into_iter().map(node_name);
+            steps.extend(hosts.map(Step::StartSwarmd));
             steps.extend(self.leadership_step());
             steps.extend((!with_swarmd.is_empty()).then_some(Step::AwaitPairs));
             steps.push(Step::DemoteEngines(engines));
@@ -141,11 +137,8 @@ impl State {
             steps.extend(self.leadership_step());
             steps.push(Step::PromoteEngines(workers));
         }
-        if !steps.is_empty()
-            || self
-                .engine_managers()
-                .any(|node| node.manager_status.is_none())
-        {
+        let is_outside_raft = |node: &Node| node.manager_status.is_none();
+        if !steps.is_empty() || self.engine_managers().any(is_outside_raft) {
             steps.push(Step::AwaitPromotions);
         }
         // Finish a demotion in progress first. Demote the manager that serves this command last.
@@ -160,7 +153,7 @@ impl State {
     fn leadership_step(&self) -> Option<Step> {
         self.local_status
             .as_ref()
-            .is_none_or(|local_status| !local_status.is_leader)
+            .is_none_or(|status| !status.is_leader)
             .then_some(Step::TakeLeadership)
     }
 
@@ -180,17 +173,13 @@ impl State {
         Ok(())
     }
 
-    /// Fails if a manager is unreachable or is still catching up. Only the leader tracks the latter,
-    /// so it is checked only if this host's `swarmd` leads.
+    /// Fails if a manager is unreachable or is still catching up. Only the leader tracks the
+    /// latter, so it is checked only if this host's `swarmd` leads.
     pub fn ensure_managers_healthy(&self) -> anyhow::Result<()> {
         if let Some(node) = self.nodes.iter().find(|node| is_unreachable(node)) {
             bail!("manager {} is unreachable", node_name(node));
         }
-        if let Some(leader) = self
-            .local_status
-            .as_ref()
-            .filter(|local_status| local_status.is_leader)
-        {
+        if let Some(leader) = self.local_status.as_ref().filter(|status| status.is_leader) {
             for member in &leader.members {
                 ensure!(
                     member.match_index > leader.commit_index.saturating_sub(LAG_MAX),
@@ -231,7 +220,7 @@ impl State {
     fn is_local(&self, node: &Node) -> bool {
         self.local_status
             .as_ref()
-            .is_some_and(|local_status| local_status.node_id == node.id)
+            .is_some_and(|status| status.node_id == node.id)
     }
 
     fn is_paired_with_manager(&self, engine: &Node) -> bool {

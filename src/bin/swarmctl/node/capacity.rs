@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use crate::service::wait::observed;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::types::{Node, Resources, Task, TaskState};
 use swarm_manager::services::explain::amount;
@@ -29,7 +28,7 @@ fn usage_line(
     let mut reserving_tasks: Vec<(i64, &Task)> = Vec::new();
     for task in tasks {
         let reserved = amount_of(reservations(task));
-        let is_live = (TaskState::Assigned..=TaskState::Running).contains(&observed(task));
+        let is_live = (TaskState::Assigned..=TaskState::Running).contains(&task.status().state());
         if is_live && reserved > 0 {
             reserving_tasks.push((reserved, task));
         }

@@ -1,8 +1,8 @@
 //! `swarmctl node drain`: moves all tasks off a node and optionally waits for their replacements.
 //!
 //! A plain drain stops the node's tasks at once. With `--start-first`, the node is paused instead,
-//! the leader starts a replacement for each replica before stopping it, and the node is drained only
-//! after the replacements have proven stable.
+//! the leader starts a replacement for each replica before stopping it, and the node is drained
+//! only after the replacements have proven stable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,9 +10,12 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::Instant;
 
+use super::spec::{set_availability, update_spec};
+use crate::context::Context;
+use crate::progress::Progress;
+use crate::resolve;
 use crate::service::convergence::monitor_period;
-use crate::service::wait::{Progress, is_transient, observed};
-use crate::{Context, node, resolve};
+use crate::service::rebalance;
 use swarm_manager::api::admin::RebalanceRequest;
 use swarm_manager::api::failures::{self, Failures};
 use swarm_manager::api::naming::short_task_name;
@@ -48,7 +51,7 @@ pub struct DrainArgs {
 
 pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     if !args.wait && !args.start_first {
-        return node::set_availability(context, &args.node, Availability::Drain).await;
+        return set_availability(context, &args.node, Availability::Drain).await;
     }
     let node = resolve::node(context, &args.node).await?;
     let initial_tasks = tasks_on_node(context, &node.id).await?;
@@ -64,7 +67,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         // The monitor period does not count against the timeout.
         deadline += moved_at.elapsed();
     }
-    node::set_availability(context, &node.id, Availability::Drain).await?;
+    set_availability(context, &node.id, Availability::Drain).await?;
     let mut progress = Progress::new("moved");
     loop {
         let mut remaining = tasks_on_node(context, &node.id).await?;
@@ -80,7 +83,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         let diagnosis = blockers.first().map_or("", String::as_str);
         progress.show((total - in_progress) as u64, total as u64, diagnosis);
         if blockers.is_empty() {
-            progress.done();
+            progress.finish();
             return Ok(());
         }
         if Instant::now() >= deadline {
@@ -105,10 +108,8 @@ async fn move_replicas(
     service_ids: &BTreeSet<String>,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    node::update_spec(context, node_id, false, |spec| {
-        spec.set_availability(Availability::Pause)
-    })
-    .await?;
+    let pause = |spec: &mut NodeSpec| spec.set_availability(Availability::Pause);
+    update_spec(context, node_id, /* force */ false, pause).await?;
     let request = RebalanceRequest {
         drain_node_id: node_id.to_owned(),
         parallelism_max: PARALLEL_MOVES_MAX,
@@ -117,30 +118,20 @@ async fn move_replicas(
     let mut progress = Progress::new("running elsewhere");
     let mut total = 0;
     loop {
-        let response = match context.orchestration.rebalance(request.clone()).await {
-            Err(status) if is_transient(&status) && Instant::now() < deadline => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            result => result?.into_inner(),
-        };
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let response = rebalance::send(context, &request, time_left).await?;
         let remaining = response.moves.len() as u64 + response.in_progress;
         total = remaining.max(total);
-        progress.show(
-            total - remaining,
-            total,
-            response.notes.first().map_or("", String::as_str),
-        );
+        let detail = response.notes.first().map_or("", String::as_str);
+        progress.show(total - remaining, total, detail);
         if remaining == 0 {
-            progress.done();
+            progress.finish();
             return Ok(());
         }
         if Instant::now() >= deadline {
             let mut notes = response.notes;
-            notes.extend(blockers(
-                &[],
-                &pending_replacements(context, service_ids, node_id).await?,
-            ));
+            let replacements = pending_replacements(context, service_ids, node_id).await?;
+            notes.extend(blockers(&[], &replacements));
             if notes.is_empty() {
                 notes = blockers(&tasks_on_node(context, node_id).await?, &[]);
             }
@@ -167,10 +158,7 @@ async fn monitor_replacements(context: &mut Context, initial_tasks: &[Task]) -> 
     let (started, total) = (Instant::now(), services.len() as u64);
     while !services.is_empty() {
         let elapsed = started.elapsed();
-        let filters = list_tasks_request::Filters {
-            service_ids: services.iter().map(|service| service.id.clone()).collect(),
-            ..Default::default()
-        };
+        let filters = resolve::service_filter(services.iter().map(|service| service.id.clone()));
         let mut tasks = resolve::tasks_where(context, filters, |task| {
             task.desired_state < TaskState::Remove as i32
                 && moved_tasks.iter().any(|old| old.slot == task.slot)
@@ -189,7 +177,7 @@ async fn monitor_replacements(context: &mut Context, initial_tasks: &[Task]) -> 
         progress.show(total - services.len() as u64, total, "");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    progress.done();
+    progress.finish();
     Ok(())
 }
 
@@ -213,26 +201,19 @@ fn replacement_failure(
     let cause = replacements
         .rfind(|task| is_terminal(task))
         .map(failures::cause);
-    Some(
-        cause
-            .filter(|cause| !cause.is_empty())
-            .unwrap_or_else(|| "it was replaced".to_owned()),
-    )
+    let cause = cause.filter(|cause| !cause.is_empty());
+    Some(cause.unwrap_or_else(|| "it was replaced".to_owned()))
 }
 
 /// Returns true if the task is running and is meant to keep running.
 fn is_serving(task: &Task) -> bool {
-    is_runnable(task) && observed(task) == TaskState::Running
+    is_runnable(task) && task.status().state() == TaskState::Running
 }
 
 /// Returns the node's service tasks that have not terminated.
 async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
-    let filters = list_tasks_request::Filters {
-        node_ids: vec![node_id.to_string()],
-        ..Default::default()
-    };
     let is_active = |task: &Task| !task.service_id.is_empty() && !is_inactive(task);
-    resolve::tasks_where(context, filters, is_active).await
+    resolve::tasks_where(context, resolve::node_filter(node_id), is_active).await
 }
 
 /// Returns the runnable tasks of the services that have yet to run, except those on `node_id`.
@@ -244,14 +225,11 @@ async fn pending_replacements(
     if service_ids.is_empty() {
         return Ok(Vec::new());
     }
-    let filters = list_tasks_request::Filters {
-        service_ids: service_ids.iter().cloned().collect(),
-        ..Default::default()
-    };
+    let filters = resolve::service_filter(service_ids.iter().cloned());
     resolve::tasks_where(context, filters, |task| {
         is_runnable(task)
             && !is_completed_job_task(task)
-            && observed(task) != TaskState::Running
+            && task.status().state() != TaskState::Running
             && task.node_id != node_id
     })
     .await
@@ -267,7 +245,7 @@ fn blockers(remaining: &[Task], replacements: &[Task]) -> Vec<String> {
             (true, _) => "still on the node".to_string(),
             (false, "") => match Failures::before_unstarted(task) {
                 Some(failures) => failures.to_string(),
-                None => format!("{} elsewhere", observed(task).as_str_name()),
+                None => format!("{} elsewhere", task.status().state().as_str_name()),
             },
             (false, err) => err.to_string(),
         };

@@ -9,12 +9,13 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use tonic::Request;
 
-use crate::Context;
+use crate::context::Context;
 use crate::resolve::{self, node_name};
 use swarm_manager::api::time;
 use swarm_manager::api::types::node_spec::Membership;
 use swarm_manager::api::types::node_status::State;
 use swarm_manager::api::types::*;
+use swarm_manager::cells;
 use swarm_manager::cli::output::{Row, print_rows};
 use swarm_manager::cli::units::age;
 
@@ -45,18 +46,18 @@ struct PrunedRow {
 impl Row for PrunedRow {
     const COLUMNS: &'static [&'static str] = &["ID", "NAME", "STATUS", "SINCE", "REMOVED"];
     fn cells(&self) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.status.clone(),
-            self.age.clone(),
-            if self.removed { "yes" } else { "no" }.to_string(),
+        cells![
+            self.id,
+            self.name,
+            self.status,
+            self.age,
+            if self.removed { "yes" } else { "no" }
         ]
     }
 }
 
 pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
-    let nodes = resolve::nodes(context).await?;
+    let mut nodes = resolve::nodes(context).await?;
     let mut nodes_with_tasks = HashSet::new();
     let mut pages = context
         .pages(Request::new(ListTasksRequest::default()))
@@ -66,55 +67,46 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
         nodes_with_tasks.extend(tasks.into_iter().map(|task| task.node_id));
     }
     let now = time::now();
-    let prunable = nodes.iter().filter(|node| {
-        !nodes_with_tasks.contains(node.id.as_str())
-            && down_since(node).is_some_and(|since| {
-                let seconds = u64::try_from(now.seconds.saturating_sub(since.seconds));
-                seconds.is_ok_and(|seconds| seconds >= args.down_for.as_secs())
-            })
-    });
-    let prunable: Vec<&Node> = prunable.collect();
-    let mut removed_ids = HashSet::new();
-    let mut failure = None;
+    let is_old_enough = |since: prost_types::Timestamp| {
+        let seconds = u64::try_from(now.seconds.saturating_sub(since.seconds));
+        seconds.is_ok_and(|seconds| seconds >= args.down_for.as_secs())
+    };
+    nodes.retain(|node| !nodes_with_tasks.contains(&node.id));
+    let mut rows = Vec::new();
+    for node in &nodes {
+        if let Some(since) = down_since(node).filter(|since| is_old_enough(*since)) {
+            rows.push(PrunedRow {
+                id: node.id.clone(),
+                name: node_name(node),
+                status: node.status().state().as_str_name().to_string(),
+                since: time::rfc3339_nano(&since),
+                removed: false,
+                age: age(Some(&since), &now),
+            });
+        }
+    }
+    let mut result = Ok(());
     if !args.dry_run {
-        for chunk in prunable.chunks(CONCURRENT_REMOVALS_MAX) {
-            let removals = chunk.iter().map(|node| {
-                let mut control = context.control.clone();
+        for chunk in rows.chunks_mut(CONCURRENT_REMOVALS_MAX) {
+            let removals = chunk.iter().map(async |row| {
                 // Without force, the manager refuses to remove a node that has just reconnected.
                 let request = RemoveNodeRequest {
-                    node_id: node.id.clone(),
+                    node_id: row.id.clone(),
                     force: false,
                 };
-                async move { control.remove_node(request).await }
+                context.control.clone().remove_node(request).await
             });
             let responses = futures::future::join_all(removals).await;
-            for (node, response) in chunk.iter().zip(responses) {
+            for (row, response) in chunk.iter_mut().zip(responses) {
                 match response {
-                    Ok(_) => drop(removed_ids.insert(node.id.clone())),
-                    Err(status) => failure = Some(status),
+                    Ok(_) => row.removed = true,
+                    Err(status) => result = Err(status.into()),
                 }
             }
         }
     }
-    let rows: Vec<PrunedRow> = prunable
-        .iter()
-        .map(|node| {
-            let since = down_since(node);
-            PrunedRow {
-                id: node.id.clone(),
-                name: node_name(node),
-                status: node.status().state().as_str_name().to_string(),
-                since: since.as_ref().map(time::rfc3339_nano).unwrap_or_default(),
-                removed: removed_ids.contains(&node.id),
-                age: age(since.as_ref(), &now),
-            }
-        })
-        .collect();
     print_rows(context.format, &rows)?;
-    match failure {
-        Some(status) => Err(status.into()),
-        None => Ok(()),
-    }
+    result
 }
 
 /// Returns the last update time of a down worker, or the creation time of one that never

@@ -1,19 +1,21 @@
-//! `swarmctl node removed`, `restore`, `replace` and `renew`.
+//! `swarmctl node rm`, `removed`, `restore`, `replace` and `renew`.
 //!
 //! The managers keep a record of each removed node, in order to reject its certificate. `restore`
 //! recreates the node from that record.
 
 use anyhow::bail;
 
-use super::{remove, update_and_print};
-use crate::Context;
+use super::role::demote_for_removal;
+use super::spec::update_and_print;
+use crate::context::Context;
 use crate::resolve::{self, Names};
 use swarm_manager::api::admin::{
     ListRemovedNodesRequest, RemovedNode, RenewNodeCertificateRequest, RestoreNodeRequest,
 };
 use swarm_manager::api::time;
-use swarm_manager::api::types::NodeRole;
-use swarm_manager::cli::output::{Format, Row, print_rows, print_text};
+use swarm_manager::api::types::{NodeRole, RemoveNodeRequest};
+use swarm_manager::cells;
+use swarm_manager::cli::output::{Format, Row, print_line, print_rows};
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {
@@ -37,12 +39,12 @@ struct RemovedRow {
 impl Row for RemovedRow {
     const COLUMNS: &'static [&'static str] = &["ID", "NAME", "REMOVED", "BY", "EXPIRES"];
     fn cells(&self) -> Vec<String> {
-        vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.removed.clone(),
-            self.removed_by.clone(),
-            self.expires.clone(),
+        cells![
+            self.id,
+            self.name,
+            self.removed,
+            self.removed_by,
+            self.expires
         ]
     }
 }
@@ -61,6 +63,27 @@ fn row(node: &RemovedNode, names: &Names) -> RemovedRow {
     }
 }
 
+pub async fn remove(
+    context: &mut Context,
+    references: &[String],
+    force: bool,
+) -> anyhow::Result<()> {
+    for name in references {
+        let node = resolve::node(context, name).await?;
+        // Demote a manager first, except the connected one: demotion would close its socket.
+        if force && node.manager_status.is_some() && node.id != context.status().await?.node_id {
+            demote_for_removal(context, &node.id).await?;
+        }
+        let request = RemoveNodeRequest {
+            node_id: node.id.clone(),
+            force,
+        };
+        context.control.remove_node(request).await?;
+        print_line(&node.id)?;
+    }
+    Ok(())
+}
+
 async fn removed_nodes(context: &mut Context) -> anyhow::Result<Vec<RemovedNode>> {
     let response = context.nodes.list_removed_nodes(ListRemovedNodesRequest {});
     Ok(response.await?.into_inner().nodes)
@@ -73,7 +96,7 @@ pub async fn list(context: &mut Context) -> anyhow::Result<()> {
     };
     let nodes = removed_nodes(context).await?;
     let rows: Vec<RemovedRow> = nodes.iter().map(|node| row(node, &names)).collect();
-    Ok(print_rows(context.format, &rows)?)
+    print_rows(context.format, &rows)
 }
 
 pub async fn restore(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
@@ -81,7 +104,7 @@ pub async fn restore(context: &mut Context, references: &[String]) -> anyhow::Re
         let node_id = resolve_removed_id(&removed_nodes(context).await?, reference)?;
         let request = RestoreNodeRequest { node_id };
         let response = context.nodes.restore_node(request).await?.into_inner();
-        print_text(&format!("{}\n", response.node.unwrap_or_default().node_id))?;
+        print_line(response.node.unwrap_or_default().node_id)?;
     }
     Ok(())
 }
@@ -110,11 +133,8 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     }
     let old_spec = old_node.spec.clone().unwrap_or_default();
     if old_spec.desired_role() == NodeRole::Manager {
-        bail!(
-            "{} is a manager; demote it first: swarmctl node demote --wait {}",
-            old_node.id,
-            old_node.id
-        );
+        let id = old_node.id;
+        bail!("{id} is a manager; demote it first: swarmctl node demote --wait {id}");
     }
     let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
@@ -126,7 +146,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         })
         .await?;
     }
-    remove(context, &[old_node.id], false).await
+    remove(context, &[old_node.id], /* force */ false).await
 }
 
 pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
@@ -136,7 +156,7 @@ pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Resu
             node_id: node_id.clone(),
         };
         context.nodes.renew_node_certificate(request).await?;
-        print_text(&format!("{node_id}\n"))?;
+        print_line(node_id)?;
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::api::{defaults, time};
 use swarm_manager::services::orchestrator::eligibility::{Eligibility, NodeRequirements};
 use swarm_manager::services::orchestrator::task;
-use swarm_manager::services::orchestrator::updater::is_dirty;
+use swarm_manager::services::orchestrator::updater::is_outdated;
 
 /// Number of restarts of one slot during the wait that counts as a crash loop.
 pub const CRASH_LOOP_RESTARTS: usize = 3;
@@ -62,17 +62,15 @@ pub struct View {
 impl View {
     /// Names the nodes that a global service leaves out because they are paused or down.
     pub fn skipped_nodes(&self) -> Vec<String> {
+        if !task::is_global(&self.service) {
+            return Vec::new();
+        }
         let requirements = NodeRequirements::of(&self.service);
-        let nodes = self
-            .nodes
-            .values()
-            .filter(|_| task::is_global(&self.service));
-        let skipped = nodes.filter_map(|node| {
+        let skipped = self.nodes.values().filter_map(|node| {
+            // Evaluate a ready copy, so that nodes that fail the constraints are not reported.
             let mut ready_node = node.clone();
-            ready_node
-                .status
-                .get_or_insert_default()
-                .set_state(node_status::State::Ready);
+            let status = ready_node.status.get_or_insert_default();
+            status.set_state(node_status::State::Ready);
             let reason = match requirements.eligibility(&ready_node) {
                 Eligibility::Paused => "paused",
                 Eligibility::Eligible if !requirements.can_create_on(node) => "not ready",
@@ -103,7 +101,7 @@ impl View {
                 (task.slot, String::new())
             };
             let is_current = !task::is_stale_iteration(task, service)
-                && !is_dirty(service, task, self.nodes.get(&task.node_id));
+                && !is_outdated(service, task, self.nodes.get(&task.node_id));
             let has_slot =
                 !is_global || slots.contains_key(&slot) || (is_job && task::is_runnable(task));
             if is_current && has_slot && task.desired_state() != TaskState::Remove {
@@ -119,23 +117,17 @@ impl View {
     /// Returns true if the task is running on a node that is not down.
     fn is_running(&self, task: &Task) -> bool {
         let node = self.nodes.get(&task.node_id);
-        observed(task) == TaskState::Running && node.is_some_and(|node| !task::is_down(node))
+        task.status().state() == TaskState::Running && node.is_some_and(|node| !task::is_down(node))
     }
 
     /// Counts the running tasks of any spec version, except a global service's on paused nodes.
     fn running_count(&self) -> u64 {
+        let is_paused = |node: &Node| node.spec().availability() == node_spec::Availability::Pause;
         let is_skipped = |task: &Task| {
-            let spec = self
-                .nodes
-                .get(&task.node_id)
-                .and_then(|node| node.spec.as_ref());
-            task::is_global(&self.service)
-                && spec.is_some_and(|spec| spec.availability() == node_spec::Availability::Pause)
+            task::is_global(&self.service) && self.nodes.get(&task.node_id).is_some_and(is_paused)
         };
-        self.tasks
-            .iter()
-            .filter(|task| self.is_running(task) && !is_skipped(task))
-            .count() as u64
+        let running = self.tasks.iter().filter(|task| self.is_running(task));
+        running.filter(|task| !is_skipped(task)).count() as u64
     }
 
     /// Describes a task's node, state and error.
@@ -144,7 +136,7 @@ impl View {
         if let Some(node) = self.nodes.get(&task.node_id) {
             text += &format!(" on node {}", node_name(node));
         }
-        text += &match observed(task) {
+        text += &match task.status().state() {
             TaskState::Running if !task::is_runnable(task) => " is stopping".to_owned(),
             TaskState::Complete => " exited with code 0".to_owned(),
             TaskState::Failed => " failed".to_owned(),
@@ -202,7 +194,7 @@ impl ConvergenceTracker {
         let is_stopping = |task: &&Task| !task::is_runnable(task) && view.is_running(task);
         let stopping = view.tasks.iter().find(is_stopping);
         let is_blocked =
-            |task: &&Task| observed(task) < TaskState::Assigned && !error(task).is_empty();
+            |task: &&Task| task.status().state() < TaskState::Assigned && !error(task).is_empty();
         let blocked = summary.pending.iter().copied().find(is_blocked);
         let is_changing = stopping.is_some() || !summary.pending.iter().all(is_blocked);
         let state = update_state(service);
@@ -295,20 +287,17 @@ impl ConvergenceTracker {
 
 /// Returns the time for which a new task must run to count as stable.
 pub fn monitor_period(service: &Service) -> Duration {
-    let config = service
-        .spec
-        .as_ref()
-        .and_then(|spec| match update_state(service) {
-            UpdateState::RollbackCompleted => spec.rollback,
-            _ => spec.update,
-        });
-    let period = config.and_then(|config| config.monitor);
-    time::to_std_or_zero(Some(&period.unwrap_or(defaults::UPDATE_MONITOR)))
+    let config = match update_state(service) {
+        UpdateState::RollbackCompleted => service.spec().rollback(),
+        _ => service.spec().update(),
+    };
+    time::to_std_or_zero(Some(&config.monitor.unwrap_or(defaults::UPDATE_MONITOR)))
 }
 
 /// Returns true if the task failed or completed by itself, rather than being stopped or evicted.
 fn has_exited(task: &Task) -> bool {
-    (task::has_failed(task) && !task::was_evicted(task)) || observed(task) == TaskState::Complete
+    (task::has_failed(task) && !task::was_evicted(task))
+        || task.status().state() == TaskState::Complete
 }
 
 /// Returns true if the task has exited and its restart policy may forbid a replacement.
@@ -320,11 +309,6 @@ fn may_stay_stopped(task: &Task) -> bool {
 
 fn error(task: &Task) -> &str {
     task.status().err.as_str()
-}
-
-/// Returns the task's observed state.
-pub fn observed(task: &Task) -> TaskState {
-    task.status().state()
 }
 
 /// Returns the state of the last update, or `Unknown` if there is none.

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::convergence::update_state;
+use crate::context::Context;
+use crate::resolve;
 use crate::view::{self, ListArgs, ListRow};
-use crate::{Context, resolve};
 use swarm_manager::api::network::is_ingress_port;
 use swarm_manager::api::types::list_service_statuses_response::ServiceStatus;
 use swarm_manager::api::types::service_spec::Mode;

@@ -14,7 +14,8 @@ use swarm_manager::cli::output::Format;
 use swarm_manager::services::logbroker::LogReader;
 use swarm_manager::services::orchestrator::task::{is_placed, is_runnable};
 
-use crate::{Context, resolve};
+use crate::context::Context;
+use crate::resolve;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -59,7 +60,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
     let mut selector = LogSelector::default();
     match resolve::service(context, &args.target).await {
         Ok(service) => {
-            let tasks = super::wait::tasks(context, &service.id).await?;
+            let tasks = resolve::service_tasks(context, &service.id).await?;
             let unscheduled = tasks
                 .iter()
                 .filter(|task| is_runnable(task) && !is_placed(task))
@@ -69,12 +70,10 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
             }
             selector.service_ids.push(service.id);
         }
-        Err(service_error) => selector.task_ids.push(
-            resolve::task(context, &args.target)
-                .await
-                .map_err(|_| service_error)?
-                .id,
-        ),
+        Err(service_error) => {
+            let task = resolve::task(context, &args.target).await;
+            selector.task_ids.push(task.map_err(|_| service_error)?.id);
+        }
     }
     let options = LogSubscriptionOptions {
         streams: vec![LogStream::Stdout.into(), LogStream::Stderr.into()],
@@ -91,8 +90,8 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
                 prefixes.insert(source.task_id.clone(), line_prefix(context, &source).await);
             }
             let result = match context.format {
-                Format::Json => print_json(&source, &message),
-                Format::Table => print_line(&args, &prefixes[&source.task_id], &message),
+                Format::Json => print_json_line(&source, &message),
+                Format::Table => print_text_line(&args, &prefixes[&source.task_id], &message),
             };
             match result {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
@@ -117,14 +116,11 @@ async fn line_prefix(context: &mut Context, source: &LogContext) -> String {
     format!("{task}@{node}")
 }
 
-fn print_line(args: &Args, line_prefix: &str, message: &LogMessage) -> io::Result<()> {
+fn print_text_line(args: &Args, line_prefix: &str, message: &LogMessage) -> io::Result<()> {
     let mut line = Vec::new();
     if args.timestamps {
-        write!(
-            line,
-            "{} ",
-            time::rfc3339_nano(&message.timestamp.unwrap_or_default())
-        )?;
+        let timestamp = message.timestamp.unwrap_or_default();
+        write!(line, "{} ", time::rfc3339_nano(&timestamp))?;
     }
     if !args.raw {
         write!(line, "{line_prefix} | ")?;
@@ -139,7 +135,7 @@ fn print_line(args: &Args, line_prefix: &str, message: &LogMessage) -> io::Resul
     }
 }
 
-fn print_json(source: &LogContext, message: &LogMessage) -> io::Result<()> {
+fn print_json_line(source: &LogContext, message: &LogMessage) -> io::Result<()> {
     let line = serde_json::json!({
         "time": message.timestamp.as_ref().map(time::rfc3339_nano),
         "service_id": source.service_id,

@@ -4,7 +4,7 @@ pub(super) mod convergence;
 pub(super) mod flags;
 mod list;
 mod logs;
-mod rebalance;
+pub(super) mod rebalance;
 mod updates;
 pub(super) mod wait;
 mod warnings;
@@ -14,16 +14,18 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 
-use crate::resolve::{self, version};
+use crate::context::Context;
+use crate::errors::ConflictBackoff;
+use crate::resolve;
+use crate::task;
 use crate::view::{InspectArgs, ListArgs};
-use crate::{ConflictBackoff, Context, task};
 use convergence::update_state;
 use flags::{CreateFlags, UpdateFlags};
 use swarm_manager::api::defaults;
 use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::print_text;
+use swarm_manager::cli::output::print_line;
 use wait::WaitOptions;
 
 #[derive(Subcommand)]
@@ -165,13 +167,11 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Logs(args) => logs::run(context, args).await,
         Command::Ls(args) => list::run(context, &args).await,
         Command::Ps { services, list } => {
-            let mut filters = list_tasks_request::Filters::default();
+            let mut ids = Vec::new();
             for name in services {
-                filters
-                    .service_ids
-                    .push(resolve::service(context, &name).await?.id);
+                ids.push(resolve::service(context, &name).await?.id);
             }
-            task::list(context, filters, list).await
+            task::list(context, resolve::service_filter(ids), list).await
         }
         Command::Inspect(args) => {
             let mut documents = Vec::new();
@@ -202,7 +202,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                     service_id: id.clone(),
                 };
                 context.control.remove_service(request).await?;
-                print_text(&format!("{id}\n"))?;
+                print_line(&id)?;
                 if wait {
                     wait::until_tasks_deleted(context, &id, wait_timeout).await?;
                 }
@@ -262,8 +262,8 @@ async fn send_update(
     rollback: Rollback,
 ) -> tonic::Result<Service> {
     let request = UpdateServiceRequest {
+        service_version: service.meta().version,
         service_id: service.id,
-        service_version: version(&service.meta),
         spec: service.spec,
         rollback: rollback as i32,
     };
@@ -278,15 +278,14 @@ async fn report_and_wait(
     wait: &WaitOptions,
 ) -> anyhow::Result<()> {
     for service in services {
-        print_text(&format!("{}\n", service.id))?;
-        let spec = service.spec.clone().unwrap_or_default();
+        print_line(&service.id)?;
+        let spec = service.spec();
         // The node count is only needed with a per-node limit.
-        let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
         let mut node_count = 0;
-        if placement.is_some_and(|placement| placement.max_replicas > 0) {
+        if spec.task().placement().max_replicas > 0 {
             node_count = resolve::nodes(context).await?.len();
         }
-        for warning in warnings::warnings(&spec, node_count) {
+        for warning in warnings::warnings(spec, node_count) {
             eprintln!("Warning: {warning}");
         }
     }
@@ -316,12 +315,9 @@ async fn scale(
     }
     let mut services = Vec::new();
     for (id, replicas) in changes {
-        services.push(
-            update_spec(context, &id, async |_, spec| {
-                flags::set_replicas(spec, replicas)
-            })
-            .await?,
-        );
+        let edit =
+            async |_: &mut Context, spec: &mut ServiceSpec| flags::set_replicas(spec, replicas);
+        services.push(update_spec(context, &id, edit).await?);
     }
     report_and_wait(context, &services, wait).await
 }

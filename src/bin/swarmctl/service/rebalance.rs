@@ -6,10 +6,14 @@ use anyhow::bail;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::wait::{POLL_INTERVAL, Progress, RETRY_TIMEOUT, is_transient};
-use crate::{Context, resolve};
-use swarm_manager::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
-use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_text};
+use super::wait::POLL_INTERVAL;
+use crate::context::Context;
+use crate::errors::{RETRY_TIMEOUT, retry_transient};
+use crate::progress::Progress;
+use crate::resolve;
+use swarm_manager::api::admin::{RebalanceRequest, RebalanceResponse};
+use swarm_manager::cells;
+use swarm_manager::cli::output::{print_text, print_text_or_message, table};
 
 #[derive(Args)]
 pub struct RebalanceArgs {
@@ -24,32 +28,6 @@ pub struct RebalanceArgs {
     /// Stop after this time; moves in progress still complete
     #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
     timeout: Duration,
-}
-
-#[derive(serde::Serialize)]
-struct MoveRow {
-    task: String,
-    task_id: String,
-    from: String,
-    to: String,
-}
-
-impl Row for MoveRow {
-    const COLUMNS: &'static [&'static str] = &["TASK", "FROM", "TO"];
-    fn cells(&self) -> Vec<String> {
-        vec![self.task.clone(), self.from.clone(), self.to.clone()]
-    }
-}
-
-impl From<&PlannedMove> for MoveRow {
-    fn from(planned: &PlannedMove) -> MoveRow {
-        MoveRow {
-            task: planned.name.clone(),
-            task_id: planned.task_id.clone(),
-            from: planned.from_node.clone(),
-            to: planned.to_node.clone(),
-        }
-    }
 }
 
 pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<()> {
@@ -72,8 +50,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         return print_plan(context, &plan);
     }
     if plan.moves.is_empty() && plan.in_progress == 0 {
-        print_text("Tasks are already spread evenly; nothing to move.\n")?;
-        return Ok(());
+        return print_text("Tasks are already spread evenly; nothing to move.\n");
     }
 
     let total = plan.moves.len() as u64 + plan.in_progress;
@@ -83,28 +60,25 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     loop {
         let delay = Duration::from_millis(plan.delay_milliseconds);
         request.dry_run = false;
-        let mut response = send(context, &request).await?;
+        let mut response = send(context, &request, RETRY_TIMEOUT).await?;
         moves_started += u64::from(response.started);
         if response.started == 0 && response.in_progress == 0 && !response.moves.is_empty() {
-            let notes = response.notes.join("; ");
-            bail!(
-                "{} remaining moves cannot start: {notes}",
-                response.moves.len()
-            );
+            let (count, notes) = (response.moves.len(), response.notes.join("; "));
+            bail!("{count} remaining moves cannot start: {notes}");
         }
         // With an update delay, let the started moves finish (polling with dry runs), then pause.
         if response.started > 0 && !delay.is_zero() {
             request.dry_run = true;
             while response.in_progress > 0 && Instant::now() < deadline {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                response = send(context, &request).await?;
+                response = send(context, &request, RETRY_TIMEOUT).await?;
             }
             tokio::time::sleep(delay).await;
         }
         let remaining = response.moves.len() as u64 + response.in_progress;
         progress.show(total.saturating_sub(remaining), total, "");
         if remaining == 0 {
-            progress.done();
+            progress.finish();
             return Ok(());
         }
         // The leader plans a failed move again. Give up after two attempts per move on average.
@@ -120,32 +94,26 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     }
 }
 
-/// Sends a request, retrying transient errors for up to [`RETRY_TIMEOUT`].
-async fn send(
+/// Sends a request, retrying transient errors for up to `timeout`.
+pub async fn send(
     context: &mut Context,
     request: &RebalanceRequest,
+    timeout: Duration,
 ) -> anyhow::Result<RebalanceResponse> {
-    let started = Instant::now();
-    loop {
-        match context.orchestration.rebalance(request.clone()).await {
-            Ok(response) => return Ok(response.into_inner()),
-            Err(status) if is_transient(&status) && started.elapsed() < RETRY_TIMEOUT => {
-                tokio::time::sleep(POLL_INTERVAL).await
-            }
-            Err(status) => return Err(status.into()),
-        }
-    }
+    let attempt = async || Ok(context.orchestration.rebalance(request.clone()).await?);
+    Ok(retry_transient(timeout, attempt).await?.into_inner())
 }
 
 fn print_plan(context: &Context, plan: &RebalanceResponse) -> anyhow::Result<()> {
-    if context.format == Format::Json {
-        return print_message("swarmmanager.v1.RebalanceResponse", plan);
-    }
-    let rows: Vec<MoveRow> = plan.moves.iter().map(MoveRow::from).collect();
-    if rows.is_empty() {
-        print_text("Tasks are already spread evenly; nothing would move.\n")?;
+    let text = if plan.moves.is_empty() {
+        "Tasks are already spread evenly; nothing would move.\n".to_owned()
     } else {
-        print_rows(context.format, &rows)?;
-    }
-    Ok(())
+        let rows = plan
+            .moves
+            .iter()
+            .map(|task| cells![task.name, task.from_node, task.to_node]);
+        table(&["TASK", "FROM", "TO"], rows)
+    };
+    let type_name = "swarmmanager.v1.RebalanceResponse";
+    print_text_or_message(context.format, &text, type_name, plan)
 }

@@ -1,8 +1,10 @@
 //! `swarmctl service updates`: the update history of a service.
 
-use crate::{Context, resolve};
+use crate::context::Context;
+use crate::resolve;
 use swarm_manager::api::admin::{ListUpdatesRequest, UpdateRecord};
 use swarm_manager::api::time;
+use swarm_manager::cells;
 use swarm_manager::cli::output::{Row, print_rows};
 
 #[derive(serde::Serialize)]
@@ -33,12 +35,12 @@ impl UpdateRow {
 impl Row for UpdateRow {
     const COLUMNS: &'static [&'static str] = &["ENDED", "OUTCOME", "FROM", "TO", "REASON"];
     fn cells(&self) -> Vec<String> {
-        vec![
-            self.ended.clone(),
-            self.outcome.clone(),
-            self.from_image.clone(),
-            self.to_image.clone(),
-            self.reason(),
+        cells![
+            self.ended,
+            self.outcome,
+            self.from_image,
+            self.to_image,
+            self.reason()
         ]
     }
 }
@@ -65,12 +67,11 @@ impl From<UpdateRecord> for UpdateRow {
 pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> {
     let service = resolve::service(context, reference).await?;
     let rows = history(context, &service.id).await?;
-    print_rows(context.format, &rows)?;
-    Ok(())
+    print_rows(context.format, &rows)
 }
 
-/// Describes the task whose failure ended an update, if one did. `newer_records` selects the update:
-/// 0 is the latest in the history, 1 the one before it.
+/// Describes the task whose failure ended an update, if one did. `newer_records` selects the
+/// update: 0 is the latest in the history, 1 the one before it.
 pub async fn failure_text(
     context: &mut Context,
     service_id: &str,
@@ -88,11 +89,6 @@ async fn history(context: &mut Context, service_id: &str) -> anyhow::Result<Vec<
         service_id: service_id.to_owned(),
     };
     let response = context.orchestration.list_updates(request).await?;
-    Ok(response
-        .into_inner()
-        .updates
-        .into_iter()
-        .rev()
-        .map(UpdateRow::from)
-        .collect())
+    let newest_first = response.into_inner().updates.into_iter().rev();
+    Ok(newest_first.map(UpdateRow::from).collect())
 }

@@ -1,28 +1,24 @@
 //! Waiting for a service to converge.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::bail;
-use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
 use super::convergence::{CRASH_LOOP_RESTARTS, ConvergenceTracker, Phase, View, update_state};
 use super::flags::BoolFlagExt as _;
 use super::updates;
-use crate::{Context, resolve};
+use crate::context::Context;
+use crate::errors::{RETRY_TIMEOUT, retry_transient};
+use crate::progress::Progress;
+use crate::resolve;
 use swarm_manager::api::time;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::services::orchestrator::task::is_job;
 
-pub use super::convergence::observed;
-
 /// Interval for polling the manager.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Time for which failed requests are retried, for example during an election.
-pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default timeout of a wait.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -31,54 +27,6 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time that the orchestrator gets to replace exited tasks before the wait fails.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A progress display: a bar on a terminal, plain lines otherwise.
-pub struct Progress {
-    bar: Option<ProgressBar>,
-    /// The label of the counter, such as `running`.
-    label: &'static str,
-    last_shown: Option<(u64, u64, String)>,
-}
-
-impl Progress {
-    pub fn new(label: &'static str) -> Progress {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let bar = ProgressBar::new(0);
-            if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix} {msg}") {
-                bar.set_style(style);
-            }
-            bar.with_prefix(label)
-        });
-        Progress {
-            bar,
-            label,
-            last_shown: None,
-        }
-    }
-
-    pub fn show(&mut self, done: u64, total: u64, detail: &str) {
-        let state = Some((done, total, detail.to_owned()));
-        if let Some(bar) = &self.bar {
-            bar.set_length(total);
-            bar.set_position(done);
-            bar.set_message(detail.to_string());
-        } else if self.last_shown != state {
-            let detail = if detail.is_empty() {
-                String::new()
-            } else {
-                format!(" ({detail})")
-            };
-            eprintln!("{done}/{total} {}{detail}", self.label);
-        }
-        self.last_shown = state;
-    }
-
-    pub fn done(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish();
-        }
-    }
-}
 
 #[derive(clap::Args, Default)]
 pub struct WaitOptions {
@@ -101,8 +49,8 @@ impl WaitOptions {
         }
     }
 
-    /// Unless `--detach` is set, waits until all tasks have run for the update monitor period or, in
-    /// a job, completed. Fails on a crash loop, a failed update or a timeout. `requested` is the
+    /// Unless `--detach` is set, waits until all tasks have run for the update monitor period or,
+    /// in a job, completed. Fails on a crash loop, a failed update or a timeout. `requested` is the
     /// service as the create or update request returned it.
     pub async fn until_converged(
         &self,
@@ -147,7 +95,7 @@ impl WaitOptions {
             let monitor_period_elapsed =
                 matches!(assessment.phase, Phase::Monitoring(period) if unchanged_for >= period);
             if assessment.phase == Phase::Converged || monitor_period_elapsed {
-                progress.inspect(Progress::done);
+                progress.inspect(Progress::finish);
                 self.report(&view);
                 return Ok(());
             }
@@ -209,46 +157,25 @@ async fn ensure_update_not_failed(
         _ => return Ok(()),
     };
     let cause = updates::failure_text(context, &current.id, newer_records).await;
-    let message = current.update_status.clone().unwrap_or_default().message;
+    let message = current.update_status().message.clone();
     match cause {
         None if message.starts_with(outcome) => bail!(message),
         cause => bail!("{outcome}: {}", cause.unwrap_or(message)),
     }
 }
 
-/// Returns whether a retry may succeed. Leader changes and broken connections produce many different
-/// codes, so the permanent ones are listed instead.
-pub fn is_transient(status: &tonic::Status) -> bool {
-    use tonic::Code::*;
-    !matches!(
-        status.code(),
-        InvalidArgument | NotFound | FailedPrecondition | PermissionDenied | Unimplemented
-    )
-}
-
 /// Reads a service with its tasks and the nodes, retrying for up to [`RETRY_TIMEOUT`].
 async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
-    let started = Instant::now();
-    loop {
-        let read = async {
-            let nodes = resolve::nodes(context).await?.into_iter();
-            anyhow::Ok(View {
-                nodes: nodes.map(|node| (node.id.clone(), node)).collect(),
-                tasks: tasks(context, service_id).await?,
-                // Read last, so that an update that has replaced these tasks is not missed.
-                service: resolve::service(context, service_id).await?,
-            })
-        };
-        match read.await {
-            Err(error)
-                if error.downcast_ref().is_some_and(is_transient)
-                    && started.elapsed() < RETRY_TIMEOUT =>
-            {
-                tokio::time::sleep(POLL_INTERVAL).await
-            }
-            result => return result,
-        }
-    }
+    retry_transient(RETRY_TIMEOUT, async || {
+        let nodes = resolve::nodes(context).await?.into_iter();
+        Ok(View {
+            nodes: nodes.map(|node| (node.id.clone(), node)).collect(),
+            tasks: resolve::service_tasks(context, service_id).await?,
+            // Read last, so that an update that has replaced these tasks is not missed.
+            service: resolve::service(context, service_id).await?,
+        })
+    })
+    .await
 }
 
 pub async fn until_tasks_deleted(
@@ -258,26 +185,13 @@ pub async fn until_tasks_deleted(
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + limit;
     loop {
-        let remaining = tasks(context, service_id).await?;
-        if remaining.is_empty() {
+        let count = resolve::service_tasks(context, service_id).await?.len();
+        if count == 0 {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            bail!(
-                "{} tasks still exist after {} s",
-                remaining.len(),
-                limit.as_secs()
-            );
+            bail!("{count} tasks still exist after {} s", limit.as_secs());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns all tasks of a service, including stopped ones.
-pub async fn tasks(context: &mut Context, service_id: &str) -> anyhow::Result<Vec<Task>> {
-    let filters = list_tasks_request::Filters {
-        service_ids: vec![service_id.to_string()],
-        ..Default::default()
-    };
-    resolve::tasks(context, filters).await
 }

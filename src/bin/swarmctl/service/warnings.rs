@@ -16,11 +16,8 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 /// Returns the warnings for a spec in a cluster of `node_count` nodes.
 pub fn warnings(spec: &ServiceSpec, node_count: usize) -> Vec<String> {
     let update = spec.update.unwrap_or_else(defaults::update_config);
-    let task = spec.task.clone().unwrap_or_default();
-    let constraints = task
-        .placement
-        .iter()
-        .flat_map(|placement| &placement.constraints);
+    let task = spec.task();
+    let constraints = task.placement().constraints.iter();
     let mut warnings: Vec<_> = constraints
         .filter_map(|text| unknown_key_warning(text))
         .collect();

@@ -7,8 +7,9 @@ use clap::{Arg, Args};
 
 use super::network::{self, Ports};
 use super::parse::{self, edit};
-use crate::view::pair;
-use crate::{Context, resolve};
+use crate::context::Context;
+use crate::key_value;
+use crate::resolve;
 use swarm_manager::api::generic;
 use swarm_manager::api::types::*;
 
@@ -33,10 +34,10 @@ pub struct Additions {
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse::env)]
     env: Vec<String>,
     /// Label of the service
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = key_value::parse)]
     label: Vec<(String, String)>,
     /// Label of the containers
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value::parse)]
     container_label: Vec<(String, String)>,
     /// [PUBLISHED:]TARGET[/PROTOCOL], or target=80[,published=8080][,protocol=udp][,mode=host]
     #[arg(short, long, value_name = "PORT", value_parser = network::parse_ports)]
@@ -78,7 +79,7 @@ pub struct Additions {
     #[arg(long)]
     group: Vec<String>,
     /// Kernel parameter
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value::parse)]
     sysctl: Vec<(String, String)>,
     /// Process limit, NAME=SOFT[:HARD]
     #[arg(long, value_parser = parse::ulimit)]
@@ -134,11 +135,8 @@ impl Additions {
         removals: &Removals,
         spec: &mut ServiceSpec,
     ) -> anyhow::Result<()> {
-        merge_map(
-            &mut spec.annotations.get_or_insert_default().labels,
-            &self.label,
-            &removals.label_rm,
-        );
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        merge_map(labels, &self.label, &removals.label_rm);
         edit(&mut spec.endpoint, |endpoint| {
             let target = |port: &PortConfig| (port.target_port, port.protocol, port.publish_mode);
             let removed_ports: Vec<_> = removals.publish_rm.iter().flatten().map(target).collect();
@@ -174,11 +172,8 @@ impl Additions {
             });
         });
         let (mut added, mut removed) = (self.network.clone(), removals.network_rm.clone());
-        for name in added
-            .iter_mut()
-            .map(|config| &mut config.target)
-            .chain(&mut removed)
-        {
+        let added_names = added.iter_mut().map(|config| &mut config.target);
+        for name in added_names.chain(&mut removed) {
             *name = resolve::network(context, name).await?.id;
         }
         // Old clients use the deprecated `spec.networks`, which is ignored once `task.networks` has
@@ -236,19 +231,17 @@ impl Additions {
         let (mut secrets, mut configs) = (Vec::new(), Vec::new());
         for (name, file) in &self.secret {
             let secret = resolve::secret(context, name).await?;
-            let annotations = secret.spec.and_then(|spec| spec.annotations);
             secrets.push(SecretReference {
+                secret_name: secret.spec().annotations().name.clone(),
                 secret_id: secret.id,
-                secret_name: annotations.unwrap_or_default().name,
                 target: Some(secret_reference::Target::File(file.clone())),
             });
         }
         for (name, file) in &self.config {
             let config = resolve::config(context, name).await?;
-            let annotations = config.spec.and_then(|spec| spec.annotations);
             configs.push(ConfigReference {
+                config_name: config.spec().annotations().name.clone(),
                 config_id: config.id,
-                config_name: annotations.unwrap_or_default().name,
                 target: Some(config_reference::Target::File(file.clone())),
             });
         }

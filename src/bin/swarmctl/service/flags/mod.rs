@@ -16,8 +16,8 @@ use anyhow::{bail, ensure};
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use prost_types::Duration;
 
-use crate::Context;
-use crate::view::pair;
+use crate::context::Context;
+use crate::key_value;
 use lists::{Additions, Removals};
 use parse::{Words, edit, set_if_given};
 use swarm_manager::api::types::endpoint_spec::ResolutionMode;
@@ -29,7 +29,6 @@ use swarm_manager::api::{defaults, ids};
 use swarm_manager::cli::units::{parse_bytes, parse_cpus, parse_duration};
 
 pub use lists::merge_map;
-pub use parse::pairs;
 
 /// An extension of clap's `Arg` for use in `#[arg(...)]`.
 pub trait BoolFlagExt {
@@ -111,8 +110,8 @@ impl CreateFlags {
             ModeName::Replicated => Mode::Replicated(ReplicatedService { replicas: 1 }),
             ModeName::Global => Mode::Global(GlobalService {}),
             ModeName::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
-                // These are only defaults: each of the two flags defaults to the value of the other.
-                // `SharedFlags::apply` then stores the flags that were given.
+                // These are only defaults: each of the two flags defaults to the value of the
+                // other. `SharedFlags::apply` then stores the flags that were given.
                 max_concurrent: self.shared.replicas.unwrap_or(1),
                 total_completions: self.shared.max_concurrent.unwrap_or(1),
             }),
@@ -288,15 +287,10 @@ impl ContainerFlags {
         set_if_given(&mut container.stop_grace_period, &self.stop_grace_period);
         set_if_given(&mut container.pids_limit, &self.limit_pids);
         set_if_given(&mut container.oom_score_adj, &self.oom_score_adj);
-        let (added, dropped) = (
-            &mut container.capability_add,
-            &mut container.capability_drop,
-        );
-        for name in self
-            .cap_drop
-            .iter()
-            .filter(|name| !self.cap_add.contains(name))
-        {
+        let added = &mut container.capability_add;
+        let dropped = &mut container.capability_drop;
+        let drops = self.cap_drop.iter();
+        for name in drops.filter(|name| !self.cap_add.contains(name)) {
             add_capability(name, dropped, added);
         }
         for name in &self.cap_add {
@@ -356,7 +350,7 @@ struct TaskFlags {
     #[arg(long)]
     log_driver: Option<String>,
     /// Option of the log driver
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_value::parse)]
     log_opt: Vec<(String, String)>,
 }
 
@@ -383,10 +377,8 @@ impl TaskFlags {
             driver.options.extend(self.log_opt.iter().cloned());
         });
         let mut policy = task.restart.unwrap_or_else(defaults::restart_policy);
-        set_if_given(
-            &mut policy.condition,
-            &self.restart_condition.map(|name| name as i32),
-        );
+        let condition = self.restart_condition.map(|name| name as i32);
+        set_if_given(&mut policy.condition, &condition);
         set_if_given(&mut policy.delay, &self.restart_delay);
         set_if_given(&mut policy.max_attempts, &self.restart_max_attempts);
         set_if_given(&mut policy.window, &self.restart_window);

@@ -1,12 +1,11 @@
 //! Parsers for flag values, in Docker's syntax, and helpers that store them.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::view::pair;
+use crate::key_value;
 use swarm_manager::api::generic;
 use swarm_manager::api::image_ref::ImageRef;
 use swarm_manager::api::types::mount::bind_options::Propagation;
@@ -30,10 +29,6 @@ pub fn edit<T: Default + PartialEq>(field: &mut Option<T>, change: impl FnOnce(&
     field.take_if(|message| was_unset && *message == T::default());
 }
 
-pub fn pairs(texts: &[String]) -> Result<BTreeMap<String, String>> {
-    texts.iter().map(|text| pair(text)).collect()
-}
-
 /// Parses comma-separated `KEY[=VALUE]` fields. A comma within double quotes is literal.
 fn fields(text: &str) -> Result<Vec<(String, String)>> {
     let mut quoted = false;
@@ -41,7 +36,9 @@ fn fields(text: &str) -> Result<Vec<(String, String)>> {
         quoted ^= c == '"';
         c == ',' && !quoted
     });
-    let fields = parts.map(|part| pair(&part.replace('"', ""))).collect();
+    let fields = parts
+        .map(|part| key_value::parse(&part.replace('"', "")))
+        .collect();
     ensure!(!quoted, "unclosed quote");
     fields
 }
@@ -54,15 +51,13 @@ pub fn words(text: &str) -> Result<Words> {
 pub fn image(text: &str) -> Result<String> {
     let image = ImageRef::parse(text).with_context(|| format!("invalid image {text:?}"))?;
     let needs_no_tag = text == "host" || image.tag.or(image.digest).is_some();
-    Ok(format!(
-        "{text}{}",
-        if needs_no_tag { "" } else { ":latest" }
-    ))
+    let tag = if needs_no_tag { "" } else { ":latest" };
+    Ok(format!("{text}{tag}"))
 }
 
 /// Parses `KEY=VALUE`. A bare `KEY` takes its value from this process's environment, if set there.
 pub fn env(text: &str) -> Result<String> {
-    let (key, _) = pair(text)?;
+    let (key, _) = key_value::parse(text)?;
     Ok(match std::env::var(&key) {
         Ok(value) if key == text => format!("{key}={value}"),
         _ => text.to_owned(),
@@ -79,7 +74,7 @@ pub fn env_file(path: &Path) -> Result<Vec<String>> {
         .map(str::trim_start);
     let mut entries = Vec::new();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (key, _) = pair(line).with_context(error_context)?;
+        let (key, _) = key_value::parse(line).with_context(error_context)?;
         ensure!(
             !key.contains(char::is_whitespace),
             "{}: variable {key:?} contains whitespace",
@@ -125,7 +120,7 @@ pub fn preference(text: &str) -> Result<PlacementPreference> {
 }
 
 pub fn generic_resource(text: &str) -> Result<GenericResource> {
-    let (kind, count) = pair(text)?;
+    let (kind, count) = key_value::parse(text)?;
     Ok(generic::discrete(
         kind,
         count.parse().context("expected KIND=COUNT")?,
@@ -133,7 +128,7 @@ pub fn generic_resource(text: &str) -> Result<GenericResource> {
 }
 
 pub fn ulimit(text: &str) -> Result<container_spec::Ulimit> {
-    let (name, limits) = pair(text)?;
+    let (name, limits) = key_value::parse(text)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((&limits, &limits));
     let number = |text: &str| text.parse().context("expected NAME=SOFT[:HARD]");
     Ok(container_spec::Ulimit {
@@ -196,12 +191,12 @@ fn set_mount_field(mount: &mut Mount, key: &str, value: &str) -> Option<()> {
             match key {
                 "volume-nocopy" => volume.nocopy = flag?,
                 "volume-subpath" => volume.subpath = value.to_owned(),
-                "volume-label" => volume.labels.extend([pair(value).ok()?]),
+                "volume-label" => volume.labels.extend([key_value::parse(value).ok()?]),
                 "volume-driver" => driver.get_or_insert_default().name = value.to_owned(),
                 "volume-opt" => driver
                     .get_or_insert_default()
                     .options
-                    .extend([pair(value).ok()?]),
+                    .extend([key_value::parse(value).ok()?]),
                 _ => return None,
             }
         }

@@ -68,11 +68,9 @@ fn run_credential_helper(program: &str, server: &str) -> Result<Option<Value>> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    child
-        .stdin
-        .take()
-        .context("no input pipe")?
-        .write_all(server.as_bytes())?;
+    let stdin = child.stdin.as_mut().context("no input pipe")?;
+    stdin.write_all(server.as_bytes())?;
+    // `wait_with_output` closes the helper's standard input, which ends the request.
     let output = child.wait_with_output()?;
     if output.stdout.starts_with(b"credentials not found") {
         return Ok(None);

@@ -1,0 +1,89 @@
+//! Formatting of errors, and retries after those that are temporary.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use swarm_manager::cli::output::error_chain;
+use swarm_manager::services::control::error::{METADATA_VERSION_GIVEN, METADATA_VERSION_STORED};
+
+/// The usual timeout of [`retry_transient`], which is long enough for an election.
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Formats an error as one line: the manager's message, or else the chain of causes.
+pub fn error_line(error: &anyhow::Error) -> String {
+    let Some(status) = error
+        .chain()
+        .find_map(|cause| cause.downcast_ref::<Status>())
+    else {
+        return error_chain(error);
+    };
+    let message = status.message().replace(['\n', '\r'], " ");
+    match conflicting_versions(status) {
+        _ if message.is_empty() => format!("the manager returned {}", status.code()),
+        Some((sent, stored)) => {
+            format!("{message} (sent version {sent}, current version {stored}; retry)")
+        }
+        None => message,
+    }
+}
+
+/// Returns the sent and stored object versions if the status is a version conflict.
+fn conflicting_versions(status: &Status) -> Option<(&str, &str)> {
+    let version = |key| status.metadata().get(key)?.to_str().ok();
+    version(METADATA_VERSION_GIVEN).zip(version(METADATA_VERSION_STORED))
+}
+
+/// The backoff of a read-modify-write loop.
+#[derive(Default)]
+pub struct ConflictBackoff {
+    conflict_count: u64,
+}
+
+impl ConflictBackoff {
+    /// Each conflict means that another client's write succeeded, so this many concurrent updates
+    /// of one object can all complete.
+    const RETRIES_MAX: u64 = 100;
+
+    /// Sleeps for a random time, up to 10 ms per conflict so far. Fails with `status` if it is not
+    /// a version conflict, or if the retry limit is reached.
+    pub async fn back_off(&mut self, status: Status) -> tonic::Result<()> {
+        self.conflict_count += 1;
+        if self.conflict_count > Self::RETRIES_MAX || conflicting_versions(&status).is_none() {
+            return Err(status);
+        }
+        let millis = rand::random_range(0..10 * self.conflict_count);
+        sleep(Duration::from_millis(millis)).await;
+        Ok(())
+    }
+}
+
+/// Repeats `attempt` for up to `timeout`, as long as it fails with a transient gRPC status.
+pub async fn retry_transient<T>(
+    timeout: Duration,
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let started = Instant::now();
+    loop {
+        match attempt().await {
+            Err(error) if is_transient(&error) && started.elapsed() < timeout => {
+                sleep(RETRY_INTERVAL).await
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Returns whether a retry may succeed. Leader changes and broken connections produce many
+/// different codes, so the permanent ones are listed instead.
+fn is_transient(error: &anyhow::Error) -> bool {
+    use tonic::Code::*;
+    !matches!(
+        error.downcast_ref().map(Status::code),
+        None | Some(
+            InvalidArgument | NotFound | FailedPrecondition | PermissionDenied | Unimplemented
+        )
+    )
+}

@@ -1,0 +1,57 @@
+//! Updates of a node's spec.
+
+use crate::context::{Context, request_with_flag};
+use crate::errors::ConflictBackoff;
+use crate::resolve;
+use swarm_manager::api::types::node_spec::Availability;
+use swarm_manager::api::types::{NodeSpec, UpdateNodeRequest};
+use swarm_manager::cli::output::print_line;
+use swarm_manager::services::control::METADATA_FORCE;
+
+/// Sets the node's availability and prints its ID.
+pub async fn set_availability(
+    context: &mut Context,
+    reference: &str,
+    target: Availability,
+) -> anyhow::Result<()> {
+    update_and_print(context, reference, |spec| spec.set_availability(target)).await
+}
+
+/// Calls [`update_spec`] without force and prints the node's ID.
+pub async fn update_and_print(
+    context: &mut Context,
+    reference: &str,
+    edit: impl Fn(&mut NodeSpec),
+) -> anyhow::Result<()> {
+    let id = update_spec(context, reference, /* force */ false, edit).await?;
+    print_line(id)
+}
+
+/// Applies `edit` to the node's spec, retrying on version conflicts, and returns the node's ID.
+/// `force` overrides safety checks and sends even an unchanged spec.
+pub async fn update_spec(
+    context: &mut Context,
+    reference: &str,
+    force: bool,
+    edit: impl Fn(&mut NodeSpec),
+) -> anyhow::Result<String> {
+    let mut conflicts = ConflictBackoff::default();
+    loop {
+        let node = resolve::node(context, reference).await?;
+        let mut spec = node.spec.clone().unwrap_or_default();
+        edit(&mut spec);
+        if Some(&spec) == node.spec.as_ref() && !force {
+            return Ok(node.id);
+        }
+        let update = UpdateNodeRequest {
+            node_id: node.id.clone(),
+            node_version: node.meta().version,
+            spec: Some(spec),
+        };
+        let request = request_with_flag(update, force.then_some(METADATA_FORCE));
+        match context.control.update_node(request).await {
+            Ok(_) => return Ok(node.id),
+            Err(status) => conflicts.back_off(status).await?,
+        }
+    }
+}

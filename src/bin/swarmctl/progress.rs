@@ -1,0 +1,54 @@
+//! Progress of a wait, counted in objects such as tasks or nodes.
+
+use std::io::IsTerminal as _;
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+/// A progress display: a bar on a terminal, plain lines otherwise.
+pub struct Progress {
+    bar: Option<ProgressBar>,
+    /// The label of the counter, such as `running`.
+    label: &'static str,
+    /// The last plain line, which is not printed twice in a row.
+    last_line: String,
+}
+
+impl Progress {
+    pub fn new(label: &'static str) -> Progress {
+        let bar = std::io::stderr().is_terminal().then(|| {
+            let bar = ProgressBar::new(0);
+            if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix} {msg}") {
+                bar.set_style(style);
+            }
+            bar.with_prefix(label)
+        });
+        Progress {
+            bar,
+            label,
+            last_line: String::new(),
+        }
+    }
+
+    pub fn show(&mut self, done: u64, total: u64, detail: &str) {
+        if let Some(bar) = &self.bar {
+            bar.set_length(total);
+            bar.set_position(done);
+            bar.set_message(detail.to_owned());
+            return;
+        }
+        let line = match detail {
+            "" => format!("{done}/{total} {}", self.label),
+            _ => format!("{done}/{total} {} ({detail})", self.label),
+        };
+        if line != self.last_line {
+            eprintln!("{line}");
+            self.last_line = line;
+        }
+    }
+
+    pub fn finish(&self) {
+        if let Some(bar) = &self.bar {
+            bar.finish();
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Validation of the flags, and their conversion to the configuration of the node.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+
+use crate::args::{BackupFlags, GossipMode, NodeFlags};
+use crate::executor;
+use swarm_manager::api::types::node_spec::Availability;
+use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
+use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
+use swarm_manager::node::{NodeConfig, NodeKeys};
+use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
+
+/// The shortest `--backup-interval`, apart from 0, which disables the schedule.
+const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// Builds the daemon's configuration. Must run before any thread is started, because taking the
+/// socket that systemd has passed in modifies the environment.
+pub fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
+    let mut api_socket = None;
+    if let Some(path) = flags.listen_docker_api.clone() {
+        let own_group = rustix::process::getegid().as_raw();
+        let group = match &flags.docker_api_group {
+            Some(name) => group_id(name)?,
+            None if rustix::process::geteuid().is_root() => group_id("docker").unwrap_or(own_group),
+            None => own_group,
+        };
+        let inherited = listenfd::ListenFd::from_env().take_unix_listener(0);
+        let inherited = inherited.context("cannot use the inherited socket")?;
+        api_socket = Some(ApiSocket {
+            path,
+            group,
+            inherited,
+        });
+    }
+    Ok(DaemonConfig {
+        wait_for_init: flags.wait_for_init,
+        api_socket,
+        engine_socket: flags.pair_engine.clone(),
+    })
+}
+
+/// Rejects values that no restart can make valid. Addresses and files are not checked here, because
+/// a missing one may exist by the next start.
+pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> {
+    if flags.join_token.is_some() && flags.join_addr.is_none() {
+        bail!("--join-token needs --join-addr: the address of a manager of the cluster");
+    }
+    if flags.raft_tick.is_zero() {
+        bail!("--raft-tick must be longer than zero");
+    }
+    if flags.heartbeat_tick == 0 || flags.election_tick <= flags.heartbeat_tick {
+        bail!("--election-tick must be larger than --heartbeat-tick, which must be at least 1");
+    }
+    let interval = backups.backup_interval;
+    if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
+        bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
+    }
+    if backups.backup_keep == 0 {
+        bail!("--backup-keep must be at least 1");
+    }
+    parse_availability(&flags.availability)?;
+    flags.network.config()?;
+    executor::factory(flags).map(drop)
+}
+
+/// Builds the node's configuration, without backups, keys or a claimed one-shot flag.
+pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
+    // The paired Engine is a node too and reports the plain hostname; keep the two names distinct.
+    let system = rustix::system::uname();
+    let paired_hostname = flags
+        .pair_engine
+        .is_some()
+        .then(|| format!("{}-swarmd", system.nodename().to_string_lossy()));
+    let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
+    let listen_remote = parse_socket_addr("--listen-addr", &flags.listen_addr)?;
+    if let Some(address) = &flags.advertise_addr {
+        // Validate it now: a worker would otherwise notice a bad address only once it is promoted.
+        advertise(Some(address), listen_remote, &all_addresses()?)?;
+    }
+    Ok(NodeConfig {
+        listen_remote,
+        availability: parse_availability(&flags.availability)?,
+        network: flags.network.config()?,
+        executor: executor::factory(&flags)?,
+        state_dir: flags.state_dir,
+        join_addr: flags.join_addr,
+        join_token: flags.join_token,
+        hostname: flags.hostname.or(paired_hostname),
+        advertise_remote: flags.advertise_addr,
+        control_socket: flags.listen_control_api,
+        control_group,
+        metrics: flags.listen_metrics,
+        ui: flags.listen_ui,
+        raft_tick: flags.raft_tick,
+        heartbeat_ticks: flags.heartbeat_tick,
+        election_ticks: flags.election_tick,
+        accept_log_loss: flags.accept_log_loss,
+        allow_engine_managers: flags.allow_engine_managers,
+        gossip: flags.gossip == GossipMode::Auto && flags.pair_engine.is_none(),
+        backups: BackupOptions::default(),
+        force_new_cluster: flags.force_new_cluster,
+        discard_uncommitted: flags.discard_uncommitted,
+        rejoin: flags.rejoin,
+        claimed_flag: None,
+        keys: NodeKeys::default(),
+    })
+}
+
+pub fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
+    let interval = flags.backup_interval;
+    let absolute = |path: PathBuf| {
+        std::path::absolute(&path).with_context(|| format!("cannot use {}", path.display()))
+    };
+    if let Some(path) = &flags.backup_passphrase_file {
+        // Fail at startup rather than at the first backup.
+        read_passphrase(path)?;
+    }
+    Ok(BackupOptions {
+        interval: (flags.backup_dir.is_some() && !interval.is_zero()).then_some(interval),
+        directory: flags.backup_dir.map(absolute).transpose()?,
+        keep: flags.backup_keep as usize,
+        passphrase_file: flags.backup_passphrase_file.map(absolute).transpose()?,
+    })
+}
+
+fn parse_availability(text: &str) -> anyhow::Result<Availability> {
+    match text {
+        "active" => Ok(Availability::Active),
+        "pause" => Ok(Availability::Pause),
+        "drain" => Ok(Availability::Drain),
+        other => bail!("invalid --availability {other:?}: active, pause or drain"),
+    }
+}
+
+/// Resolves a group name or number to its ID.
+fn group_id(group: &str) -> anyhow::Result<u32> {
+    if let Ok(id) = group.parse() {
+        return Ok(id);
+    }
+    let groups = std::fs::read_to_string("/etc/group").context("cannot read /etc/group")?;
+    // Each line is NAME:PASSWORD:ID:MEMBERS.
+    let entries = groups
+        .lines()
+        .filter_map(|line| line.strip_prefix(group)?.strip_prefix(':'));
+    let mut ids = entries.filter_map(|fields| fields.split(':').nth(1)?.parse().ok());
+    ids.next()
+        .with_context(|| format!("this system has no group {group:?}"))
+}
