@@ -137,7 +137,10 @@ impl ActiveTerm {
         self.fill_registry(&nodes);
         let mut tasks = JoinSet::new();
         let active = Arc::clone(self);
-        tasks.spawn(async move { active.writer.run(active.cancel.clone()).await });
+        tasks.spawn(async move {
+            let flushing = active.cancel.run_until_cancelled(active.writer.run());
+            flushing.await.unwrap_or(Ok(()))
+        });
         let active = Arc::clone(self);
         tasks.spawn(async move { active.watch_store(events).await });
 

@@ -205,8 +205,6 @@ pub struct Registration {
     description: Option<NodeDescription>,
     /// The caller's host, if known.
     host: Option<String>,
-    /// The caller's address with its port, or else `host`. Recorded to detect duplicate nodes.
-    peer: Option<String>,
     /// The node ID of the follower that forwarded the request, if any.
     forwarder: Option<String>,
 }
@@ -232,12 +230,10 @@ impl Registration {
             Some(addr) => Some(addr.ip().to_canonical().to_string()),
             None => advertised_host(&caller.node_id, managers),
         };
-        let peer = caller.remote_addr.map(|addr| addr.to_string());
         Ok(Registration {
             node_id: caller.node_id.clone(),
             session_id,
             description,
-            peer: peer.or(host.clone()),
             host,
             forwarder: caller.forwarded_by.clone(),
         })
@@ -301,10 +297,8 @@ impl ActiveTerm {
             }
         };
         let written = self.writer.update_node_with_ack(node_id, update);
-        let written = tokio::select! {
-            biased;
-            () = self.cancel.cancelled() => return Err(DispatcherError::Stopped),
-            written = written => written.map_err(|_| DispatcherError::Stopped)?,
+        let Some(Ok(written)) = self.cancel.run_until_cancelled(written).await else {
+            return Err(DispatcherError::Stopped);
         };
         if matches!(written, Err(DispatcherError::NodeNotFound)) {
             self.registry.lock().remove(node_id);
@@ -368,7 +362,7 @@ impl ActiveTerm {
             }
             registry.record_request_if_latest(node_id, request_number)?;
             let (session, was_late_or_down) =
-                registry.register(node_id, registration.peer.clone(), deadline);
+                registry.register(node_id, registration.host.clone(), deadline);
             if was_late_or_down {
                 // The node was marked late or down while its registration was being written.
                 self.writer

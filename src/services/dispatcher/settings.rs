@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use rand::Rng;
 use tokio::time::Instant;
 
 use crate::api::time;
@@ -133,7 +132,7 @@ pub fn jittered_period(configured: Duration) -> Duration {
     if jitter.is_zero() {
         return configured;
     }
-    rand::rng().random_range(configured - jitter..configured + jitter)
+    rand::random_range(configured - jitter..configured + jitter)
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 use super::error::DispatcherError;
@@ -191,15 +190,8 @@ impl Writer {
         result
     }
 
-    /// Flushes the queue until cancelled. Fails only if the store is unusable.
-    pub async fn run(&self, cancel: CancellationToken) -> anyhow::Result<()> {
-        tokio::select! {
-            () = cancel.cancelled() => Ok(()),
-            result = self.flush_loop() => result,
-        }
-    }
-
-    async fn flush_loop(&self) -> anyhow::Result<()> {
+    /// Flushes the queue until the future is dropped. Fails only if the store is unusable.
+    pub async fn run(&self) -> anyhow::Result<()> {
         let mut next_flush = Instant::now();
         loop {
             self.wait_for_batch(next_flush).await;
@@ -300,8 +292,11 @@ impl Writer {
 
     /// Applies `writes` in as few raft entries as possible, and returns their outcomes in order.
     async fn write_batch(&self, writes: &[Write]) -> Result<Vec<Outcome>, StoreError> {
-        let is_down = |node_id: &str| self.registry.lock().is_down(node_id);
-        let context = self.context(&is_down);
+        let context = WriteContext {
+            applied_by: &self.applied_by,
+            now: time::now(),
+            registry: &self.registry,
+        };
         let mut batch = self.store.batch();
         let mut outcomes = Vec::with_capacity(writes.len());
         let results = batch.update_each(writes, |tx, write| write.apply(tx, &context));
@@ -322,13 +317,10 @@ impl Writer {
     /// Applies writes one by one, so that only an oversized one is dropped. If a transaction fails
     /// for another reason, requeues the remaining writes.
     async fn write_individually(&self, writes: Vec<Write>) -> Result<(), StoreError> {
-        let is_down = |node_id: &str| self.registry.lock().is_down(node_id);
-        let context = self.context(&is_down);
         let mut writes = writes.into_iter();
         while let Some(write) = writes.next() {
-            let result = self.store.update(|tx| write.apply(tx, &context)).await;
-            let outcome = match result {
-                Ok(outcome) => outcome,
+            let outcome = match self.write_batch(std::slice::from_ref(&write)).await {
+                Ok(outcomes) => outcomes[0],
                 Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
                     error!(
                         write = write.describe(),
@@ -336,26 +328,14 @@ impl Writer {
                     );
                     Outcome::Done
                 }
-                Err(error) if is_transaction_error(&error) => {
+                Err(error) => {
                     self.requeue(std::iter::once(write).chain(writes));
                     return Err(error);
-                }
-                Err(error) => {
-                    error!(%error, write = write.describe(), "cannot store status report");
-                    Outcome::Done
                 }
             };
             notify_waiters((write, outcome));
         }
         Ok(())
-    }
-
-    fn context<'a>(&'a self, is_down: &'a (dyn Fn(&str) -> bool + Sync)) -> WriteContext<'a> {
-        WriteContext {
-            applied_by: &self.applied_by,
-            now: time::now(),
-            is_down,
-        }
     }
 }
 

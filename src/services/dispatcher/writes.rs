@@ -6,12 +6,14 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use prost_types::Timestamp;
 use tokio::sync::oneshot;
 
 use super::counters::SCHEDULING_DELAY;
 use super::error::DispatcherError;
+use super::registry::Registry;
 use crate::api::time;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
@@ -93,8 +95,8 @@ pub struct WriteContext<'a> {
     /// Node ID of the leader.
     pub applied_by: &'a str,
     pub now: Timestamp,
-    /// Returns whether a node is currently down.
-    pub is_down: &'a (dyn Fn(&str) -> bool + Sync),
+    /// Consulted just before a task is orphaned, in case its node has returned.
+    pub registry: &'a Mutex<Registry>,
 }
 
 impl Write {
@@ -114,7 +116,7 @@ impl Write {
             Write::Task(report) => update_if_changed(tx, &report.task_id, |task| {
                 updated_task(task, report, context)
             }),
-            Write::Orphan(node_id, task_id) if (context.is_down)(node_id) => {
+            Write::Orphan(node_id, task_id) if context.registry.lock().is_down(node_id) => {
                 update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
             }
             Write::Orphan(..) => Ok(Outcome::Done),
@@ -138,15 +140,15 @@ fn update_if_changed<T: crate::storage::StoreObject>(
 
 /// Returns the updated node, or `None` if nothing changes.
 pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
-    let old_status = node.status.clone().unwrap_or_default();
+    let old_status = node.status();
     let new_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
     let status = NodeStatus {
         state: update.state as i32,
         message: update.message.to_owned(),
-        addr: new_addr.cloned().unwrap_or(old_status.addr.clone()),
+        addr: new_addr.unwrap_or(&old_status.addr).clone(),
     };
     let same_description = update.description.is_none() || update.description == node.description;
-    if same_description && status == old_status {
+    if same_description && status == *old_status {
         return None;
     }
     let mut node = node.clone();
@@ -258,7 +260,7 @@ mod tests {
                 seconds: 7,
                 nanos: 0,
             },
-            is_down: &|_| true,
+            registry: Box::leak(Box::default()),
         }
     }
 

@@ -203,10 +203,10 @@ impl Registry {
         request: u64,
     ) -> Result<(), DispatcherError> {
         let entry = ensure_entry(&mut self.entries, node_id);
-        if entry.is_latest_request > request {
+        if entry.latest_request > request {
             return Err(DispatcherError::SessionInvalid);
         }
-        entry.is_latest_request = request;
+        entry.latest_request = request;
         Ok(())
     }
 
@@ -294,7 +294,7 @@ impl Registry {
     pub fn register(
         &mut self,
         node_id: &str,
-        peer: Option<String>,
+        host: Option<String>,
         deadline: Instant,
     ) -> (Arc<LiveSession>, bool) {
         let entry = ensure_entry(&mut self.entries, node_id);
@@ -306,7 +306,7 @@ impl Registry {
         if entry.history.len() == HISTORY_MAX {
             entry.history.remove(0);
         }
-        entry.history.push(SessionRecord { peer, ended: None });
+        entry.history.push(SessionRecord { host, ended: None });
         (session, was_late_or_down)
     }
 
@@ -743,12 +743,12 @@ pub(super) mod tests {
     fn history_is_bounded() {
         let mut registry = Registry::default();
         let now = Instant::now();
-        for port in 0..20 {
-            registry.register("n1", Some(format!("10.0.0.1:{port}")), now + GRACE);
+        for number in 0..20 {
+            registry.register("n1", Some(format!("10.0.0.{number}")), now + GRACE);
         }
         let sessions = registry.report("n1", now).unwrap().sessions;
         assert_eq!(sessions.len(), HISTORY_MAX);
-        assert_eq!(sessions[7].peer.as_deref(), Some("10.0.0.1:19"));
+        assert_eq!(sessions[7].host.as_deref(), Some("10.0.0.19"));
         assert_eq!(sessions[7].ended, None);
     }
 

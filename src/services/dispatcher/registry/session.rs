@@ -103,8 +103,8 @@ impl Drop for OpenStream {
 /// One session in a node's history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionRecord {
-    /// The node's remote address, if known.
-    pub peer: Option<String>,
+    /// The host from which the node connected, if known.
+    pub host: Option<String>,
     /// When and why the session ended, or `None` if it is the current one.
     pub ended: Option<(SystemTime, EndReason)>,
 }

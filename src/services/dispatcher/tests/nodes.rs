@@ -275,7 +275,7 @@ async fn resumed_session_keeps_id_and_skips_rate_limit() {
     let report = harness.dispatcher.node_report("n1").unwrap();
     assert!(report.registered);
     assert_eq!(report.sessions.len(), 1);
-    assert_eq!(report.sessions[0].peer.as_deref(), Some("10.0.0.7:40000"));
+    assert_eq!(report.sessions[0].host.as_deref(), Some("10.0.0.7"));
 }
 
 #[tokio::test(start_paused = true)]
