@@ -1,21 +1,25 @@
-//! The accept loop, with limits on handshakes and open connections.
+//! The listeners and their accept loop, with limits on handshakes and open connections.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use super::control_socket::ControlSocket;
+use super::handshake_error;
 use super::quota::{Holder, Permit, Quota};
-use super::{Listener, handshake_error};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
 
+/// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
+const BACKLOG: u32 = 4096;
 /// Timeout for the TLS handshake, or for the first byte on the control socket.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes. Further connections wait in the listen backlog.
@@ -31,6 +35,80 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The first byte of a TLS connection: a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
+
+/// An error binding a listener.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("missing or invalid listen address {address}: {source}")]
+    Bind {
+        address: SocketAddr,
+        source: io::Error,
+    },
+    #[error("cannot duplicate the listener: {0}")]
+    Duplicate(#[from] io::Error),
+}
+
+/// Binds the remote port. Port 0 chooses a free one, see [`Listener::local_addr`].
+pub async fn bind_remote(address: SocketAddr) -> Result<Listener, ServeError> {
+    listen(address)
+        .map(Listener::Remote)
+        .map_err(|source| ServeError::Bind { address, source })
+}
+
+/// Listens on `address`. `[::]` means IPv4 and IPv6 regardless of `net.ipv6.bindv6only`, or IPv4
+/// alone if the kernel has no IPv6.
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else if address.ip() != Ipv6Addr::UNSPECIFIED {
+        TcpSocket::new_v6()?
+    } else if let Ok(socket) = TcpSocket::new_v6() {
+        rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+        socket
+    } else {
+        return listen((Ipv4Addr::UNSPECIFIED, address.port()).into());
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// A bound remote port or control socket.
+pub enum Listener {
+    Remote(TcpListener),
+    Control(ControlSocket),
+}
+
+impl Listener {
+    /// Returns the bound address of a remote listener.
+    pub fn local_addr(&self) -> Option<SocketAddr> {
+        match self {
+            Listener::Remote(listener) => listener.local_addr().ok(),
+            Listener::Control(_) => None,
+        }
+    }
+
+    /// Returns a second handle to a remote listener's socket. Each connection is accepted by only
+    /// one of the two handles.
+    pub(crate) fn duplicate(&self) -> Result<Listener, ServeError> {
+        let Listener::Remote(listener) = self else {
+            return Err(io::Error::from(io::ErrorKind::Unsupported).into());
+        };
+        let fd = listener.as_fd().try_clone_to_owned()?;
+        Ok(Listener::Remote(TcpListener::from_std(fd.into())?))
+    }
+
+    /// Describes the listener for logging.
+    pub(super) fn name(&self) -> String {
+        match self {
+            Listener::Remote(listener) => match listener.local_addr() {
+                Ok(address) => address.to_string(),
+                Err(_) => "the remote port".to_owned(),
+            },
+            Listener::Control(socket) => socket.path().display().to_string(),
+        }
+    }
+}
 
 /// A connection that has completed its handshake.
 pub struct Accepted {

@@ -25,47 +25,33 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 static LAST_LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// The cause of a verification failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
-    /// A certificate is outside its validity period according to one side's clock.
-    Clock,
-    /// Any other verification failure, usually a certificate from an untrusted CA.
-    Authority,
-}
-
-impl Cause {
-    fn of(error: &io::Error) -> Option<Cause> {
-        use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-        match error.get_ref()?.downcast_ref::<Error>()? {
+/// Logs a failed handshake, and counts it if it is a verification failure.
+pub fn report(error: &io::Error, from: &str) {
+    use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    let (label, advice) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(
             Error::AlertReceived(AlertDescription::CertificateExpired)
             | Error::InvalidCertificate(
                 Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
-            ) => Some(Cause::Clock),
+            ),
+        ) => (
+            "clock",
+            "certificate expired or not yet valid: compare the clocks",
+        ),
+        // Any other verification failure is usually a certificate from an untrusted CA.
+        Some(
             Error::AlertReceived(
                 AlertDescription::BadCertificate
                 | AlertDescription::CertificateUnknown
                 | AlertDescription::DecryptError
                 | AlertDescription::UnknownCA,
             )
-            | Error::InvalidCertificate(_) => Some(Cause::Authority),
-            _ => None,
-        }
-    }
-}
-
-/// Logs a failed handshake, and counts it if it is a verification failure.
-pub fn report(error: &io::Error, from: &str) {
-    let (label, advice) = match Cause::of(error) {
-        Some(Cause::Clock) => (
-            "clock",
-            "certificate expired or not yet valid: compare the clocks",
-        ),
-        Some(Cause::Authority) => (
+            | Error::InvalidCertificate(_),
+        ) => (
             "authority",
             "certificate is from another cluster or from a previous root CA",
         ),
-        None => return tracing::debug!(%from, %error, "handshake failed"),
+        _ => return tracing::debug!(%from, %error, "handshake failed"),
     };
     if let Some(failures) = &*FAILURES {
         failures.with_label_values(&[label]).inc();

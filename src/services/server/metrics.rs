@@ -15,6 +15,7 @@ use tonic::Code;
 use tonic::body::Body;
 use tower::Service;
 
+use super::message_size::PREFIX_BYTES;
 use crate::api::roles::{self, MethodAuth};
 use crate::storage::metrics::registered;
 
@@ -33,8 +34,8 @@ impl MethodMetrics {
     fn get(path: &str) -> Option<&'static MethodMetrics> {
         static METHODS: LazyLock<HashMap<&str, OnceLock<Option<MethodMetrics>>>> =
             LazyLock::new(|| {
-                roles::all()
-                    .iter()
+                let methods = roles::all().iter();
+                methods
                     .map(|method| (method.path, OnceLock::new()))
                     .collect()
             });
@@ -131,7 +132,7 @@ impl Drop for Call {
 #[derive(Default)]
 struct MessageCounter {
     /// Bytes read so far of the current five-byte prefix.
-    prefix_bytes: u8,
+    prefix_bytes: usize,
     /// The last four prefix bytes read: the message length, once the prefix is complete.
     length: u32,
     /// Bytes of the current message that have not arrived yet.
@@ -150,7 +151,7 @@ impl MessageCounter {
             };
             data = rest;
             self.length = (self.length << 8) | u32::from(*byte);
-            self.prefix_bytes = (self.prefix_bytes + 1) % 5;
+            self.prefix_bytes = (self.prefix_bytes + 1) % PREFIX_BYTES;
             if self.prefix_bytes == 0 {
                 self.payload_left = self.length as usize;
                 messages += 1;

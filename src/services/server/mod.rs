@@ -7,26 +7,23 @@
 //! Handshakes, connections, streams and shutdown time are all bounded. Authenticated and anonymous
 //! clients have separate [`quota`]s, so anonymous ones cannot lock out cluster members.
 //!
-//! - [`accept`], `handshake_error`: the accept loop, handshakes and their failures.
+//! - [`accept`], `handshake_error`: the listeners, their handshakes and handshake failures.
 //! - [`streaming`]: the long-lived streams of agents, and paged lists.
 //! - [`control_socket`]: the socket file and its permissions.
-//! - [`health`], [`metrics`], `oversized`: health checks, RPC metrics and message size errors.
+//! - [`health`], [`metrics`], `message_size`: health checks, RPC metrics and the size limit.
 
 pub(crate) mod accept;
 pub(crate) mod control_socket;
 mod handshake_error;
 pub(crate) mod health;
+mod message_size;
 mod metrics;
-mod oversized;
 pub mod proxy;
 pub(crate) mod quota;
 pub(crate) mod streaming;
 #[cfg(test)]
 mod tests;
 
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +32,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -47,18 +43,14 @@ use tower::{ServiceBuilder, ServiceExt as _};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::{Authorized, Authorizer};
 use crate::storage::StoreError;
-use control_socket::ControlSocket;
 use proxy::{Proxied, Proxy};
 
-/// Maximum size of a request message, for all services.
-pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub use accept::{Listener, ServeError, bind_remote};
+pub use message_size::MESSAGE_BYTES_MAX;
+pub(super) use message_size::PREFIX_BYTES;
+
 /// Time that shutdown waits for in-flight calls before closing connections.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Size of the prefix of a gRPC message: a compression flag and the length.
-pub(super) const PREFIX_BYTES: usize = 5;
-
-/// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
-const BACKLOG: u32 = 4096;
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -72,79 +64,6 @@ const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Maximum metadata size of a request, far above what forwarding adds.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
-
-/// An error binding a listener.
-#[derive(Debug, thiserror::Error)]
-pub enum ServeError {
-    #[error("missing or invalid listen address {address}: {source}")]
-    Bind {
-        address: SocketAddr,
-        source: io::Error,
-    },
-    #[error("cannot duplicate the listener: {0}")]
-    Duplicate(#[from] io::Error),
-}
-
-/// Binds the remote port. Port 0 chooses a free one, see [`Listener::local_addr`].
-pub async fn bind_remote(address: SocketAddr) -> Result<Listener, ServeError> {
-    listen(address)
-        .map(Listener::Remote)
-        .map_err(|source| ServeError::Bind { address, source })
-}
-
-/// Listens on `address`. `[::]` means IPv4 and IPv6 regardless of `net.ipv6.bindv6only`, or IPv4
-/// alone if the kernel has no IPv6.
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else if address.ip() != Ipv6Addr::UNSPECIFIED {
-        TcpSocket::new_v6()?
-    } else if let Ok(socket) = TcpSocket::new_v6() {
-        rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
-        socket
-    } else {
-        return listen((Ipv4Addr::UNSPECIFIED, address.port()).into());
-    };
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
-}
-
-/// A bound remote port or control socket.
-pub enum Listener {
-    Remote(TcpListener),
-    Control(ControlSocket),
-}
-
-impl Listener {
-    /// Returns the bound address of a remote listener.
-    pub fn local_addr(&self) -> Option<SocketAddr> {
-        match self {
-            Listener::Remote(listener) => listener.local_addr().ok(),
-            Listener::Control(_) => None,
-        }
-    }
-
-    /// Returns a second handle to a remote listener's socket. Each connection is accepted by only
-    /// one of the two handles.
-    pub(crate) fn duplicate(&self) -> Result<Listener, ServeError> {
-        let Listener::Remote(listener) = self else {
-            return Err(io::Error::from(io::ErrorKind::Unsupported).into());
-        };
-        let fd = listener.as_fd().try_clone_to_owned()?;
-        Ok(Listener::Remote(TcpListener::from_std(fd.into())?))
-    }
-
-    fn name(&self) -> String {
-        match self {
-            Listener::Remote(listener) => match listener.local_addr() {
-                Ok(address) => address.to_string(),
-                Err(_) => "the remote port".to_owned(),
-            },
-            Listener::Control(socket) => socket.path().display().to_string(),
-        }
-    }
-}
 
 /// Stops the task that runs [`serve`], aborting it after `timeout`.
 pub async fn shutdown(serving: JoinHandle<()>, stop: &CancellationToken, timeout: Duration) {
@@ -172,7 +91,7 @@ pub async fn serve(
     let inner = Authorized { authorizer, inner };
     let service = ServiceBuilder::new()
         .layer_fn(metrics::MetricsService)
-        .map_response(oversized::map_status)
+        .map_response(message_size::map_status)
         .service(Proxied { proxy, inner });
     let connections = TaskTracker::new();
     let mut incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());

@@ -12,11 +12,11 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::CallPermits;
 use crate::identity::tls::connect::Connection;
 use crate::raft::transport::server::too_large;
+use crate::services::server::message_size::{MESSAGE_BYTES_MAX, PREFIX_BYTES};
 use crate::services::server::quota::{Holder, Permit, Quota};
-use crate::services::server::{MESSAGE_BYTES_MAX, PREFIX_BYTES, streaming};
+use crate::services::server::streaming;
 
 /// Limit on all buffered requests from authenticated callers: 64 MiB.
 pub const BUFFERED_KIB_MAX: usize = 64 * 1024;
@@ -85,7 +85,8 @@ pub struct RelayedBody {
     inner: Option<Body>,
     leader_changed: Pin<Box<WaitForCancellationFutureOwned>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
-    _permits: CallPermits,
+    /// The call's shares of the forwarding quotas, held until the response ends.
+    _permits: Vec<Permit>,
 }
 
 impl RelayedBody {
@@ -93,7 +94,7 @@ impl RelayedBody {
         inner: Body,
         leader_changed: CancellationToken,
         stop: CancellationToken,
-        permits: CallPermits,
+        permits: Vec<Permit>,
     ) -> RelayedBody {
         RelayedBody {
             inner: Some(inner),

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use http::request::Parts;
 use http::{Request, Response};
@@ -119,7 +120,7 @@ impl Proxy {
         method: &MethodAuth,
         response: Response<Body>,
         leader_changed: CancellationToken,
-        permits: CallPermits,
+        permits: Vec<Permit>,
     ) -> Outcome {
         let stop = if method.server_stream {
             self.cancel_streams.clone()
@@ -132,7 +133,7 @@ impl Proxy {
         )
     }
 
-    fn acquire_permits(&self, connection: &Connection) -> Result<CallPermits, Status> {
+    fn acquire_permits(&self, connection: &Connection) -> Result<Vec<Permit>, Status> {
         let acquire = |quota: &Arc<Quota>| {
             quota.try_acquire(Holder::of(connection), 1).ok_or_else(|| {
                 Status::resource_exhausted(
@@ -140,35 +141,29 @@ impl Proxy {
                 )
             })
         };
-        let anonymous = if is_authenticated(connection) {
-            None
+        if is_authenticated(connection) {
+            Ok(vec![acquire(&self.forwards)?])
         } else {
-            Some(acquire(&self.anonymous_forwards)?)
-        };
-        Ok(CallPermits {
-            _total: acquire(&self.forwards)?,
-            _anonymous: anonymous,
-        })
+            Ok(vec![
+                acquire(&self.anonymous_forwards)?,
+                acquire(&self.forwards)?,
+            ])
+        }
     }
 
-    /// Returns the buffer quota that applies to the caller.
-    fn buffer_quota(&self, request: &Parts) -> &Arc<Quota> {
-        if request.extensions.get().is_some_and(is_authenticated) {
+    /// Receives a single-message request body under the caller's quota.
+    async fn buffer_body(&self, head: &Parts, body: Body) -> Result<(Bytes, Permit), Status> {
+        let quota = if head.extensions.get().is_some_and(is_authenticated) {
             &self.buffered
         } else {
             &self.anonymous_buffered
-        }
+        };
+        body::buffer(head, body, quota).await
     }
 }
 
 fn is_authenticated(connection: &Connection) -> bool {
     connection.local || connection.has_certificate()
-}
-
-/// The permits of an in-flight call.
-struct CallPermits {
-    _total: Permit,
-    _anonymous: Option<Permit>,
 }
 
 /// Returns the method if the leader must handle the request.
@@ -244,7 +239,7 @@ impl Proxy {
         let (parts, incoming) = request.into_parts();
         // The quota covers only the upload. The service that handles the request has its own
         // limits.
-        let (message, _permit) = body::buffer(&parts, incoming, self.buffer_quota(&parts)).await?;
+        let (message, _permit) = self.buffer_body(&parts, incoming).await?;
         Ok(body::request(parts, message))
     }
 
@@ -258,7 +253,7 @@ impl Proxy {
         inner: &mut impl Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     ) -> Result<Outcome, Status> {
         let (parts, incoming) = request.into_parts();
-        let (message, _permit) = body::buffer(&parts, incoming, self.buffer_quota(&parts)).await?;
+        let (message, _permit) = self.buffer_body(&parts, incoming).await?;
         for _ in 0..READ_ATTEMPTS_MAX {
             let request = body::request(parts.clone(), message.clone());
             let Ok(response) = match self.forward(method, request).await? {
@@ -303,8 +298,7 @@ impl Proxy {
             };
         }
 
-        let (message, _buffered) =
-            body::buffer(&parts, incoming, self.buffer_quota(&parts)).await?;
+        let (message, _buffered) = self.buffer_body(&parts, incoming).await?;
         loop {
             let mut changes = self.leader.changes();
             let request = body::request(head.clone(), message.clone());

@@ -1,4 +1,4 @@
-//! The status for oversized messages.
+//! The size limit of gRPC messages, and the status for oversized ones.
 //!
 //! tonic rejects them with `OUT_OF_RANGE` before any service runs. SwarmKit clients expect
 //! grpc-go's `RESOURCE_EXHAUSTED`, so the response is rewritten.
@@ -8,6 +8,11 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use crate::raft::transport::server::map_size_error;
+
+/// Maximum size of a request message, for all services.
+pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Size of the prefix of a gRPC message: a compression flag and the 32-bit length.
+pub const PREFIX_BYTES: usize = 5;
 
 /// Replaces tonic's message size error with grpc-go's code and text.
 pub fn map_status(response: Response<Body>) -> Response<Body> {
