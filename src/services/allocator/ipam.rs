@@ -9,7 +9,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use tracing::warn;
 
-use super::AllocError;
+use super::error::AllocError;
 use super::pool::Pool;
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{self, NODE_LOCAL_DRIVERS};
@@ -153,8 +153,7 @@ impl PartialEq for Ipam {
 impl Ipam {
     /// Creates empty pools for the network's recorded subnets. Logs and skips invalid ones.
     pub fn new(network: Arc<Network>) -> Ipam {
-        let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
-        let subnets = configs.filter_map(|config| {
+        let subnets = network.ipam().configs.iter().filter_map(|config| {
             Subnet::parse(config)
                 .inspect_err(|error| warn!(network = network.id, %error, "ignoring invalid subnet"))
                 .ok()
@@ -218,8 +217,8 @@ impl Ipam {
     pub fn remove(&mut self, address: IpAddr, holder: Holder) {
         if let Some(index) = self.subnet_index(address) {
             self.subnets[index].pool.remove(to_bits(address));
-            self.addresses_by_holder[holder as usize] =
-                self.addresses_by_holder[holder as usize].saturating_sub(1);
+            let count = &mut self.addresses_by_holder[holder as usize];
+            *count = count.saturating_sub(1);
         }
     }
 

@@ -68,6 +68,12 @@ fn address_claims(attachments: &[NetworkAttachment], holder: Holder) -> Vec<Clai
     claims.collect()
 }
 
+fn networks_of(attachments: &[NetworkAttachment]) -> impl Iterator<Item = &Network> {
+    attachments
+        .iter()
+        .flat_map(|attachment| &attachment.network)
+}
+
 fn service_claims(service: &Service) -> Vec<Claim> {
     let mut claims = Vec::new();
     let requested = service.spec().endpoint().ports.iter().map(published_port);
@@ -97,11 +103,7 @@ fn task_claims(task: &Task) -> Vec<Claim> {
         Holder::UnassignedTask
     };
     let mut claims = address_claims(&task.networks, holder);
-    for network in task
-        .networks
-        .iter()
-        .flat_map(|attachment| &attachment.network)
-    {
+    for network in networks_of(&task.networks) {
         if !task.node_id.is_empty() && network::driver(network) == OVERLAY_DRIVER {
             claims.push(Claim::NodeAttachment {
                 node_id: task.node_id.clone(),
@@ -161,18 +163,12 @@ impl Ledger {
 
     /// Returns the IDs of the networks that a node must be attached to, ingress first.
     pub fn networks_of_node(&self, node_id: &str) -> Vec<String> {
-        let task_networks = self
-            .node_networks
-            .get(node_id)
-            .into_iter()
-            .flat_map(BTreeMap::keys);
-        let task_networks = task_networks
+        let task_counts = self.node_networks.get(node_id).into_iter();
+        let task_networks = task_counts
+            .flat_map(BTreeMap::keys)
             .filter(|&id| self.networks.contains_key(id) && self.ingress_id.as_ref() != Some(id));
-        self.ingress_id
-            .iter()
-            .chain(task_networks)
-            .cloned()
-            .collect()
+        let ids = self.ingress_id.iter().chain(task_networks);
+        ids.cloned().collect()
     }
 
     /// Adds an allocated network, unless it is already present: an allocation never changes.
@@ -194,10 +190,7 @@ impl Ledger {
     /// Adds networks that were removed in an earlier leadership term to `retired`, using the copy
     /// of the network that each attachment holds.
     pub fn restore_retired(&mut self, attachments: &[NetworkAttachment], now: Instant) {
-        for network in attachments
-            .iter()
-            .flat_map(|attachment| &attachment.network)
-        {
+        for network in networks_of(attachments) {
             if !self.networks.contains_key(&network.id) {
                 let entry = self.retired.entry(network.id.clone());
                 entry.or_insert_with(|| (Ipam::new(Arc::new(network.clone())), now));

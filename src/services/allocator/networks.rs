@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net};
 
-use super::AllocError;
+use super::error::AllocError;
 use super::ipam::{Subnet, bounds};
 use crate::api::network::{
     self, IPAM_DRIVER, NODE_LOCAL_DRIVERS, NetworkConfig, OVERLAY_DRIVER, VXLAN_IDS_OPTION,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use super::AllocError;
+use super::error::AllocError;
 use super::ipam::{Holder, Ipam, parse_address};
 use super::ledger::{Claim, Ledger};
 use super::ports::{self, published_port};
@@ -106,10 +106,7 @@ impl Planner<'_> {
 
     fn ports(&mut self, service: &ServiceInput) -> Result<Vec<PortConfig>, AllocError> {
         let spec = service.spec.as_ref().map_or(&[][..], |spec| &spec.ports);
-        let current = service
-            .endpoint
-            .as_ref()
-            .map_or(&[][..], |endpoint| &endpoint.ports);
+        let current = service.endpoint.as_ref().map_or(&[][..], |e| &e.ports);
         let owned_ports = current.iter().filter(|port| is_ingress_port(port));
         let mut owned_ports: HashSet<_> = owned_ports.map(published_port).collect();
         let mut ports = ports::reuse_dynamic_ports(spec, current);
@@ -137,11 +134,7 @@ impl Planner<'_> {
         let desired = || ingress.iter().chain(&service.network_ids);
         let mut missing: HashSet<&String> = desired().collect();
         let mut vips = Vec::new();
-        for vip in service
-            .endpoint
-            .iter()
-            .flat_map(|endpoint| &endpoint.virtual_ips)
-        {
+        for vip in service.endpoint.iter().flat_map(|e| &e.virtual_ips) {
             if can_keep_address(self.ledger, &vip.network_id, &vip.addr)
                 && missing.remove(&vip.network_id)
             {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::RangeInclusive;
 
-use super::AllocError;
+use super::error::AllocError;
 use super::pool::Pool;
 use crate::api::network::is_ingress_port;
 use crate::api::types::PortConfig;

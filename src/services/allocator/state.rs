@@ -6,13 +6,14 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::error::AllocError;
 use super::ipam::Ipam;
 use super::ledger::{Claim, Ledger, claims};
+use super::metrics;
 use super::networks::AddressSpace;
 use super::planner::{Blocked, Planner, UnallocatedNetwork, can_keep_address};
 use super::queue::{Key, Queue, Wait};
 use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key, awaits_start};
-use super::{AllocError, metrics};
 use crate::api::admin::NetworkStatus;
 use crate::api::network;
 use crate::api::types::{Cluster, Network, Node, Service};
@@ -226,11 +227,8 @@ impl State {
             }
             AnyObject::Service(service) => {
                 let input = Arc::new(ServiceInput::of(service));
-                if self
-                    .services
-                    .get(&service.id)
-                    .is_none_or(|(tracked, _)| *tracked != input)
-                {
+                let tracked = self.services.get(&service.id);
+                if tracked.is_none_or(|(tracked_input, _)| *tracked_input != input) {
                     self.services.insert(id(), (input, ServiceStatus::Pending));
                     self.queue.push(Key::Service(id()));
                 }
@@ -436,11 +434,8 @@ impl State {
                 node_id,
                 network_id,
             } = claim
-                && self
-                    .nodes
-                    .get(node_id)?
-                    .iter()
-                    .all(|(attached, _)| attached != network_id)
+                && let attachments = self.nodes.get(node_id)?
+                && !attachments.iter().any(|(id, _)| id == network_id)
             {
                 self.queue
                     .park(Key::StandaloneStart(id), Wait::Node(node_id.clone()));

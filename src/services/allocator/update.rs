@@ -29,9 +29,9 @@ pub(super) struct ServiceInput {
 impl ServiceInput {
     pub fn of(service: &Service) -> ServiceInput {
         let legacy_networks = service.spec().networks.clone();
-        let networks = match service.spec().task.as_ref() {
-            Some(task) if !task.networks.is_empty() => &task.networks,
-            _ => &legacy_networks,
+        let networks = match service.spec().task().networks.as_slice() {
+            [] => &legacy_networks,
+            networks => networks,
         };
         ServiceInput {
             name: service.name().unwrap_or_default().into_owned(),
@@ -224,12 +224,11 @@ impl Update {
                 tx.update(task)?;
             }
             Update::StartTask { id } => {
-                if let Some(stored) = tx.get::<Task>(id)?.filter(|task| awaits_start(task)) {
-                    tx.update(Task {
-                        desired_state: RUNNING,
-                        ..Task::clone(&stored)
-                    })?;
-                }
+                task::edit(tx, id, |task| {
+                    let should_start = awaits_start(task);
+                    task.desired_state = RUNNING;
+                    should_start
+                })?;
             }
             Update::TaskError { id, error } => {
                 task::edit(tx, id, |task| {
