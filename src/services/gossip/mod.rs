@@ -177,27 +177,18 @@ impl Directory for StoreDirectory<'_> {
             store, cluster_id, ..
         } = self.rendezvous;
         let cluster = store.view(|view| view.get::<Cluster>(cluster_id));
-        Keyring::new(
-            &cluster
-                .ok()
-                .flatten()
-                .unwrap_or_default()
-                .network_bootstrap_keys,
-        )
+        let cluster = cluster.ok().flatten().unwrap_or_default();
+        Keyring::new(&cluster.network_bootstrap_keys)
     }
 
     fn seeds(&self) -> Vec<SocketAddr> {
         let (managers, engines) = (self.rendezvous.managers.borrow(), self.engines.borrow());
-        managers
+        let manager_ips = managers
             .iter()
-            .filter_map(|manager| manager.peer.as_ref()?.addr.parse::<SocketAddr>().ok())
-            .map(|addr| addr.ip())
-            .chain(
-                engines
-                    .values()
-                    .filter(|engine| !engine.is_down)
-                    .map(|engine| engine.ip),
-            )
+            .filter_map(|manager| Some(manager.peer().addr.parse::<SocketAddr>().ok()?.ip()));
+        let live_engines = engines.values().filter(|engine| !engine.is_down);
+        manager_ips
+            .chain(live_engines.map(|engine| engine.ip))
             .filter(|ip| *ip != self.rendezvous.advertise)
             .map(|ip| SocketAddr::new(ip, PORT))
             .collect()

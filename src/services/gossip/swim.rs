@@ -68,8 +68,10 @@ struct Participation {
 /// The topic of a broadcast. A newer broadcast replaces an older one on the same topic.
 #[derive(PartialEq, Eq, Hash)]
 enum Topic {
-    Health { node: String },
-    Event { node: String, network_id: String },
+    /// The health of the member with this name.
+    Health(String),
+    /// A member's joins and departures, by member name and network ID.
+    Event((String, String)),
 }
 
 /// An encoded message that is being spread by gossip.
@@ -232,11 +234,9 @@ impl Swim {
             Message::IndirectPing(ping) => self.relay(source(&ping), ping, now),
             Message::Ack(ack) => {
                 self.probe.take_if(|probe| probe.ping.seq_no == ack.seq_no);
-                if let Some(Relay {
-                    requester, seq_no, ..
-                }) = self.relays.remove(&ack.seq_no)
-                {
-                    self.send(requester, &Message::Ack(Ack { seq_no }));
+                if let Some(relay) = self.relays.remove(&ack.seq_no) {
+                    let seq_no = relay.seq_no;
+                    self.send(relay.requester, &Message::Ack(Ack { seq_no }));
                 }
             }
             Message::Alive(alive) => self.on_alive(alive, now),
@@ -337,13 +337,9 @@ impl Swim {
     }
 
     fn start_probe(&mut self, now: Instant) {
-        if let Some(unanswered) = self.probe.take() {
-            self.report_failure(
-                unanswered.ping.node,
-                unanswered.incarnation,
-                Health::Suspect,
-                now,
-            );
+        // The previous probe is still pending only if it received no ack.
+        if let Some(probe) = self.probe.take() {
+            self.report_failure(probe.ping.node, probe.incarnation, Health::Suspect, now);
         }
         let Some(member) = self.live_members().choose(&mut rand::rng()) else {
             return;
@@ -395,12 +391,7 @@ impl Swim {
             && alive.node.len() <= NAME_BYTES_MAX
             && message.encode().len() <= PACKET_BYTES_MAX
         {
-            self.broadcast(
-                Topic::Health {
-                    node: alive.node.clone(),
-                },
-                &message,
-            );
+            self.broadcast(Topic::Health(alive.node.clone()), &message);
             let member = Member {
                 alive,
                 addr,
@@ -413,16 +404,12 @@ impl Swim {
     }
 
     fn report_failure(&mut self, node: String, incarnation: u32, health: Health, now: Instant) {
-        let from = self.local.node.clone();
-        self.on_failure(
-            Failure {
-                incarnation,
-                node,
-                from,
-            },
-            health,
-            now,
-        );
+        let failure = Failure {
+            incarnation,
+            node,
+            from: self.local.node.clone(),
+        };
+        self.on_failure(failure, health, now);
     }
 
     fn on_failure(&mut self, failure: Failure, health: Health, now: Instant) {
@@ -438,12 +425,7 @@ impl Swim {
         member.alive.incarnation = failure.incarnation;
         member.health = health;
         member.changed_at = now;
-        let (addr, topic) = (
-            member.addr,
-            Topic::Health {
-                node: failure.node.clone(),
-            },
-        );
+        let (addr, topic) = (member.addr, Topic::Health(failure.node.clone()));
         let message = if health == Health::Dead {
             Message::Dead(failure)
         } else {
@@ -457,12 +439,8 @@ impl Swim {
     /// Announces that this member is alive, with an incarnation that overrides the given one.
     fn refute(&mut self, incarnation: u32) {
         self.local.incarnation = self.local.incarnation.max(incarnation.saturating_add(1));
-        self.broadcast(
-            Topic::Health {
-                node: self.local.node.clone(),
-            },
-            &Message::Alive(self.local.clone()),
-        );
+        let message = Message::Alive(self.local.clone());
+        self.broadcast(Topic::Health(self.local.node.clone()), &message);
     }
 
     /// Records that a member joined or left the cluster or an overlay network, and broadcasts the
@@ -491,16 +469,13 @@ impl Swim {
             if !is_new || event.network_id.len() > NAME_BYTES_MAX {
                 return;
             }
-            self.networks.insert(
-                key.clone(),
-                Participation {
-                    lamport_time,
-                    left_at,
-                },
-            );
+            let participation = Participation {
+                lamport_time,
+                left_at,
+            };
+            self.networks.insert(key.clone(), participation);
         }
-        let (node, network_id) = key;
-        self.broadcast(Topic::Event { node, network_id }, &Message::Event(event));
+        self.broadcast(Topic::Event(key), &Message::Event(event));
     }
 
     /// Queues a broadcast. One that is dropped here still spreads by push/pull.
@@ -510,13 +485,11 @@ impl Swim {
         if self.broadcasts.len() < BROADCASTS_MAX
             && message.len() + LENGTH_PREFIX_BYTES <= PACKET_BYTES_MAX
         {
-            self.broadcasts.insert(
-                topic,
-                Broadcast {
-                    message,
-                    transmits: 0,
-                },
-            );
+            let broadcast = Broadcast {
+                message,
+                transmits: 0,
+            };
+            self.broadcasts.insert(topic, broadcast);
         }
     }
 
@@ -526,7 +499,7 @@ impl Swim {
         let limit = RETRANSMITS * self.member_count_digits();
         let mut queue: Vec<_> = self.broadcasts.iter_mut().collect();
         queue.sort_by_key(|(topic, broadcast)| {
-            (matches!(topic, Topic::Event { .. }), broadcast.transmits)
+            (matches!(topic, Topic::Event(_)), broadcast.transmits)
         });
         let (mut parts, mut bytes) = (Vec::new(), 0);
         for (_, broadcast) in queue {

@@ -162,12 +162,8 @@ impl<'a> Transport<'a> {
                 synced_at = Instant::now();
                 targets.extend(peers.into_iter().choose(&mut rand::rng()));
             }
-            join_all(
-                targets
-                    .into_iter()
-                    .map(|to| run_exchange(to, self.push_pull(to))),
-            )
-            .await;
+            let exchange = |to| run_exchange(to, self.push_pull(to));
+            join_all(targets.into_iter().map(exchange)).await;
             sleep(JOIN_INTERVAL).await;
         }
     }

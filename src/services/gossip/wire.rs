@@ -129,15 +129,12 @@ impl Keyring {
             let nonce = Nonce::assume_unique_for_key(*nonce);
             if let Ok(plain) = key.open_in_place(nonce, Aad::from(header), &mut buffer) {
                 // Version 0 has PKCS#7 padding.
-                let padding = plain
-                    .last()
-                    .filter(|_| *version == 0)
-                    .map_or(0, |n| usize::from(*n));
-                let length = plain
-                    .len()
-                    .checked_sub(padding)
-                    .ok_or(WireError::Malformed)?;
-                buffer.truncate(length);
+                let padding = match plain.last() {
+                    Some(&length) if *version == 0 => usize::from(length),
+                    _ => 0,
+                };
+                let length = plain.len().checked_sub(padding);
+                buffer.truncate(length.ok_or(WireError::Malformed)?);
                 return Ok(buffer);
             }
         }
@@ -416,11 +413,9 @@ impl PushPull {
 /// Bundles up to 255 encoded messages that together fit into one packet.
 pub fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
     let mut out = vec![COMPOUND, parts.len() as u8];
-    out.extend(
-        parts
-            .iter()
-            .flat_map(|part| (part.len() as u16).to_be_bytes()),
-    );
+    for part in parts {
+        out.extend((part.len() as u16).to_be_bytes());
+    }
     out.extend(parts.iter().flatten());
     out
 }
@@ -487,10 +482,8 @@ impl Decoder {
             COMPOUND => {
                 let count = usize::from(take(&mut body, 1)?[0]);
                 for length in take(&mut body, 2 * count)?.as_chunks().0 {
-                    self.decode(
-                        take(&mut body, u16::from_be_bytes(*length).into())?,
-                        depth + 1,
-                    )?;
+                    let part = take(&mut body, u16::from_be_bytes(*length).into())?;
+                    self.decode(part, depth + 1)?;
                 }
                 return Ok(());
             }

@@ -132,18 +132,10 @@ impl Broker {
         subscription: &Subscription,
         selector: &LogSelector,
     ) -> Result<(), Status> {
-        let mut interests: Vec<_> = selector
-            .service_ids
-            .iter()
-            .cloned()
-            .map(Interest::TaskService)
-            .collect();
-        interests.extend(
-            selector
-                .task_ids
-                .iter()
-                .map(|id| Interest::Object(Table::Task, id.clone())),
-        );
+        let of_service = |id: &String| Interest::TaskService(id.clone());
+        let of_task = |id: &String| Interest::Object(Table::Task, id.clone());
+        let mut interests: Vec<_> = selector.service_ids.iter().map(of_service).collect();
+        interests.extend(selector.task_ids.iter().map(of_task));
         loop {
             let mut events = self.store.watch(&interests);
             self.add_matching_nodes(subscription, selector).await?;
@@ -182,11 +174,9 @@ impl Broker {
                 _ = checks.tick() => self.fail_silent_nodes(subscription),
             }
         };
-        reasons.extend(
-            unscheduled
-                .iter()
-                .map(|id| format!("task {id} has not been scheduled")),
-        );
+        for id in unscheduled {
+            reasons.push(format!("task {id} has not been scheduled"));
+        }
         if reasons.is_empty() {
             return Ok(());
         }
@@ -363,13 +353,8 @@ impl Listener {
 
     fn next_change(&mut self) -> Option<SubscriptionMessage> {
         let subscriptions = self.broker.subscriptions.lock();
-        if let Some(id) = self
-            .open_ids
-            .iter()
-            .find(|id| !subscriptions.contains_key(*id))
-            .cloned()
-        {
-            self.open_ids.remove(&id);
+        let has_ended = |id: &String| !subscriptions.contains_key(id);
+        if let Some(id) = self.open_ids.extract_if(.., has_ended).next() {
             return Some(SubscriptionMessage {
                 id,
                 close: true,
@@ -441,10 +426,7 @@ impl Publisher<'_> {
             ));
         }
         for message in &batch.messages {
-            let received = message
-                .context
-                .as_ref()
-                .map_or("", |context| &context.node_id);
+            let received = message.context.as_ref().map_or("", |c| &c.node_id);
             if received != self.node_id {
                 return Err(Status::permission_denied(format!(
                     "invalid NodeID: expected={};received={received}",

@@ -40,24 +40,17 @@ impl Positions {
         let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
             return true;
         };
-        let key =
-            self.outputs
-                .hasher()
-                .hash_one((&context.node_id, &context.task_id, message.stream));
-        let line_time = time::timestamp_nanos(timestamp);
-        let Some(position) = self.outputs.get_mut(&key) else {
-            if self.outputs.len() < POSITIONS_MAX {
-                self.outputs.insert(
-                    key,
-                    Position {
-                        stream_id,
-                        latest: line_time,
-                        resumed_at: i128::MIN,
-                    },
-                );
-            }
+        let output = (&context.node_id, &context.task_id, message.stream);
+        let key = self.outputs.hasher().hash_one(output);
+        if self.outputs.len() >= POSITIONS_MAX && !self.outputs.contains_key(&key) {
             return true;
-        };
+        }
+        let position = self.outputs.entry(key).or_insert(Position {
+            stream_id,
+            latest: i128::MIN,
+            resumed_at: i128::MIN,
+        });
+        let line_time = time::timestamp_nanos(timestamp);
         if position.stream_id != stream_id {
             (position.stream_id, position.resumed_at) = (stream_id, position.latest);
         }

@@ -88,10 +88,7 @@ impl Subscription {
 
     /// Returns whether the client set `follow`, to keep receiving new lines.
     pub(crate) fn follows(&self) -> bool {
-        self.message
-            .options
-            .as_ref()
-            .is_some_and(|options| options.follow)
+        matches!(&self.message.options, Some(options) if options.follow)
     }
 
     /// Adds a node. Returns false if it was already added.

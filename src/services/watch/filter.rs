@@ -105,20 +105,16 @@ fn constrained_property(table: Table, condition: &By) -> Option<&'static str> {
 }
 
 fn is_met(condition: &By, object: &AnyObject) -> bool {
-    let mut custom_indices = object
-        .annotations()
-        .into_iter()
-        .flat_map(|annotations| &annotations.indices);
+    let annotations = object.annotations().into_iter();
+    let mut indices = annotations.flat_map(|annotations| &annotations.indices);
     match (condition, object) {
         (By::Id(id), _) => object.id() == id,
         (By::IdPrefix(prefix), _) => object.id().starts_with(prefix),
         (By::Name(requested), _) => object.name().is_some_and(|name| name == *requested),
         (By::NamePrefix(prefix), _) => object.name().is_some_and(|name| name.starts_with(prefix)),
-        (By::Custom(by), _) => {
-            custom_indices.any(|entry| entry.key == by.index && entry.val == by.value)
-        }
+        (By::Custom(by), _) => indices.any(|entry| entry.key == by.index && entry.val == by.value),
         (By::CustomPrefix(by), _) => {
-            custom_indices.any(|entry| entry.key == by.index && entry.val.starts_with(&by.value))
+            indices.any(|entry| entry.key == by.index && entry.val.starts_with(&by.value))
         }
         (By::Kind(kind), AnyObject::Resource(resource)) => resource.kind == *kind,
         (By::Role(role), AnyObject::Node(node)) => node.role == *role,
