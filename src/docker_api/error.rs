@@ -41,8 +41,12 @@ impl Error {
         Error::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
-    /// Creates an error with status 501.
-    pub fn unsupported(message: impl Into<String>) -> Error {
+    /// Creates the error, with status 501, for an operation that only a Docker Engine can perform.
+    pub(super) fn needs_engine(operation: &str) -> Error {
+        let message = format!(
+            "{operation} is not supported: this manager runs no containers; start swarmd with \
+             --pair-engine"
+        );
         Error::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 

@@ -286,7 +286,7 @@ impl Event {
         filters.allows("type", self.kind)
             && filters.allows("event", self.action)
             && filters.allows("scope", "swarm")
-            && filters.labels_match("label", Some(&self.attributes))
+            && filters.labels_match("label", &self.attributes)
             && SWARM_KINDS
                 .iter()
                 .chain(&ENGINE_KINDS)

@@ -15,11 +15,8 @@ impl Filters {
     /// Parses the filters of a request and rejects keys that are not in `allowed`.
     pub fn of(call: &Call, allowed: &[&str]) -> Result<Filters> {
         let filters = Filters::parse(call.param("filters"))?;
-        match filters
-            .0
-            .keys()
-            .find(|key| !allowed.contains(&key.as_str()))
-        {
+        let mut keys = filters.0.keys();
+        match keys.find(|key| !allowed.contains(&key.as_str())) {
             Some(key) => Err(Error::invalid(format!("invalid filter '{key}'"))),
             None => Ok(filters),
         }
@@ -62,7 +59,7 @@ impl Filters {
     }
 
     /// Returns whether objects of the given runtime are listed. By default only containers are.
-    pub(crate) fn allows_runtime(&self, runtime: &str) -> bool {
+    pub fn allows_runtime(&self, runtime: &str) -> bool {
         if self.get("runtime").is_empty() {
             runtime == "container"
         } else {
@@ -71,17 +68,12 @@ impl Filters {
     }
 
     /// Returns whether `labels` satisfies every `name` or `name=value` filter under `key`.
-    pub(crate) fn labels_match(
-        &self,
-        key: &str,
-        labels: Option<&BTreeMap<String, String>>,
-    ) -> bool {
-        let get = |name: &str| labels?.get(name);
+    pub fn labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.get(key)
             .iter()
             .all(|requested| match requested.split_once('=') {
-                Some((name, value)) => get(name).is_some_and(|actual| actual == value),
-                None => get(requested).is_some(),
+                Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
+                None => labels.contains_key(requested),
             })
     }
 
@@ -97,11 +89,7 @@ impl Filters {
     }
 
     /// Converts the values of a key to enum numbers.
-    pub(crate) fn enum_numbers(
-        &self,
-        key: &str,
-        parse: fn(&str) -> Option<i32>,
-    ) -> Result<Vec<i32>> {
+    pub fn enum_numbers(&self, key: &str, parse: fn(&str) -> Option<i32>) -> Result<Vec<i32>> {
         let invalid = |value| Error::internal(format!("Invalid {key} filter: '{value}'"));
         self.get(key)
             .iter()

@@ -142,15 +142,9 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
         }
         _ => return Err(Error::internal(message)),
     }
-    match Limited::new(reqwest::Body::from(response), MAX_RESPONSE_BYTES)
-        .collect()
-        .await
-    {
-        Ok(body) => Ok(body.to_bytes()),
-        Err(error) => Err(Error::internal(format!(
-            "cannot read the registry's response: {error}"
-        ))),
-    }
+    let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE_BYTES);
+    let read_error = |e| Error::internal(format!("cannot read the registry's response: {e}"));
+    Ok(body.collect().await.map_err(read_error)?.to_bytes())
 }
 
 /// Fetches an image's manifest and builds the result of [`inspect`].
@@ -167,21 +161,12 @@ async fn describe(repository: &Repository, reference: &Reference) -> Result<Valu
         )));
     }
     let document: Value = serde_json::from_slice(&bytes).map_err(internal_error)?;
-    let (default_type, platforms): (_, Vec<Value>) = match document["manifests"].as_array() {
-        Some(entries) => (
-            manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
-            entries
-                .iter()
-                .filter_map(|entry| platform(&entry["platform"]))
-                .collect(),
-        ),
-        None => (
-            manifest::OCI_IMAGE_MEDIA_TYPE,
-            config_platform(repository, &document["config"])
-                .await
-                .into_iter()
-                .collect(),
-        ),
+    let (default_type, platforms) = if let Some(entries) = document["manifests"].as_array() {
+        let platforms = entries.iter().filter_map(|e| platform(&e["platform"]));
+        (manifest::OCI_IMAGE_INDEX_MEDIA_TYPE, platforms.collect())
+    } else {
+        let platform = config_platform(repository, &document["config"]).await;
+        (manifest::OCI_IMAGE_MEDIA_TYPE, Vec::from_iter(platform))
     };
     let media_type = document["mediaType"].as_str().unwrap_or(default_type);
     Ok(json!({

@@ -35,9 +35,9 @@ model!(GenericResource {} write |this, w| {
     }
 } read |this, input| {
     use generic_resource::Resource::*;
-    let named: Option<_> = input.field("NamedResourceSpec").decode()?;
-    let discrete: Option<_> = input.field("DiscreteResourceSpec").decode()?;
-    this.resource = discrete.map(DiscreteResourceSpec).or(named.map(NamedResourceSpec));
+    let named = input.field("NamedResourceSpec").decode_variant(NamedResourceSpec)?;
+    let discrete = input.field("DiscreteResourceSpec").decode_variant(DiscreteResourceSpec)?;
+    this.resource = discrete.or(named);
 });
 
 output!(Secret { "ID" => id, "" => meta: Inline, "Spec" => spec: OrDefault });

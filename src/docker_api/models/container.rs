@@ -102,16 +102,13 @@ model!(privileges::CredentialSpec {} write |this, w| {
 });
 
 fn credential_source(input: Input) -> Result<Source> {
+    let config = input.field("Config").since(40).decode()?;
+    let file = input.field("File").decode()?;
+    let registry = input.field("Registry").decode()?;
     let mut sources = vec![
-        (
-            "config",
-            Source::Config(input.field("Config").since(40).decode()?),
-        ),
-        ("file", Source::File(input.field("File").decode()?)),
-        (
-            "registry",
-            Source::Registry(input.field("Registry").decode()?),
-        ),
+        ("config", Source::Config(config)),
+        ("file", Source::File(file)),
+        ("registry", Source::Registry(registry)),
     ];
     sources.retain(|(_, Source::Config(s) | Source::File(s) | Source::Registry(s))| !s.is_empty());
     let reason = match sources.as_slice() {
@@ -185,7 +182,7 @@ model!(SecretReference {
         w.always("File", file);
     }
 } read |this, input| {
-    this.target = input.field("File").decode::<Option<_>>()?.map(secret_reference::Target::File);
+    this.target = input.field("File").decode_variant(secret_reference::Target::File)?;
 });
 
 model!(ConfigReference {

@@ -56,20 +56,20 @@ pub struct Writer<'a>(&'a mut Vec<u8>);
 
 impl Writer<'_> {
     /// Writes a member even if it is empty.
-    pub(crate) fn always(&mut self, key: &str, value: &dyn ToJson) {
+    pub fn always(&mut self, key: &str, value: &dyn ToJson) {
         self.key(key);
         value.write_json(self.0);
     }
 
     /// Writes a member unless it is empty.
-    pub(crate) fn optional(&mut self, key: &str, value: &dyn ToJson) {
+    pub fn optional(&mut self, key: &str, value: &dyn ToJson) {
         if !value.is_zero() {
             self.always(key, value);
         }
     }
 
     /// Writes a member, as `null` if it is empty.
-    pub(crate) fn nullable(&mut self, key: &str, value: &dyn ToJson) {
+    pub fn nullable(&mut self, key: &str, value: &dyn ToJson) {
         self.always(key, if value.is_zero() { &Value::Null } else { value });
     }
 
@@ -149,6 +149,11 @@ impl<'a> Input<'a> {
 
     pub fn decode<T: FromJson>(self) -> Result<T> {
         T::from_json(self)
+    }
+
+    /// Decodes one alternative of a protobuf `oneof`. Returns `None` if the value is `null`.
+    pub fn decode_variant<T: FromJson, V>(self, variant: fn(T) -> V) -> Result<Option<V>> {
+        Ok(self.decode::<Option<T>>()?.map(variant))
     }
 
     /// Returns a type error. It names the key but not the value, which may be a secret.
@@ -331,7 +336,7 @@ impl Enum {
     }
 
     /// Rejects unknown names with the given message.
-    pub(crate) const fn or_error(self, message: &'static str) -> Enum {
+    pub const fn or_error(self, message: &'static str) -> Enum {
         Enum {
             error: Some(message),
             ..self
@@ -339,7 +344,7 @@ impl Enum {
     }
 
     /// Sets the value of an empty name. With `None`, an empty name is treated as unknown.
-    pub(crate) const fn if_empty(self, default: Option<i32>) -> Enum {
+    pub const fn if_empty(self, default: Option<i32>) -> Enum {
         Enum { default, ..self }
     }
 
@@ -501,11 +506,7 @@ impl<T: ToJson> ToJson for Option<T> {
 
 impl<T: FromJson> FromJson for Option<T> {
     fn from_json(input: Input) -> Result<Self> {
-        Ok(if input.is_set() {
-            Some(input.decode()?)
-        } else {
-            None
-        })
+        input.is_set().then(|| input.decode()).transpose()
     }
 }
 
@@ -528,17 +529,12 @@ impl<T: ToJson> ToJson for Vec<T> {
 
 impl<T: FromJson> FromJson for Vec<T> {
     fn from_json(input: Input) -> Result<Self> {
-        let mut items = Vec::new();
-        if input.is_set() {
-            for value in input
-                .value
-                .as_array()
-                .ok_or_else(|| input.type_error("an array"))?
-            {
-                items.push(Input { value, ..input }.decode()?);
-            }
+        let decode = |value| Input { value, ..input }.decode();
+        match input.value {
+            Value::Null => Ok(Vec::new()),
+            Value::Array(items) => items.iter().map(decode).collect(),
+            _ => Err(input.type_error("an array")),
         }
-        Ok(items)
     }
 }
 

@@ -122,20 +122,11 @@ fn read_mode(input: Input) -> Result<Mode> {
     // Jobs were added in API 1.41.
     let jobs = input.since(41);
     let modes = [
-        input
-            .field("Replicated")
-            .decode::<Option<_>>()?
-            .map(Mode::Replicated),
-        input
-            .field("Global")
-            .decode::<Option<_>>()?
-            .map(Mode::Global),
+        input.field("Replicated").decode_variant(Mode::Replicated)?,
+        input.field("Global").decode_variant(Mode::Global)?,
         jobs.field("ReplicatedJob")
-            .decode::<Option<_>>()?
-            .map(Mode::ReplicatedJob),
-        jobs.field("GlobalJob")
-            .decode::<Option<_>>()?
-            .map(Mode::GlobalJob),
+            .decode_variant(Mode::ReplicatedJob)?,
+        jobs.field("GlobalJob").decode_variant(Mode::GlobalJob)?,
     ];
     let mut modes = modes.into_iter().flatten();
     match (modes.next(), modes.next()) {
@@ -232,12 +223,11 @@ fn read_container(task: Input) -> Result<ContainerSpec> {
 
 /// Writes the resources, including the PID limit that SwarmKit keeps in the container spec.
 fn write_resources(task: &TaskSpec, w: &mut Writer) {
-    let pids = container_of(Some(task)).map_or(0, |container| container.pids_limit);
+    let pids = task.container().pids_limit;
     if task.resources.is_none() && pids == 0 {
         return;
     }
-    let unset = ResourceRequirements::default();
-    let resources = task.resources.as_ref().unwrap_or(&unset);
+    let resources = task.resources();
     w.object("Resources", |w| {
         if resources.limits.is_some() || pids != 0 {
             w.object("Limits", |w| {
@@ -272,7 +262,7 @@ model!(PlacementPreference {} write |this, w| {
         w.always("Spread", spread);
     }
 } read |this, input| {
-    this.preference = input.field("Spread").decode::<Option<_>>()?.map(Preference::Spread);
+    this.preference = input.field("Spread").decode_variant(Preference::Spread)?;
 });
 
 model!(SpreadOver { "SpreadDescriptor" => spread_descriptor: Always });

@@ -115,18 +115,13 @@ pub fn merge_cluster_spec(spec: &mut ClusterSpec, input: Input) -> Result<()> {
     if input.field("Labels").is_set() {
         annotations.labels = labels;
     }
-    if input
-        .field("Orchestration")
-        .field("TaskHistoryRetentionLimit")
-        .is_set()
-    {
+    let orchestration = input.field("Orchestration");
+    if orchestration.field("TaskHistoryRetentionLimit").is_set() {
         spec.orchestration = new.orchestration;
     }
 
-    let (raft, requested) = (
-        spec.raft.get_or_insert_default(),
-        new.raft.unwrap_or_default(),
-    );
+    let raft = spec.raft.get_or_insert_default();
+    let requested = new.raft.unwrap_or_default();
     set_unless_zero(&mut raft.snapshot_interval, requested.snapshot_interval);
     set_unless_zero(
         &mut raft.log_entries_for_slow_followers,
@@ -138,10 +133,8 @@ pub fn merge_cluster_spec(spec: &mut ClusterSpec, input: Input) -> Result<()> {
         raft.keep_old_snapshots = requested.keep_old_snapshots;
     }
 
-    let (ca, requested) = (
-        spec.ca_config.get_or_insert_default(),
-        new.ca_config.unwrap_or_default(),
-    );
+    let ca = spec.ca_config.get_or_insert_default();
+    let requested = new.ca_config.unwrap_or_default();
     set_unless_zero(&mut ca.node_cert_expiry, requested.node_cert_expiry);
     set_unless_zero(&mut ca.signing_ca_cert, requested.signing_ca_cert);
     set_unless_zero(&mut ca.signing_ca_key, requested.signing_ca_key);

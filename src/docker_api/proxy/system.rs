@@ -73,20 +73,14 @@ pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
 /// Clamps the Engine's `Api-Version` header to the range that `swarmd` supports.
 pub fn clamp_version_header(headers: &mut HeaderMap) {
     if let Some(header) = headers.get_mut("api-version")
-        && let Some(Ok(supported)) = header
-            .to_str()
-            .ok()
-            .and_then(clamp_version)
-            .map(HeaderValue::try_from)
+        && let Some(supported) = header.to_str().ok().and_then(clamp_version)
+        && let Ok(supported) = HeaderValue::try_from(supported)
     {
         *header = supported;
     }
 }
 
 fn clamp_version(version: &str) -> Option<String> {
-    Some(
-        ApiVersion::parse(version)?
-            .clamp(ApiVersion::MIN, ApiVersion::MAX)
-            .to_string(),
-    )
+    let version = ApiVersion::parse(version)?;
+    Some(version.clamp(ApiVersion::MIN, ApiVersion::MAX).to_string())
 }

@@ -93,10 +93,7 @@ async fn apply_spec(cx: &Context, body: &Value, version: ApiVersion) -> Result<(
     let current = cluster.spec.unwrap_or_default();
     let mut spec = current.clone();
     models::merge_cluster_spec(&mut spec, Input::new(body, version).field("Spec"))?;
-    if current
-        .encryption_config
-        .is_some_and(|config| config.auto_lock_managers)
-    {
+    if current.encryption_config().auto_lock_managers {
         spec.encryption_config = current.encryption_config;
     }
     if let (Some(new), Some(old)) = (&mut spec.ca_config, &current.ca_config) {
@@ -105,11 +102,7 @@ async fn apply_spec(cx: &Context, body: &Value, version: ApiVersion) -> Result<(
             new.external_cas.clone_from(&old.external_cas);
         }
     }
-    if spec
-        .task_defaults
-        .as_ref()
-        .is_none_or(|defaults| defaults.log_driver.is_none())
-    {
+    if spec.task_defaults().log_driver.is_none() {
         spec.task_defaults.clone_from(&current.task_defaults);
     }
     if spec != current {
@@ -208,9 +201,6 @@ fn decode_node(input: &Input) -> Result<NodeOptions> {
 
 fn decode_unlock(call: &Call) -> Result<Command> {
     let body = call.json()?;
-    Ok(Command::Unlock(
-        Input::new(&body, call.version)
-            .field("UnlockKey")
-            .decode()?,
-    ))
+    let key = Input::new(&body, call.version).field("UnlockKey");
+    key.decode().map(Command::Unlock)
 }

@@ -25,33 +25,28 @@ enum FrameKind {
 pub async fn of_service(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let service = client.service(reference).await?;
     let selector = LogSelector {
-        service_ids: vec![service.id],
+        service_ids: vec![service.id.clone()],
         ..Default::default()
     };
-    subscribe(
-        client,
-        call,
-        selector,
-        service.spec.and_then(|spec| spec.task),
-    )
+    subscribe(client, call, selector, service.spec().task())
 }
 
 pub async fn of_task(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let task = client.task(reference).await?;
     let selector = LogSelector {
-        task_ids: vec![task.id],
+        task_ids: vec![task.id.clone()],
         ..Default::default()
     };
-    subscribe(client, call, selector, task.spec)
+    subscribe(client, call, selector, task.spec())
 }
 
 fn subscribe(
     client: Client,
     call: &Call,
     selector: LogSelector,
-    task: Option<TaskSpec>,
+    task: &TaskSpec,
 ) -> Result<Response> {
-    let container = container_of(task.as_ref())
+    let container = container_of(Some(task))
         .ok_or_else(|| Error::internal("logs only supported on container tasks"))?;
     let format = Format {
         multiplexed: !container.tty,
@@ -156,12 +151,9 @@ impl Format {
 /// service and task IDs override attributes of the same name.
 fn details(message: &LogMessage) -> String {
     let mut pairs = BTreeMap::new();
-    pairs.extend(
-        message
-            .attrs
-            .iter()
-            .map(|attr| (attr.key.as_str(), &attr.value)),
-    );
+    for attr in &message.attrs {
+        pairs.insert(attr.key.as_str(), &attr.value);
+    }
     if let Some(context) = &message.context {
         pairs.insert("com.docker.swarm.node.id", &context.node_id);
         pairs.insert("com.docker.swarm.service.id", &context.service_id);

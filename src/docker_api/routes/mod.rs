@@ -163,19 +163,11 @@ fn stub_engine_route(call: &Call, segments: &[&str]) -> Result<Response> {
         ("GET", ["volumes", name]) => missing(format!("get {name}: no such volume")),
         (_, ["containers" | "images" | "plugins" | "volumes" | "exec", ..])
         | ("POST", ["build" | "commit" | "session" | "grpc" | "auth", ..])
-        | ("POST", ["networks", _, "connect" | "disconnect"]) => Err(needs_engine_error(&format!(
-            "{} {}",
-            call.method, call.path
-        ))),
+        | ("POST", ["networks", _, "connect" | "disconnect"]) => Err(Error::needs_engine(
+            &format!("{} {}", call.method, call.path),
+        )),
         _ => Err(page_not_found()),
     }
-}
-
-fn needs_engine_error(operation: &str) -> Error {
-    Error::unsupported(format!(
-        "{operation} is not supported: this manager runs no containers; start swarmd with \
-         --pair-engine"
-    ))
 }
 
 fn page_not_found() -> Error {

@@ -10,7 +10,6 @@ use regex::Regex;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::needs_engine_error;
 use super::response::{array, created, json, no_content, retain};
 use crate::api::network::{is_ingress, is_predefined};
 use crate::api::time;
@@ -19,8 +18,7 @@ use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
 use crate::docker_api::models::{Input, NetworkResource, network_driver};
-use crate::docker_api::request::Call;
-use crate::docker_api::request::parse_unix_time;
+use crate::docker_api::request::{Call, parse_unix_time};
 
 /// Docker's built-in drivers whose networks do not span nodes.
 const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"];
@@ -30,11 +28,8 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
         call,
         &["id", "name", "label", "driver", "scope", "type", "dangling"],
     )?;
-    if let Some(other) = filters
-        .get("type")
-        .iter()
-        .find(|t| *t != "custom" && *t != "builtin")
-    {
+    let mut types = filters.get("type").iter();
+    if let Some(other) = types.find(|name| !matches!(name.as_str(), "custom" | "builtin")) {
         return Err(Error::invalid(format!("invalid filter: 'type'='{other}'")));
     }
     // A network is dangling if no service uses it and it is not the ingress network.
@@ -68,7 +63,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
         !is_predefined(network)
             && id_matches(&network.id)
             && name_matches(name)
-            && filters.labels_match("label", Some(labels))
+            && filters.labels_match("label", labels)
             && filters.allows("driver", &network_driver(network).name)
             && filters.allows("scope", "swarm")
             && filters.allows("type", "custom")
@@ -152,14 +147,10 @@ fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
     }
     let config_only: bool = input.field("ConfigOnly").decode()?;
     if config_only || (driver != "overlay" && scope != "swarm") {
-        return Err(needs_engine_error("creating a node-local network"));
+        return Err(Error::needs_engine("creating a node-local network"));
     }
-    if input
-        .field("EnableIPv4")
-        .since(48)
-        .decode::<Option<bool>>()?
-        == Some(false)
-    {
+    let enable_ipv4: Option<bool> = input.field("EnableIPv4").since(48).decode()?;
+    if enable_ipv4 == Some(false) {
         return Err(Error::invalid(
             "IPv4 cannot be disabled in a Swarm scoped network",
         ));
@@ -186,16 +177,12 @@ pub async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
         let pages = client.pages(ListNetworksRequest::default()).await?;
         for network in pages.try_concat().await? {
             let Annotations { name, labels, .. } = network.spec().annotations().clone();
-            let created = network
-                .meta
-                .and_then(|meta| meta.created_at)
-                .unwrap_or_default();
+            let created = network.meta().created_at.unwrap_or_default();
             let keep = is_ingress(&network)
                 || is_predefined(&network)
                 || time::timestamp_nanos(&created) > until
-                || !filters.labels_match("label", Some(&labels))
-                || (!filters.get("label!").is_empty()
-                    && filters.labels_match("label!", Some(&labels)));
+                || !filters.labels_match("label", &labels)
+                || (!filters.get("label!").is_empty() && filters.labels_match("label!", &labels));
             if keep {
                 continue;
             }

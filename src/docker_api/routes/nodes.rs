@@ -19,16 +19,13 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
     let memberships = filters.enum_numbers("membership", |name| MEMBERSHIP.value(name))?;
     let nodes = client.pages(ListNodesRequest::default()).await?;
     let nodes = retain(nodes, move |node| {
-        let (spec, description) = (node.spec.as_ref(), node.description.as_ref());
-        let hostname = description.map_or("", |description| &description.hostname);
-        let engine = description.and_then(|description| description.engine.as_ref());
-        let annotations = spec.and_then(|spec| spec.annotations.as_ref());
+        let (spec, description) = (node.spec(), node.description());
         filters.unset_or_any("id", |prefix| node.id.starts_with(prefix))
-            && filters.unset_or_any("name", |prefix| hostname.starts_with(prefix))
-            && filters.labels_match("label", engine.map(|engine| &engine.labels))
-            && filters.labels_match("node.label", annotations.map(|a| &a.labels))
+            && filters.unset_or_any("name", |prefix| description.hostname.starts_with(prefix))
+            && filters.labels_match("label", &description.engine().labels)
+            && filters.labels_match("node.label", &spec.annotations().labels)
             && (roles.is_empty() || roles.contains(&node.role))
-            && (memberships.is_empty() || spec.is_some_and(|s| memberships.contains(&s.membership)))
+            && (memberships.is_empty() || memberships.contains(&spec.membership))
     });
     array(nodes).await
 }

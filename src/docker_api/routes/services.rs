@@ -13,9 +13,7 @@ use crate::api::{defaults, ids};
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
-use crate::docker_api::models::{
-    Input, ServiceView, ToJson, container_of, mode_name, runtime_name,
-};
+use crate::docker_api::models::{Input, ServiceView, ToJson, mode_name, runtime_name};
 use crate::docker_api::registry;
 use crate::docker_api::request::Call;
 
@@ -148,11 +146,7 @@ fn keep_grpc_only_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
         .clone_from(&stored.resource_references);
     if let (Some(new), Some(old)) = (&mut task.resources, &stored.resources) {
         // A swap limit is valid only together with a memory limit.
-        let limits_memory = new
-            .limits
-            .as_ref()
-            .is_some_and(|limits| limits.memory_bytes > 0);
-        new.swap_bytes = old.swap_bytes.filter(|_| limits_memory);
+        new.swap_bytes = old.swap_bytes.filter(|_| new.limits().memory_bytes > 0);
         new.memory_swappiness = old.memory_swappiness;
     }
 }
@@ -182,8 +176,7 @@ fn registry_auth(call: &Call, service: &Service) -> Result<String> {
     let spec = spec
         .as_ref()
         .ok_or_else(|| Error::internal("service does not have a previous spec"))?;
-    let options = container_of(spec.task.as_ref()).and_then(|c| c.pull_options.clone());
-    Ok(options.unwrap_or_default().registry_auth)
+    Ok(spec.task().container().pull_options().registry_auth.clone())
 }
 
 /// Stores the registry credentials in the spec. For clients older than API 1.30, which do not pin

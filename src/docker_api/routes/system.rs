@@ -31,15 +31,8 @@ pub fn ping(cx: &Context, call: &Call) -> Response {
         ("pragma", "no-cache"),
         ("swarm", cx.node.borrow().state.swarm_header()),
     ];
-    (
-        headers,
-        if call.method == Method::HEAD {
-            ""
-        } else {
-            "OK"
-        },
-    )
-        .into_response()
+    let is_head = call.method == Method::HEAD;
+    (headers, if is_head { "" } else { "OK" }).into_response()
 }
 
 pub fn version() -> Response {
@@ -89,10 +82,7 @@ pub async fn info(cx: &Context) -> Result<Response> {
 fn host_info() -> Result<Value> {
     let host = host::describe()
         .map_err(|error| Error::internal(format!("cannot describe this host: {error}")))?;
-    let (platform, resources) = (
-        host.platform.unwrap_or_default(),
-        host.resources.unwrap_or_default(),
-    );
+    let (platform, resources) = (host.platform(), host.resources());
     Ok(json!({
         "ID": host.hostname,
         "Name": host.hostname,
@@ -110,7 +100,13 @@ fn host_info() -> Result<Value> {
         "Runtimes": {},
         "Labels": [],
         "SecurityOptions": [],
-        "DriverStatus": null,
+        // Zero values for the container runtime's fields, which clients expect to be present.
+        "Containers": 0, "ContainersRunning": 0, "ContainersPaused": 0, "ContainersStopped": 0,
+        "Images": 0,
+        "Driver": "", "DriverStatus": null, "LoggingDriver": "", "CgroupDriver": "",
+        "DefaultRuntime": "", "DockerRootDir": "",
+        "Debug": false, "ExperimentalBuild": false, "LiveRestoreEnabled": false,
+        "ContainerdCommit": { "ID": "" }, "RuncCommit": { "ID": "" }, "InitCommit": { "ID": "" },
     }))
 }
 
@@ -127,7 +123,6 @@ impl Fields for Info {
         for (key, value) in self.host.as_object().into_iter().flatten() {
             w.always(key, value);
         }
-        write_empty_runtime_fields(w);
 
         let as_peer = |node: &Node| {
             Some(Peer {
@@ -169,34 +164,6 @@ impl Fields for Info {
             w.optional("Warnings", &warnings);
         });
         w.nullable("Warnings", &warnings);
-    }
-}
-
-/// Writes zero values for the container runtime's fields, which clients expect to be present.
-fn write_empty_runtime_fields(w: &mut Writer) {
-    for key in [
-        "Containers",
-        "ContainersRunning",
-        "ContainersPaused",
-        "ContainersStopped",
-        "Images",
-    ] {
-        w.always(key, &0);
-    }
-    for key in [
-        "Driver",
-        "LoggingDriver",
-        "CgroupDriver",
-        "DefaultRuntime",
-        "DockerRootDir",
-    ] {
-        w.always(key, &"");
-    }
-    for key in ["Debug", "ExperimentalBuild", "LiveRestoreEnabled"] {
-        w.always(key, &false);
-    }
-    for key in ["ContainerdCommit", "RuncCommit", "InitCommit"] {
-        w.object(key, |w| w.always("ID", &""));
     }
 }
 
