@@ -60,12 +60,8 @@ fn configuration() -> impl bincode::config::Config {
 /// Encodes a record.
 pub fn encode<R: Record>(record: &R) -> Result<Vec<u8>, CodecError> {
     let mut bytes = vec![R::VERSION];
-    bincode::serde::encode_into_std_write(record, &mut bytes, configuration()).map_err(
-        |error| CodecError::Corrupt {
-            kind: R::KIND,
-            reason: error.to_string(),
-        },
-    )?;
+    bincode::serde::encode_into_std_write(record, &mut bytes, configuration())
+        .map_err(corrupt::<R>)?;
     check_size::<R>(bytes.len())?;
     Ok(bytes)
 }
@@ -73,13 +69,7 @@ pub fn encode<R: Record>(record: &R) -> Result<Vec<u8>, CodecError> {
 /// Decodes a record that [`encode`] wrote.
 pub fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
     check_size::<R>(bytes.len())?;
-    let corrupt = |reason: String| CodecError::Corrupt {
-        kind: R::KIND,
-        reason,
-    };
-    let (&version, body) = bytes
-        .split_first()
-        .ok_or_else(|| corrupt("no data".into()))?;
+    let (&version, body) = bytes.split_first().ok_or_else(|| corrupt::<R>("no data"))?;
     if version != R::VERSION {
         return Err(CodecError::Version {
             kind: R::KIND,
@@ -87,12 +77,17 @@ pub fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
             supported: R::VERSION,
         });
     }
-    let (record, used) = bincode::serde::decode_from_slice(body, configuration())
-        .map_err(|error| corrupt(error.to_string()))?;
-    match body.len() - used {
+    let (record, decoded_bytes) =
+        bincode::serde::decode_from_slice(body, configuration()).map_err(corrupt::<R>)?;
+    match body.len() - decoded_bytes {
         0 => Ok(record),
-        rest => Err(corrupt(format!("{rest} unexpected bytes at its end"))),
+        rest => Err(corrupt::<R>(format!("{rest} unexpected bytes at its end"))),
     }
+}
+
+fn corrupt<R: Record>(reason: impl ToString) -> CodecError {
+    let (kind, reason) = (R::KIND, reason.to_string());
+    CodecError::Corrupt { kind, reason }
 }
 
 fn check_size<R: Record>(bytes: usize) -> Result<(), CodecError> {

@@ -23,9 +23,7 @@ use std::time::{Duration, Instant};
 use super::crypto::seal::{DekRing, KeyId, SealError};
 use crate::storage::db::{Changes, ColumnFamily, Db, DbError, meta};
 use crate::storage::store::Store;
-use crate::storage::store::read::State;
-use crate::storage::tables::object::Table;
-use crate::storage::tables::{records, rows};
+use crate::storage::tables::{Table, records, rows};
 use crate::storage::{StoreError, files};
 
 /// Maximum rows resealed per step. A step blocks the apply thread for a few milliseconds.
@@ -127,7 +125,7 @@ pub struct RotationProgress {
     pub rows_resealed: u64,
     /// Objects in the store when the scan began. Excludes auxiliary records.
     pub rows_total: u64,
-    /// Rows that cannot be decrypted.
+    /// The number of rows that cannot be decrypted.
     pub corrupt: u64,
     /// The names and errors of the first few corrupt rows.
     pub corrupt_objects: Vec<String>,
@@ -145,13 +143,15 @@ pub fn rotate(
 ) -> Result<RotationProgress, RotationError> {
     let mut progress = RotationProgress::default();
     let ring = keys.begin()?;
-    progress.key = Some(current_key_id(&ring)?);
+    let key = ring.current().id();
+    let key = key.map_err(|error| RotationError::KeyFile(error.to_string()))?;
+    progress.key = Some(key);
     enter_phase(&mut progress, Phase::Pending, observe)?;
 
     require_space(store, 0)?;
     {
-        // The applier lock ensures that no write sealed with the old key lands after the switch.
-        let _applier = store.inner.applier.lock();
+        // Stop the apply thread, so that no write sealed with the old key lands after the switch.
+        let _applier = store.lock_applier();
         set_keys(&store.db(), &ring)?;
     }
     progress.entries = reseal_log(store, log, &ring, observe, &progress)?;
@@ -159,12 +159,20 @@ pub fn rotate(
 
     progress.rows_total = Table::ALL.into_iter().map(|table| store.len(table)).sum();
     enter_phase(&mut progress, Phase::Rows, observe)?;
-    reseal_rows(store, &ring, &mut progress, observe)?;
+    let mut scan = RowScan::new(&ring, key);
+    while !scan.ranges.is_empty() {
+        let started_at = Instant::now();
+        require_space(store, 0)?;
+        reseal_step(store, &mut scan, &mut progress)?;
+        notify(&progress, observe)?;
+        std::thread::sleep(started_at.elapsed().max(STEP_DELAY_MIN));
+    }
 
     enter_phase(&mut progress, Phase::Merging, observe)?;
-    refresh_view(store);
+    store.refresh_view();
     // Compaction keeps the old files until the new ones are complete.
-    require_space(store, sst_bytes(store)?)?;
+    let sst_files = store.db().table_files()?;
+    require_space(store, sst_files.iter().map(|file| file.bytes).sum())?;
     store.db().flush_and_compact()?;
 
     enter_phase(&mut progress, Phase::Finishing, observe)?;
@@ -186,18 +194,13 @@ fn enter_phase(
     notify(progress, observe)
 }
 
+/// Reports progress. Fails if the observer cancels the rotation.
 fn notify(progress: &RotationProgress, observe: Observer<'_>) -> Result<(), RotationError> {
-    match observe(progress) {
-        ControlFlow::Continue(()) => Ok(()),
-        ControlFlow::Break(()) => Err(RotationError::Interrupted),
-    }
+    let flow = observe(progress);
+    flow.continue_value().ok_or(RotationError::Interrupted)
 }
 
-fn current_key_id(ring: &DekRing) -> Result<KeyId, RotationError> {
-    let id = ring.current().id();
-    id.map_err(|error| RotationError::KeyFile(error.to_string()))
-}
-
+/// Reseals the raft log, retrying while it is too large, and returns the number of entries.
 fn reseal_log(
     store: &Store,
     log: &dyn LogKeys,
@@ -219,30 +222,14 @@ fn reseal_log(
     ))
 }
 
-fn reseal_rows(
-    store: &Store,
-    ring: &DekRing,
-    progress: &mut RotationProgress,
-    observe: Observer<'_>,
-) -> Result<(), RotationError> {
-    let mut scan = RowScan::new(ring, current_key_id(ring)?);
-    while !scan.ranges.is_empty() {
-        let started = Instant::now();
-        require_space(store, 0)?;
-        reseal_step(store, &mut scan, progress)?;
-        notify(progress, observe)?;
-        std::thread::sleep(started.elapsed().max(STEP_DELAY_MIN));
-    }
-    Ok(())
-}
-
 /// A resumable scan over all sealed data.
 struct RowScan<'a> {
     ring: &'a DekRing,
+    /// The ID of the new key.
     key: KeyId,
     /// The remaining ranges.
     ranges: VecDeque<SealedRange>,
-    /// The last key scanned in the first range.
+    /// The last database key scanned in the first range; empty at the start of a range.
     last_key: Vec<u8>,
 }
 
@@ -260,13 +247,11 @@ impl<'a> RowScan<'a> {
             prefix: vec![table as u8],
             header_bytes: rows::HEADER_BYTES,
         });
-        let records = records::sealed_prefixes()
-            .into_iter()
-            .map(|prefix| SealedRange {
-                family: ColumnFamily::Idx,
-                prefix: prefix.to_vec(),
-                header_bytes: 0,
-            });
+        let records = records::sealed_prefixes().map(|prefix| SealedRange {
+            family: ColumnFamily::Idx,
+            prefix: prefix.to_vec(),
+            header_bytes: 0,
+        });
         RowScan {
             ring,
             key,
@@ -300,18 +285,12 @@ fn require_space(store: &Store, extra: u64) -> Result<(), RotationError> {
         .map_err(|error| StoreError::inaccessible(format!("cannot query free space: {error}")))?;
     let needed = RESERVE_BYTES.saturating_add(extra);
     if free < needed {
-        Err(RotationError::NoSpace {
+        return Err(RotationError::NoSpace {
             free_mib: free >> 20,
             needed_mib: needed.div_ceil(1 << 20),
-        })
-    } else {
-        Ok(())
+        });
     }
-}
-
-fn sst_bytes(store: &Store) -> Result<u64, StoreError> {
-    let files = store.db().table_files()?;
-    Ok(files.iter().map(|file| file.bytes).sum())
+    Ok(())
 }
 
 /// Reseals the next few rows.
@@ -320,7 +299,7 @@ fn reseal_step(
     scan: &mut RowScan<'_>,
     progress: &mut RotationProgress,
 ) -> Result<(), StoreError> {
-    let _applier = store.inner.applier.lock();
+    let _applier = store.lock_applier();
     let db = store.db();
     if db.sealer().current_key_id() != scan.key {
         // A snapshot install replaced the database, so start over.
@@ -338,29 +317,15 @@ fn reseal_step(
     Ok(())
 }
 
-/// Moves the store's readers to a new RocksDB snapshot, so that compaction can drop old rows.
-fn refresh_view(store: &Store) {
-    let _applier = store.inner.applier.lock();
-    let state = store.inner.state.load_full();
-    store.inner.state.store(Arc::new(State {
-        view: state.view.db().view(),
-        applied: state.applied,
-        applied_term: state.applied_term,
-        summary: state.summary.clone(),
-        cache: state.cache.clone(),
-    }));
-}
-
 /// Switches to the ring's current key and reseals the `meta` records.
 fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     db.set_keys(ring.clone())?;
-    let membership = db.get(ColumnFamily::Meta, meta::MEMBERSHIP)?;
-    if membership.is_none() {
+    if db.get(ColumnFamily::Meta, meta::MEMBERSHIP)?.is_none() {
         return Ok(());
     }
     let membership = rows::read_membership(&db.view())?;
     let mut changes = db.changes();
-    rows::put_membership(&mut changes, db, &membership)?;
+    rows::put_membership(&mut changes, &membership)?;
     Ok(changes.commit()?)
 }
 

@@ -34,7 +34,7 @@ pub enum StoreError {
     /// The transaction could not be replicated; the outcome may be unknown (see [`ProposeError`]).
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// An I/O error or a corrupt record.
+    /// An I/O error or a corrupt record, with its classification and message.
     #[error("{1}")]
     Disk(FailureKind, String),
     #[error("the store is closed")]
@@ -75,7 +75,7 @@ pub enum ProposeError {
     /// raft-rs dropped the proposal: there is no leader, or a leadership transfer is in progress.
     #[error("raft proposal dropped")]
     Dropped,
-    /// The proposal queue is full; nothing was queued.
+    /// The raft thread's proposal queue is full; nothing was queued.
     #[error("too many writes are waiting for the disk; try again")]
     Busy,
     /// The disk is nearly full. Writes are rejected to protect the raft log; reads still work.

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Name prefix of temporary files. The next `replace` overwrites a file left by a crash.
@@ -24,10 +24,8 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 
 fn temp_path(path: &Path) -> io::Result<PathBuf> {
     let name = path.file_name().ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!("{} does not name a file", path.display()),
-        )
+        let message = format!("{} does not name a file", path.display());
+        io::Error::new(io::ErrorKind::InvalidInput, message)
     })?;
     let mut temp_path = std::ffi::OsString::from(TEMP_PREFIX);
     temp_path.push(name);
@@ -94,7 +92,6 @@ pub fn parent_of(path: &Path) -> &Path {
 /// Creates a directory and its parents, and gives the directory itself `mode` regardless of the
 /// umask. An existing directory keeps its mode.
 pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
     if path.is_dir() {
         return Ok(());
     }
@@ -105,7 +102,8 @@ pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// Returns the total length of the files directly in `dir` whose names end with `suffix`.
+/// Returns the total length of the files directly in `dir` whose names end with `suffix`, which may
+/// be empty. Skips any that are unreadable.
 pub(super) fn total_file_bytes(dir: &Path, suffix: &str) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let matching = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(suffix));
@@ -115,10 +113,7 @@ pub(super) fn total_file_bytes(dir: &Path, suffix: &str) -> u64 {
 
 /// Returns the allocated size of the files under `dir`, skipping any that vanish or are unreadable.
 pub fn disk_usage(dir: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt as _;
-    let Ok(entries) = std::fs::read_dir(dir) else {
-        return 0;
-    };
+    let entries = fs::read_dir(dir).into_iter().flatten();
     let sizes = entries.flatten().map(|entry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => disk_usage(&entry.path()),
         // `st_blocks` is always in 512-byte units.

@@ -9,73 +9,35 @@ use prometheus::Histogram;
 /// A latency histogram, or `None` if registration failed.
 pub type LatencyHistogram = LazyLock<Option<Histogram>>;
 
-/// Latency of transactions that wrote at least one change.
-pub static TRANSACTIONS: LatencyHistogram = LazyLock::new(|| {
-    histogram(
-        "swarm_store_write_tx_latency_seconds",
-        "Time from the start of a transaction until it is committed and applied locally",
-    )
-});
+/// Defines a [`LatencyHistogram`] for each metric name and help text, and [`register`].
+macro_rules! histograms {
+    ($($histogram:ident = $name:literal, $help:literal;)+) => {
+        $(#[doc = $help]
+        pub static $histogram: LatencyHistogram = LazyLock::new(|| histogram($name, $help));)+
 
-pub(super) static VIEWS: LatencyHistogram = LazyLock::new(|| {
-    histogram(
-        "swarm_store_read_tx_latency_seconds",
-        "Duration of read transactions (sampled)",
-    )
-});
+        /// Registers the metrics, so that they are exported before their first use.
+        pub(crate) fn register() {
+            $(LazyLock::force(&$histogram);)+
+        }
+    };
+}
 
-pub(super) static LOOKUPS: LatencyHistogram = LazyLock::new(|| {
-    histogram(
-        "swarm_store_lookup_latency_seconds",
-        "Duration of lookups by ID (sampled)",
-    )
-});
-
-pub(super) static BATCHES: LatencyHistogram = LazyLock::new(|| {
-    histogram(
-        "swarm_store_batch_latency_seconds",
-        "Time from the start of a batch until it is committed",
-    )
-});
-
-pub(super) static LOCK_HOLDS: LatencyHistogram = LazyLock::new(|| {
-    histogram(
-        "swarm_store_memory_store_lock_duration_seconds",
-        "Time for which the writer lock is held",
-    )
-});
-
-pub(super) static PROPOSALS: LatencyHistogram = LazyLock::new(|| {
-    histogram(
-        "swarm_raft_transaction_latency_seconds",
-        "Time from a proposal until it is applied locally",
-    )
-});
-
-pub(super) static APPLIES: LatencyHistogram = LazyLock::new(|| {
-    histogram(
-        "swarm_raft_apply_seconds",
-        "Time to apply a batch of committed entries",
-    )
-});
+histograms! {
+    TRANSACTIONS = "swarm_store_write_tx_latency_seconds",
+        "Time from the start of a transaction until it is committed and applied locally";
+    VIEWS = "swarm_store_read_tx_latency_seconds", "Duration of read transactions (sampled)";
+    LOOKUPS = "swarm_store_lookup_latency_seconds", "Duration of lookups by ID (sampled)";
+    BATCHES = "swarm_store_batch_latency_seconds",
+        "Time from the start of a batch until it is committed";
+    LOCK_HOLDS = "swarm_store_memory_store_lock_duration_seconds",
+        "Time for which the writer lock is held";
+    PROPOSALS = "swarm_raft_transaction_latency_seconds",
+        "Time from a proposal until it is applied locally";
+    APPLIES = "swarm_raft_apply_seconds", "Time to apply a batch of committed entries";
+}
 
 /// One in this many reads is timed. Prime, so that a regular pattern of reads is sampled evenly.
 const SAMPLE_PERIOD: u32 = 61;
-
-/// Registers the metrics, so that they are exported before their first use.
-pub(crate) fn register() {
-    for metric in [
-        &TRANSACTIONS,
-        &VIEWS,
-        &LOOKUPS,
-        &BATCHES,
-        &LOCK_HOLDS,
-        &PROPOSALS,
-        &APPLIES,
-    ] {
-        LazyLock::force(metric);
-    }
-}
 
 /// Registers a histogram with the default buckets.
 pub(crate) fn histogram(name: &str, help: &str) -> Option<Histogram> {

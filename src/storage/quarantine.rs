@@ -1,8 +1,8 @@
 //! Moving and erasing the contents of a state directory.
 //!
-//! State that a node gives up moves to `quarantine/<kind>-<time>/`, which is laid out like a state
-//! directory. The copy has the suffix `.partial` until it is complete, and [`resume`] finishes an
-//! interrupted move.
+//! State that a node gives up is not deleted, but moved to `quarantine/<kind>-<time>/`. Such a
+//! directory is called a *copy* and is laid out like a state directory. It has the suffix
+//! `.partial` until it is complete, and [`resume`] finishes an interrupted move.
 //!
 //! Operators put parts of the state on other disks, so any directory may be a mount point or a
 //! symbolic link. Such a directory stays in place and only its contents move. Entries of `raft/`
@@ -40,13 +40,14 @@ const RAFT_ENTRIES: [&str; 7] = [
 /// The contents of a quarantined copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Raft data that a quorum is known to hold. It is erased when the node becomes a worker.
+    /// Raft data whose writes a quorum also holds. It is erased when the node becomes a worker.
     Superseded,
     /// Raft data that may hold the only copy of a write, with a copy of the keys that open it.
     Raft,
     /// The identity and raft data of a removed node. The agent keeps its task records.
     Removed,
-    /// All state of a node that left its cluster while locked, or of a manager forced to leave.
+    /// All state of a node that left its cluster without its unlock key, or of a manager that was
+    /// forced to leave.
     Node,
 }
 
@@ -110,6 +111,7 @@ pub(crate) fn list_in(root: &Path, kind: Kind) -> Result<Vec<PathBuf>, StateDirE
     copies.retain(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let time = name.strip_prefix(kind.prefix());
+        // The time is in UTC, so the name of a complete copy ends in `Z`.
         time.is_some_and(|time| time.ends_with('Z') || time.ends_with(PARTIAL_SUFFIX))
     });
     copies.sort();
@@ -145,7 +147,8 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     ] {
         erase(&path)?;
     }
-    // The records of used flags stay, because the flags may still be in the unit file.
+    // The records of used one-shot flags stay in `safety/`, because the flags may still be in the
+    // systemd unit file.
     EpochHistory::erase(dir)?;
     remove_if_empty(&dir.safety());
     sync_dir(dir.path())
@@ -185,10 +188,8 @@ fn move_state(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
     match kind {
         Kind::Superseded => {}
         Kind::Raft => {
-            for file in children(&dir.certificates())?
-                .iter()
-                .filter(|path| path.is_file())
-            {
+            let entries = children(&dir.certificates())?;
+            for file in entries.iter().filter(|path| path.is_file()) {
                 copy_file(file, &prepare_target(&target.join("certificates"), file)?)?;
             }
         }
@@ -260,11 +261,10 @@ fn has_link_or_mount(path: &Path) -> io::Result<bool> {
 fn is_mount_point(path: &Path) -> io::Result<bool> {
     // Only statx (Linux 5.8) recognises a bind mount within one file system.
     let stat = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
-    Ok(
-        stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-            || (path.is_dir()
-                && path.metadata()?.dev() != files::parent_of(path).metadata()?.dev()),
-    )
+    if stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
+        return Ok(true);
+    }
+    Ok(path.is_dir() && path.metadata()?.dev() != files::parent_of(path).metadata()?.dev())
 }
 
 /// Erases `path`. If it is a link to a directory, that directory is emptied. Links below it are
@@ -272,10 +272,8 @@ fn is_mount_point(path: &Path) -> io::Result<bool> {
 fn erase(path: &Path) -> Result<(), StateDirError> {
     let remove_error = |error| StateDirError::io("remove", path, error);
     if !path.is_dir() {
-        return match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(remove_error(error)),
-            _ => Ok(()),
-        };
+        let removed = files::if_exists(fs::remove_file(path));
+        return removed.map(drop).map_err(remove_error);
     }
     for child in children(path).map_err(remove_error)? {
         if child.is_symlink() {

@@ -1,7 +1,10 @@
 //! Safety state: the one-shot flags that a manager has used, and the epochs that it has left.
 //!
-//! It is stored in `safety/`, outside `raft/`, so that it survives the loss of the raft data. An
-//! epoch identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
+//! It is stored in `safety/`, outside `raft/`, so that it survives the loss of the raft data.
+//!
+//! A *one-shot flag* can discard data and may be left in a systemd unit file, so it acts once and
+//! is then ignored until an operator *rearms* it. An *epoch* identifies one raft history of a
+//! cluster; `--force-new-cluster` starts a new one.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
@@ -12,10 +15,12 @@ use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
 /// The file that holds the [`EpochHistory`].
 const EPOCHS_FILE: &str = "epochs.json";
+/// The number of most recent epochs that the history keeps.
 const EPOCHS_MAX: usize = 16;
 
 /// A `swarmd` flag that can discard data and therefore acts only once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum OneShotFlag {
     /// `--force-new-cluster`.
     ForceNewCluster,
@@ -33,8 +38,9 @@ pub(crate) enum FlagState {
     Armed,
     /// The flag has acted and was given at every start since. It is ignored.
     Used,
-    /// The flag has acted and was omitted later, or an earlier start claimed it. A start with the
-    /// flag is refused, because a deliberate second use looks the same as an old unit file.
+    /// The flag has acted and was omitted from a later start, or [`OneShotFlag::disarm`] was
+    /// called. A start with the flag is refused, because a deliberate second use looks the same as
+    /// an old unit file.
     Withdrawn,
 }
 
@@ -71,11 +77,10 @@ impl OneShotFlag {
 
     /// Durably records that the flag has acted.
     pub(crate) fn mark_used(self, dir: &StateDir) -> Result<(), StateDirError> {
-        state_dir::create_dir(&dir.safety())?;
-        state_dir::write_atomic(&self.used_path(dir), b"", FILE_MODE)
+        write(dir, &self.used_path(dir), b"")
     }
 
-    /// Durably records a start without the flag. Works on a full disk.
+    /// Durably records a start without the flag. Only renames a file, so it works on a full disk.
     pub(crate) fn mark_omitted(self, dir: &StateDir) -> Result<(), StateDirError> {
         let state = self.state(dir)?;
         if state.after_omission() == state {
@@ -89,8 +94,7 @@ impl OneShotFlag {
 
     /// Durably disarms a flag that has not acted.
     pub(crate) fn disarm(self, dir: &StateDir) -> Result<(), StateDirError> {
-        state_dir::create_dir(&dir.safety())?;
-        state_dir::write_atomic(&self.withdrawn_path(dir), b"", FILE_MODE)
+        write(dir, &self.withdrawn_path(dir), b"")
     }
 
     /// Lets the flag act once more. Only an operator's explicit command may cause this.
@@ -104,12 +108,9 @@ impl OneShotFlag {
         format!("swarm-db rearm {} {}", dir.display(), self.name())
     }
 
+    /// Returns the flag without its dashes, which is also the name of its file in `safety/`.
     fn name(self) -> &'static str {
-        match self {
-            OneShotFlag::ForceNewCluster => "force-new-cluster",
-            OneShotFlag::Rejoin => "rejoin",
-            OneShotFlag::AcceptLogLoss => "accept-log-loss",
-        }
+        self.into()
     }
 
     fn withdrawn_path(self, dir: &StateDir) -> PathBuf {
@@ -185,8 +186,7 @@ impl EpochHistory {
             let path = dir.safety().join(EPOCHS_FILE);
             let bytes = serde_json::to_vec(&history)
                 .map_err(|error| StateDirError::io("write", &path, error.into()))?;
-            state_dir::create_dir(&dir.safety())?;
-            state_dir::write_atomic(&path, &bytes, FILE_MODE)?;
+            write(dir, &path, &bytes)?;
         }
         Ok(history)
     }
@@ -224,6 +224,12 @@ impl EpochHistory {
     pub(crate) fn join_addr(&self) -> Option<&String> {
         self.join_addr.as_ref()
     }
+}
+
+/// Durably writes a file in `safety/`.
+fn write(dir: &StateDir, path: &Path, content: &[u8]) -> Result<(), StateDirError> {
+    state_dir::create_dir(&dir.safety())?;
+    state_dir::write_atomic(path, content, FILE_MODE)
 }
 
 /// Durably removes a file in `safety/`, if it exists.

@@ -94,8 +94,9 @@ impl StateDirError {
         StateDirError::io("read", path, error)
     }
 
-    pub(super) fn copy(path: &Path, error: io::Error) -> StateDirError {
-        StateDirError::io("copy", path, error)
+    pub(super) fn unsuitable(path: &Path, reason: String) -> StateDirError {
+        let path = path.display().to_string();
+        StateDirError::Unsuitable { path, reason }
     }
 
     pub(super) fn io(operation: &'static str, path: &Path, error: io::Error) -> StateDirError {
@@ -269,10 +270,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
         return create_dir(path);
     };
     if !metadata.is_dir() {
-        return Err(StateDirError::Unsuitable {
-            path: path.display().to_string(),
-            reason: "is not a directory".into(),
-        });
+        return Err(StateDirError::unsuitable(path, "is not a directory".into()));
     }
     if !path.join("LOCK").exists() {
         reject_unrelated_contents(path)?;
@@ -292,19 +290,13 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
 
 /// Rejects a directory with unrelated contents, before it is locked or its mode is changed.
 fn reject_unrelated_contents(path: &Path) -> Result<(), StateDirError> {
-    let entries = fs::read_dir(path).map_err(|error| StateDirError::io("list", path, error))?;
-    for entry in entries {
-        let name = entry
-            .map_err(|error| StateDirError::io("list", path, error))?
-            .file_name();
+    let list_error = |error| StateDirError::io("list", path, error);
+    for entry in fs::read_dir(path).map_err(list_error)? {
+        let name = entry.map_err(list_error)?.file_name();
         if !KNOWN_NAMES.iter().any(|known| name == *known) {
-            return Err(StateDirError::Unsuitable {
-                path: path.display().to_string(),
-                reason: format!(
-                    "is not empty and not a state directory (it contains {})",
-                    name.display()
-                ),
-            });
+            let name = name.display();
+            let reason = format!("is not empty and not a state directory (it contains {name})");
+            return Err(StateDirError::unsuitable(path, reason));
         }
     }
     Ok(())

@@ -11,12 +11,13 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::ProposeError;
 use super::crypto::seal::{Dek, DekRing};
 use super::db::{Db, DbOptions};
+use super::inspect::check::{Report, check_store};
 use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal::{HistoryError, Position, Proposal, Proposer};
 use super::store::{Inner, Store};
+use super::{ProposeError, StoreError};
 
 /// The index increment per proposal.
 pub const INDEX_STEP: u64 = 3;
@@ -92,9 +93,9 @@ impl TestStore {
         &self.proposer
     }
 
-    /// Returns the number of read-only or failed transactions that wait for a pending one.
-    pub fn dependent_tx_count(&self) -> usize {
-        self.store.inner.pipeline.lock().dependent_tx_count()
+    /// Checks the indexes and counts against the objects.
+    pub fn check(&self) -> Result<Report, StoreError> {
+        check_store(&self.store)
     }
 
     /// Returns the database directory.
@@ -154,7 +155,9 @@ struct State {
     term: Option<u64>,
     last_index: u64,
     is_holding: bool,
+    /// Entries that are proposed but not yet committed.
     held: VecDeque<CommittedEntry>,
+    /// The index and encoded request of every committed entry.
     history: Vec<(u64, Vec<u8>)>,
     /// The last compacted index.
     compacted: u64,

@@ -15,19 +15,20 @@
 //! rotated and when disk space runs low.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
-use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::BackupError;
+use super::error::BackupError;
+use super::write::read_checkpoint_info;
 use crate::storage::db::active;
 use crate::storage::state_dir::{self, CHECKPOINT_FILE, FILE_MODE, StateDir, StateDirError};
 use crate::storage::store::Store;
-use crate::storage::{backup, files, recovery};
+use crate::storage::{files, recovery};
 
 /// Upper limit on retained checkpoints, regardless of the cluster setting.
 pub const KEPT_MAX: u64 = 100;
@@ -97,13 +98,11 @@ impl Checkpoints {
         state_dir::create_dir(&db_root)?;
         let database = db_root.join(active::FIRST_NUMBER.to_string());
         store.checkpoint(&database)?;
-        let info = backup::read_checkpoint_info(&database, &store.data_keys())?;
+        let info = read_checkpoint_info(&database, &store.data_keys())?;
         let write =
             |name: &str, text: &[u8]| state_dir::write_atomic(&partial.join(name), text, FILE_MODE);
-        write(
-            "raft/db/ACTIVE",
-            active::active_text(active::FIRST_NUMBER).as_bytes(),
-        )?;
+        let active = active::active_text(active::FIRST_NUMBER);
+        write("raft/db/ACTIVE", active.as_bytes())?;
         write("raft/FORMAT", recovery::format_text().as_bytes())?;
         let link = partial.join("certificates");
         // A relative link stays valid if the state directory is moved.
@@ -111,8 +110,8 @@ impl Checkpoints {
             .map_err(|error| StateDirError::io("create", &link, error))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let metadata = CheckpointMetadata {
-            index: info.applied,
-            term: info.applied_term,
+            index: info.applied.index,
+            term: info.applied.term,
             created_unix_s: now.map_or(0, |now| now.as_secs()),
             objects: info.objects,
         };
@@ -128,12 +127,10 @@ impl Checkpoints {
         while indexes.len() > count {
             let path = self.path(indexes[0]);
             // Rename first, so that a crash cannot leave a half-deleted checkpoint.
-            let removed = match fs::rename(&path, &partial) {
-                // An operator removed it manually.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                renamed => renamed.and_then(|()| files::remove_directory(&partial)),
-            };
-            removed.map_err(|error| StateDirError::io("remove", &path, error))?;
+            // An operator may have removed it already.
+            files::if_exists(fs::rename(&path, &partial))
+                .and_then(|_| files::remove_directory(&partial))
+                .map_err(|error| StateDirError::io("remove", &path, error))?;
             indexes.remove(0);
         }
         Ok(())
@@ -165,6 +162,7 @@ fn clear_partial(root: &Path) -> Result<PathBuf, StateDirError> {
     Ok(partial)
 }
 
+/// Returns the sorted applied indexes of the checkpoints in `root`.
 fn list_indexes(root: &Path) -> Result<Vec<u64>, StateDirError> {
     let read_error = |error| StateDirError::read(root, error);
     let entries = files::if_exists(fs::read_dir(root)).map_err(read_error)?;

@@ -17,8 +17,9 @@ use ring::{hkdf, pbkdf2};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::BackupError;
+use super::error::BackupError;
 use crate::storage::crypto::seal::KeyLength;
+use crate::storage::state_dir::BACKUP_FILE;
 
 /// PBKDF2 iterations, and the minimum accepted from a backup.
 const ROUNDS: u32 = 600_000;
@@ -35,6 +36,7 @@ pub const CHUNK_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
 /// Even a slow key derivation cannot protect a shorter passphrase from guessing.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 const PASSPHRASE_BYTES_MAX: usize = 1024;
+/// The value of [`CipherParams::algorithm`]. "Pieces" are chunks.
 const ALGORITHM: &str = "pbkdf2-hmac-sha256, aes-256-gcm in pieces";
 
 /// A backup passphrase. Zeroized on drop and never printed.
@@ -92,28 +94,29 @@ pub struct ChunkPosition<'a> {
     pub file: u32,
     /// The file's path or, for the manifest, the backup's plaintext metadata.
     pub name: &'a str,
+    /// The chunk's number within the file, from 0.
     pub chunk: u64,
     pub is_last: bool,
 }
 
 /// The cipher for one backup's chunks.
-pub struct Cipher(LessSafeKey);
+pub struct Cipher {
+    key: LessSafeKey,
+    params: CipherParams,
+}
 
 impl Cipher {
     /// Creates a cipher with a fresh salt.
-    pub fn create(passphrase: &Passphrase) -> Result<(Cipher, CipherParams), BackupError> {
+    pub fn create(passphrase: &Passphrase) -> Result<Cipher, BackupError> {
         let mut salt = [0; SALT_BYTES];
         SystemRandom::new()
             .fill(&mut salt)
             .map_err(|_| BackupError::Crypto("generate a salt"))?;
-        let (cipher, check) = derive(passphrase, &salt, ROUNDS)?;
-        let params = CipherParams {
-            algorithm: ALGORITHM.to_owned(),
-            rounds: ROUNDS,
-            salt: HEXLOWER.encode(&salt),
-            check: HEXLOWER.encode(&check),
-        };
-        Ok((cipher, params))
+        derive(passphrase, &salt, ROUNDS)
+    }
+
+    pub fn params(&self) -> &CipherParams {
+        &self.params
     }
 
     /// Derives the cipher of an existing backup and checks the passphrase.
@@ -122,7 +125,7 @@ impl Cipher {
         params: &CipherParams,
         passphrase: &Passphrase,
     ) -> Result<Cipher, BackupError> {
-        let corrupt = |reason| BackupError::corrupt(backup, super::BACKUP_FILE, reason);
+        let corrupt = |reason| BackupError::corrupt(backup, BACKUP_FILE, reason);
         if params.algorithm != ALGORITHM || !(ROUNDS..=ROUNDS_MAX).contains(&params.rounds) {
             return Err(corrupt("unsupported encryption parameters"));
         }
@@ -130,14 +133,12 @@ impl Cipher {
         if salt.len() != SALT_BYTES {
             return Err(corrupt("invalid salt"));
         }
-        let (cipher, check) = derive(passphrase, &salt, params.rounds)?;
-        if HEXLOWER.encode(&check) == params.check {
-            Ok(cipher)
-        } else {
-            Err(BackupError::WrongPassphrase {
-                path: backup.to_owned(),
-            })
+        let cipher = derive(passphrase, &salt, params.rounds)?;
+        if cipher.params.check != params.check {
+            let path = backup.to_owned();
+            return Err(BackupError::WrongPassphrase { path });
         }
+        Ok(cipher)
     }
 
     /// Seals a chunk in place, appending [`CHUNK_OVERHEAD_BYTES`].
@@ -146,18 +147,16 @@ impl Cipher {
         position: ChunkPosition<'_>,
         chunk: &mut Vec<u8>,
     ) -> Result<(), BackupError> {
-        self.0
+        self.key
             .seal_in_place_append_tag(nonce(position), Aad::from(associated_data(position)), chunk)
             .map_err(|_| BackupError::Crypto("seal a backup"))
     }
 
     /// Opens a chunk in place. Returns `None` if it was modified or moved.
     pub(crate) fn unseal(&self, position: ChunkPosition<'_>, chunk: &mut Vec<u8>) -> Option<()> {
-        let plaintext_len = self
-            .0
-            .open_in_place(nonce(position), Aad::from(associated_data(position)), chunk)
-            .ok()?
-            .len();
+        let aad = Aad::from(associated_data(position));
+        let plaintext = self.key.open_in_place(nonce(position), aad, chunk);
+        let plaintext_len = plaintext.ok()?.len();
         chunk.truncate(plaintext_len);
         Some(())
     }
@@ -176,34 +175,32 @@ fn associated_data(position: ChunkPosition<'_>) -> Vec<u8> {
 }
 
 /// Derives the key and the passphrase check value.
-fn derive(
-    passphrase: &Passphrase,
-    salt: &[u8],
-    rounds: u32,
-) -> Result<(Cipher, [u8; CHECK_BYTES]), BackupError> {
+fn derive(passphrase: &Passphrase, salt: &[u8], rounds: u32) -> Result<Cipher, BackupError> {
     const FAILED: BackupError = BackupError::Crypto("derive a key from the passphrase");
-    let rounds = NonZeroU32::new(rounds).ok_or(FAILED)?;
     let mut root = Zeroizing::new([0; KEY_BYTES]);
     pbkdf2::derive(
         pbkdf2::PBKDF2_HMAC_SHA256,
-        rounds,
+        NonZeroU32::new(rounds).ok_or(FAILED)?,
         salt,
         passphrase.as_bytes(),
         &mut root[..],
     );
     let root = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &root[..]);
+    let expand = |purpose: &[u8], into: &mut [u8]| {
+        root.expand(&[purpose], KeyLength(into.len()))?.fill(into)
+    };
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     let mut check = [0; CHECK_BYTES];
-    expand(&root, b"pieces", &mut key[..]).ok_or(FAILED)?;
-    expand(&root, b"check", &mut check).ok_or(FAILED)?;
-    let key = UnboundKey::new(&AES_256_GCM, &key[..]).map_err(|_| FAILED)?;
-    Ok((Cipher(LessSafeKey::new(key)), check))
-}
-
-fn expand(root: &hkdf::Prk, purpose: &[u8], into: &mut [u8]) -> Option<()> {
-    let purpose = [purpose];
-    let derived = root.expand(&purpose, KeyLength(into.len())).ok()?;
-    derived.fill(into).ok()
+    expand(b"pieces", &mut key[..]).map_err(|_| FAILED)?;
+    expand(b"check", &mut check).map_err(|_| FAILED)?;
+    let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key[..]).map_err(|_| FAILED)?);
+    let params = CipherParams {
+        algorithm: ALGORITHM.to_owned(),
+        rounds,
+        salt: HEXLOWER.encode(salt),
+        check: HEXLOWER.encode(&check),
+    };
+    Ok(Cipher { key, params })
 }
 
 #[cfg(test)]
@@ -222,12 +219,12 @@ mod tests {
     #[test]
     fn chunk_opens_only_at_its_position() {
         let passphrase = Passphrase::new(b"correct horse\n").unwrap();
-        let (cipher, params) = Cipher::create(&passphrase).unwrap();
+        let cipher = Cipher::create(&passphrase).unwrap();
         let mut sealed = b"some bytes".to_vec();
         let original = position(3, "a/b", 2, false);
         cipher.seal(original, &mut sealed).unwrap();
         assert_eq!(sealed.len(), 10 + CHUNK_OVERHEAD_BYTES);
-        let again = Cipher::open(Path::new("b"), &params, &passphrase).unwrap();
+        let again = Cipher::open(Path::new("b"), cipher.params(), &passphrase).unwrap();
         let mut opened = sealed.clone();
         again.unseal(original, &mut opened).unwrap();
         assert_eq!(opened, b"some bytes");
@@ -246,7 +243,7 @@ mod tests {
     #[test]
     fn bad_passphrase_or_iteration_count_is_rejected() {
         let passphrase = Passphrase::new(b"correct horse").unwrap();
-        let (_, params) = Cipher::create(&passphrase).unwrap();
+        let params = Cipher::create(&passphrase).unwrap().params;
         let wrong = Passphrase::new(b"battery staple").unwrap();
         assert!(matches!(
             Cipher::open(Path::new("b"), &params, &wrong),

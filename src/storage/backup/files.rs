@@ -10,8 +10,9 @@ use ring::digest::{Context, SHA256};
 use rustix::fs::{Advice, fadvise};
 
 use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
+use super::error::BackupError;
 use super::manifest::FileEntry;
-use super::{BackupError, Observer, Progress, Step};
+use super::progress::ProgressMeter;
 use crate::storage::files::{free_bytes, if_exists};
 use crate::storage::state_dir::FILE_MODE;
 
@@ -26,30 +27,6 @@ pub enum Content<'a> {
     Immutable(&'a Path),
 }
 
-/// A byte counter that reports progress.
-pub struct ProgressMeter<'a> {
-    observe: Observer<'a>,
-    progress: Progress,
-}
-
-impl<'a> ProgressMeter<'a> {
-    pub fn new(observe: Observer<'a>, step: Step, bytes_total: u64) -> Self {
-        let progress = Progress {
-            step,
-            bytes_done: 0,
-            bytes_total,
-        };
-        ProgressMeter { observe, progress }
-    }
-
-    /// Reports `bytes` more bytes as done. Fails if the observer cancels the operation.
-    pub fn advance(&mut self, bytes: usize) -> Result<(), BackupError> {
-        self.progress.bytes_done += bytes as u64;
-        let flow = (self.observe)(self.progress);
-        flow.continue_value().ok_or(BackupError::Cancelled)
-    }
-}
-
 /// A writer for the files of one backup.
 pub struct Writer<'a> {
     /// The directory that is being written.
@@ -57,6 +34,7 @@ pub struct Writer<'a> {
     pub cipher: Option<&'a Cipher>,
     /// The state directory of the running manager, if any.
     pub live_state_dir: Option<&'a Path>,
+    /// The files written so far.
     pub files: Vec<FileEntry>,
 }
 
@@ -132,12 +110,12 @@ impl Writer<'_> {
                 break;
             }
         }
-        sync(&file).map_err(BackupError::io("sync", target))?;
+        sync_and_evict(&file).map_err(BackupError::io("sync", target))?;
         Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
     }
 }
 
-/// Fails unless the reserve plus `extra` bytes are free in a manager's state directory.
+/// Fails unless `RESERVE_BYTES` plus `extra` bytes are free in a manager's state directory.
 pub fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), BackupError> {
     require_free(state_dir, RESERVE_BYTES.saturating_add(extra))
 }
@@ -157,12 +135,9 @@ pub fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
 
 /// Creates a file that must not exist yet.
 pub fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
-    let file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path)
-        .map_err(BackupError::io("create", path))?;
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create_new(true).mode(mode).open(path);
+    let file = file.map_err(BackupError::io("create", path))?;
     // The creation mode is subject to the umask.
     file.set_permissions(fs::Permissions::from_mode(mode))
         .map_err(BackupError::io("set the mode of", path))?;
@@ -170,7 +145,7 @@ pub fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
 }
 
 /// Syncs a file and evicts it from the page cache, so that verification reads the disk.
-pub fn sync(file: &File) -> io::Result<()> {
+pub fn sync_and_evict(file: &File) -> io::Result<()> {
     file.sync_all()?;
     // Has no effect on tmpfs.
     let _ = fadvise(file, 0, None, Advice::DontNeed);
@@ -221,10 +196,8 @@ pub fn read(
         hash.update(&chunk);
         bytes += chunk.len() as u64;
         if bytes > entry.bytes {
-            return Err(corrupt(format!(
-                "file is longer than {} bytes",
-                entry.bytes
-            )));
+            let reason = format!("file is longer than {} bytes", entry.bytes);
+            return Err(corrupt(reason));
         }
         sink(&chunk)?;
         meter.advance(chunk.len())?;
@@ -233,14 +206,11 @@ pub fn read(
         }
     }
     if bytes != entry.bytes {
-        return Err(corrupt(format!(
-            "file has {bytes} bytes instead of {}",
-            entry.bytes
-        )));
+        let reason = format!("file has {bytes} bytes instead of {}", entry.bytes);
+        return Err(corrupt(reason));
     }
-    if HEXLOWER.encode(hash.finish().as_ref()) == entry.sha256 {
-        Ok(())
-    } else {
-        Err(corrupt("SHA-256 mismatch".into()))
+    if HEXLOWER.encode(hash.finish().as_ref()) != entry.sha256 {
+        return Err(corrupt("SHA-256 mismatch".into()));
     }
+    Ok(())
 }

@@ -1,21 +1,23 @@
 //! The `BACKUP` file, which describes a backup and lists its checksums.
 //!
-//! It has a format line, a line with the SHA-256 of the rest, and a JSON document. In a sealed
-//! backup, only the [`BackupHeader`] and the encryption parameters are plaintext; the [`Manifest`]
-//! is encrypted, and its authentication tag also covers the plaintext parts.
+//! It has a format line, a line with the SHA-256 of the rest, and a JSON document. In a *sealed*
+//! (passphrase-encrypted) backup, only the [`BackupHeader`] and the encryption parameters are
+//! plaintext; the [`Manifest`] is encrypted, and its authentication tag also covers those parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Component, Path};
+use std::path::Path;
 
 use data_encoding::{BASE64, HEXLOWER};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::cipher::{ChunkPosition, Cipher, CipherParams, Passphrase};
-use super::{BACKUP_FILE, BackupError, BackupName};
+use super::error::BackupError;
+use super::name::BackupName;
 use crate::storage::membership::GroupMember;
+use crate::storage::state_dir::BACKUP_FILE;
 
 /// The backup format version. Increment it for changes that older releases cannot read.
 pub const FORMAT_VERSION: u32 = 1;
@@ -25,7 +27,7 @@ const SHA256_PREFIX: &str = "sha256 ";
 const BYTES_MAX: u64 = 64 << 20;
 /// Longest path of a file in a backup.
 const PATH_BYTES_MAX: usize = 255;
-/// The only paths that a restore may write.
+/// The only files and directories (ending in `/`) that a restore may write.
 const ALLOWED_PATHS: [&str; 4] = ["certificates/", "raft/db/", "raft/FORMAT", "state.json"];
 
 /// Backup metadata that is readable without the passphrase.
@@ -89,6 +91,7 @@ pub struct FileEntry {
 pub struct ManifestFile {
     #[serde(rename = "label")]
     pub header: BackupHeader,
+    /// The encryption parameters; `None` unless the backup is sealed.
     #[serde(skip_serializing_if = "Option::is_none")]
     sealing: Option<CipherParams>,
     /// `None` in a sealed backup.
@@ -99,33 +102,25 @@ pub struct ManifestFile {
     sealed: Option<String>,
 }
 
-/// Encodes a `BACKUP` file.
+/// Encodes a `BACKUP` file. With a cipher, the manifest is sealed.
 pub fn encode(
     header: &BackupHeader,
     manifest: &Manifest,
-    seal: Option<(&Cipher, &CipherParams)>,
+    cipher: Option<&Cipher>,
 ) -> Result<Vec<u8>, BackupError> {
     let encode_error = |_| BackupError::Crypto("encode the manifest");
-    let document = match seal {
-        None => ManifestFile {
-            header: header.clone(),
-            sealing: None,
-            manifest: Some(manifest.clone()),
-            sealed: None,
-        },
-        Some((cipher, sealing)) => {
-            let mut bytes = serde_json::to_vec(manifest).map_err(encode_error)?;
-            cipher.seal(
-                manifest_position(&associated_data(header, sealing)?),
-                &mut bytes,
-            )?;
-            ManifestFile {
-                header: header.clone(),
-                sealing: Some(sealing.clone()),
-                manifest: None,
-                sealed: Some(BASE64.encode(&bytes)),
-            }
-        }
+    let mut sealed = None;
+    if let Some(cipher) = cipher {
+        let aad = associated_data(header, cipher.params())?;
+        let mut bytes = serde_json::to_vec(manifest).map_err(encode_error)?;
+        cipher.seal(manifest_position(&aad), &mut bytes)?;
+        sealed = Some(BASE64.encode(&bytes));
+    }
+    let document = ManifestFile {
+        header: header.clone(),
+        sealing: cipher.map(Cipher::params).cloned(),
+        manifest: cipher.is_none().then(|| manifest.clone()),
+        sealed,
     };
     let mut body = serde_json::to_string_pretty(&document).map_err(encode_error)?;
     body.push('\n');
@@ -176,10 +171,8 @@ impl ManifestFile {
     fn parse(backup: &Path, text: &str) -> Result<ManifestFile, BackupError> {
         let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
         let (format_line, rest) = text.split_once('\n').unwrap_or((text, ""));
-        let format = format_line
-            .strip_prefix(FORMAT_PREFIX)
-            .and_then(|n| n.parse().ok());
-        match format {
+        let version = format_line.strip_prefix(FORMAT_PREFIX);
+        match version.and_then(|version| version.parse().ok()) {
             None => return Err(corrupt("invalid format line")),
             Some(FORMAT_VERSION) => {}
             Some(found) => {
@@ -242,28 +235,18 @@ fn describe_release(rest: &str) -> String {
 
 /// Checks that all paths are unique, normalized and under [`ALLOWED_PATHS`].
 fn check_paths(manifest: &Manifest) -> Result<(), String> {
-    let mut seen = BTreeSet::new();
-    for file in &manifest.files {
-        let is_allowed = ALLOWED_PATHS.iter().any(|root| {
-            if root.ends_with('/') {
-                file.path.starts_with(root) && file.path.len() > root.len()
-            } else {
-                file.path == *root
-            }
+    let mut unique_paths = BTreeSet::new();
+    for FileEntry { path, .. } in &manifest.files {
+        let is_allowed = ALLOWED_PATHS.iter().any(|allowed| {
+            path == allowed || (allowed.ends_with('/') && path.starts_with(allowed))
         });
-        let components: Vec<&str> = Path::new(&file.path)
-            .components()
-            .filter_map(|part| match part {
-                Component::Normal(name) => name.to_str(),
-                _ => None,
-            })
-            .collect();
+        let is_normalized = path.split('/').all(|part| !matches!(part, "" | "." | ".."));
         if !is_allowed
-            || components.join("/") != file.path
-            || file.path.len() > PATH_BYTES_MAX
-            || !seen.insert(&file.path)
+            || !is_normalized
+            || path.len() > PATH_BYTES_MAX
+            || !unique_paths.insert(path)
         {
-            return Err(format!("invalid path {:?}", file.path));
+            return Err(format!("invalid path {path:?}"));
         }
     }
     Ok(())
@@ -344,13 +327,8 @@ mod tests {
     fn sealed_manifest_needs_passphrase_and_authentic_header() {
         let path = Path::new("b");
         let passphrase = Passphrase::new(b"correct horse").unwrap();
-        let (cipher, sealing) = Cipher::create(&passphrase).unwrap();
-        let text = encode(
-            &header(),
-            &manifest("state.json"),
-            Some((&cipher, &sealing)),
-        )
-        .unwrap();
+        let cipher = Cipher::create(&passphrase).unwrap();
+        let text = encode(&header(), &manifest("state.json"), Some(&cipher)).unwrap();
         assert!(
             !String::from_utf8(text.clone())
                 .unwrap()

@@ -6,7 +6,7 @@ use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-use super::BackupError;
+use super::error::BackupError;
 
 const PREFIX: &str = "backup-";
 /// The name suffix of a backup in progress.
@@ -30,34 +30,27 @@ pub struct BackupName {
 impl BackupName {
     /// Creates the final name of a backup that starts at `now`.
     pub fn new(node_id: &str, now: OffsetDateTime) -> Result<BackupName, BackupError> {
-        let name = BackupName {
+        if !is_valid_node_id(node_id) {
+            let reason = format!("the node ID {node_id:?} is not valid in a file name");
+            return Err(BackupError::Keys(reason));
+        }
+        Ok(BackupName {
             node_id: node_id.to_owned(),
             started_at: now.replace_millisecond(now.millisecond()).unwrap_or(now),
             partial: false,
-        };
-        if is_valid_node_id(node_id) {
-            Ok(name)
-        } else {
-            Err(BackupError::Keys(format!(
-                "the node ID {node_id:?} is not valid in a file name"
-            )))
-        }
+        })
     }
 
     /// Parses a directory name. Returns `None` if it is not a backup name.
     pub fn parse(name: &str) -> Option<BackupName> {
         let rest = name.strip_prefix(PREFIX)?;
-        let (rest, partial) = match rest.strip_suffix(PARTIAL_SUFFIX) {
-            Some(rest) => (rest, true),
-            None => (rest, false),
-        };
+        let partial = rest.ends_with(PARTIAL_SUFFIX);
+        let rest = rest.strip_suffix(PARTIAL_SUFFIX).unwrap_or(rest);
         let (node_id, timestamp) = rest.split_once('-')?;
-        let started = PrimitiveDateTime::parse(timestamp, TIME_FORMAT)
-            .ok()?
-            .assume_utc();
+        let started_at = PrimitiveDateTime::parse(timestamp, TIME_FORMAT).ok()?;
         is_valid_node_id(node_id).then(|| BackupName {
             node_id: node_id.to_owned(),
-            started_at: started,
+            started_at: started_at.assume_utc(),
             partial,
         })
     }
@@ -73,10 +66,8 @@ impl BackupName {
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let timestamp = self
-            .started_at
-            .format(TIME_FORMAT)
-            .map_err(|_| fmt::Error)?;
+        let timestamp = self.started_at.format(TIME_FORMAT);
+        let timestamp = timestamp.map_err(|_| fmt::Error)?;
         let suffix = if self.partial { PARTIAL_SUFFIX } else { "" };
         write!(f, "{PREFIX}{}-{timestamp}{suffix}", self.node_id)
     }

@@ -1,15 +1,17 @@
 //! Listing, opening and verifying backups.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, Passphrase};
-use super::files::{self, ProgressMeter};
+use super::error::BackupError;
+use super::files;
 use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile};
 use super::name::BackupName;
-use super::{BackupError, Observer, Step};
+use super::progress::{Observer, ProgressMeter, Step};
+use crate::storage::files::if_exists;
 
 /// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;
@@ -70,10 +72,7 @@ impl Backup {
         meter: &mut ProgressMeter<'_>,
         sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let Some(entry) = self.manifest.files.get(number) else {
-            return Ok(());
-        };
-        let cipher = self.cipher.as_ref();
+        let (entry, cipher) = (&self.manifest.files[number], self.cipher.as_ref());
         // For the cipher, file 0 is the manifest.
         files::read(&self.path, number as u32 + 1, entry, cipher, meter, sink)
     }
@@ -82,11 +81,8 @@ impl Backup {
     pub fn read_small_file(&self, path: &str) -> Result<Zeroizing<Vec<u8>>, BackupError> {
         let matches = |entry: &FileEntry| entry.path == path && entry.bytes <= SMALL_FILE_BYTES_MAX;
         let Some(number) = self.manifest.files.iter().position(matches) else {
-            return Err(BackupError::corrupt(
-                &self.path,
-                path,
-                "not in the manifest",
-            ));
+            let reason = "not in the manifest";
+            return Err(BackupError::corrupt(&self.path, path, reason));
         };
         let mut content = Zeroizing::new(Vec::new());
         let mut ignore_progress = |_| std::ops::ControlFlow::Continue(());
@@ -129,41 +125,35 @@ impl ListedBackup {
 
 /// Lists the backups in a directory, oldest first. A missing directory counts as empty.
 pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other.map_err(BackupError::io("list", directory))?,
-    };
-    let mut names = Vec::new();
-    for entry in entries {
+    let entries = if_exists(fs::read_dir(directory)).map_err(BackupError::io("list", directory))?;
+    let mut backups = Vec::new();
+    for entry in entries.into_iter().flatten() {
         let entry = entry.map_err(BackupError::io("list", directory))?;
-        let name = BackupName::parse(&entry.file_name().to_string_lossy());
-        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        if let (Some(name), true) = (name, is_dir) {
-            names.push((name, entry.path()));
+        if let Some(name) = BackupName::parse(&entry.file_name().to_string_lossy())
+            && entry.file_type().is_ok_and(|kind| kind.is_dir())
+        {
+            backups.push((name, entry.path()));
         }
-        if names.len() > LISTED_MAX {
+        if backups.len() > LISTED_MAX {
             return Err(BackupError::InvalidBackupDir {
                 path: directory.to_owned(),
                 reason: "holds too many backups",
             });
         }
     }
-    names.sort_by(|(a, _), (b, _)| (a.started_at, &a.node_id).cmp(&(b.started_at, &b.node_id)));
-    Ok(names
-        .into_iter()
-        .map(|(name, path)| ListedBackup {
-            status: if name.partial {
-                BackupStatus::Partial
-            } else {
-                read_status(&path)
-            },
-            name,
-            path,
-        })
-        .collect())
+    backups.sort_by(|(a, _), (b, _)| (a.started_at, &a.node_id).cmp(&(b.started_at, &b.node_id)));
+    let backups = backups.into_iter().map(|(name, path)| ListedBackup {
+        status: read_status(&name, &path),
+        name,
+        path,
+    });
+    Ok(backups.collect())
 }
 
-fn read_status(path: &Path) -> BackupStatus {
+fn read_status(name: &BackupName, path: &Path) -> BackupStatus {
+    if name.partial {
+        return BackupStatus::Partial;
+    }
     match ManifestFile::read(path) {
         Ok(manifest_file) => BackupStatus::Complete {
             manifest: manifest_file.manifest.map(Box::new),

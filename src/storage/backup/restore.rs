@@ -7,9 +7,11 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
-use super::files::{ProgressMeter, create, require_free, sync};
+use super::error::BackupError;
+use super::files::{create, require_free, sync_and_evict};
+use super::progress::{Observer, ProgressMeter, Step};
+use super::read::Backup;
 use super::write::linked_rocksdb_version;
-use super::{Backup, BackupError, Observer, Step};
 use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
@@ -36,7 +38,7 @@ pub fn restore(
     check_rocksdb_version(backup, ring)?;
     check_target(target)?;
     backup.verify(observe)?;
-    let created = !target.exists();
+    let is_new_target = !target.exists();
     state_dir::create_dir(target)?;
     let staging = target.join(STAGING);
     fs::create_dir(&staging).map_err(BackupError::io("create", &staging))?;
@@ -48,7 +50,7 @@ pub fn restore(
     if result.is_err() {
         // Report the original error. If `.restoring` remains, nodes refuse to start here.
         let _ = files::remove_directory(&staging);
-        if created {
+        if is_new_target {
             let _ = fs::remove_dir(target);
         }
     }
@@ -102,10 +104,8 @@ fn check_empty(target: &Path, allowed: &[&str]) -> Result<(), BackupError> {
     for entry in entries {
         let name = entry.map_err(BackupError::io("list", target))?.file_name();
         if !allowed.iter().any(|allowed| name == *allowed) {
-            return Err(target_error(format!(
-                "is not empty: it holds {}",
-                name.display()
-            )));
+            let reason = format!("is not empty: it holds {}", name.display());
+            return Err(target_error(reason));
         }
     }
     Ok(())
@@ -118,12 +118,10 @@ fn fill_staging(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<(), BackupError> {
-    require_free(
-        files::parent_of(staging),
-        backup.header().bytes + OVERHEAD_BYTES,
-    )?;
-    state_dir::sync_dir(files::parent_of(staging))?;
-    copy(backup, staging, observe)?;
+    let target = files::parent_of(staging);
+    require_free(target, backup.header().bytes + OVERHEAD_BYTES)?;
+    state_dir::sync_dir(target)?;
+    copy_files(backup, staging, observe)?;
     // This creates `LOCK`, which is removed below.
     let dir = StateDir::open(staging)?;
     create_log(backup, &dir, ring)?;
@@ -132,7 +130,8 @@ fn fill_staging(
     fs::remove_file(&lock).map_err(BackupError::io("remove", &lock))
 }
 
-fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
+/// Durably copies the backup's files to `staging`, verifying each again.
+fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
     let mut meter = ProgressMeter::new(observe, Step::Writing, backup.header().bytes);
     for (number, entry) in backup.manifest().files.iter().enumerate() {
         let path = staging.join(&entry.path);
@@ -142,7 +141,7 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
             file.write_all(chunk)
                 .map_err(BackupError::io("write", &path))
         })?;
-        sync(&file).map_err(BackupError::io("sync", &path))?;
+        sync_and_evict(&file).map_err(BackupError::io("sync", &path))?;
         state_dir::sync_dir(files::parent_of(&path))?;
     }
     Ok(())
@@ -153,12 +152,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
     let (header, manifest) = (backup.header(), backup.manifest());
     let corrupt = |reason: String| BackupError::corrupt(backup.path(), "raft/db", reason);
     let path = active::database_path(dir, active::FIRST_NUMBER);
-    let at = {
-        let info_log_dir = tempfile::tempdir_in(dir.path())
-            .map_err(BackupError::io("create a directory in", dir.path()))?;
-        let db = Db::open_read_only(&path, ring, &DbOptions::default(), info_log_dir.path())?;
-        db.applied()?
-    };
+    let at = Db::open_read_only(&path, ring, &DbOptions::default())?.applied()?;
     if (at.index, at.term) != (header.applied, manifest.applied_term) {
         return Err(corrupt(format!(
             "the database ends at entry {} of term {}, not at entry {} of term {}",

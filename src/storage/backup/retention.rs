@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::BackupError;
+use super::error::BackupError;
 use super::read::list;
 use crate::storage::{files, state_dir};
 

@@ -1,19 +1,22 @@
 //! Tests of backup, restore and retention.
 
 use std::fs;
+use std::ops::ControlFlow;
 use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
 use super::write::SmallFile;
 use super::*;
 use crate::api::types::{Annotations, Node, NodeSpec};
-use crate::storage::Table;
 use crate::storage::crypto::seal::DekRing;
+use crate::storage::inspect::check::check_store;
 use crate::storage::log::RESTORED_MARKER;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
-use crate::storage::state_dir::StateDir;
+use crate::storage::state_dir::{BACKUP_FILE, StateDir};
 use crate::storage::testutil::{TestStore, ring};
+use crate::storage::{StoreError, Table};
 
 const NODE: &str = "node1";
 
@@ -158,7 +161,7 @@ async fn backup_round_trips() {
         assert_eq!(restored_store.len(Table::Node), 20);
         let node = restored_store.view(|tx| tx.get::<Node>("id7")).unwrap();
         assert_eq!(node.unwrap().id, "id7");
-        assert!(restored_store.check().unwrap().is_clean());
+        assert!(check_store(&restored_store).unwrap().is_clean());
         drop((restored_store, stores, dir));
         fs::remove_dir_all(&target).unwrap();
         fs::remove_dir_all(&completed.path).unwrap();

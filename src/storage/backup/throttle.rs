@@ -32,7 +32,9 @@ pub fn spawn_low_priority<T: Send + 'static>(
 /// A throttle that pauses background I/O while the store is taking writes.
 pub struct IoThrottle {
     store: Store,
+    /// The store's applied index at the last call of `pause`.
     applied: u64,
+    /// The end of that call, and so the start of the current unit of work.
     resumed_at: Instant,
 }
 

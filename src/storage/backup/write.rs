@@ -9,18 +9,20 @@ use tempfile::TempDir;
 use time::OffsetDateTime;
 
 use super::cipher::{Cipher, Passphrase};
-use super::files::{Content, ProgressMeter, Writer, require_free, require_reserve};
+use super::error::BackupError;
+use super::files::{Content, Writer, require_free, require_reserve};
 use super::manifest::{self, BackupHeader, Manifest};
 use super::name::BackupName;
+use super::progress::{Observer, ProgressMeter, Step};
+use super::read::Backup;
 use super::retention::PartialLock;
-use super::{BACKUP_FILE, Backup, BackupError, Observer, Step};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
+use crate::storage::log::LogPosition;
 use crate::storage::membership::GroupMember;
-use crate::storage::state_dir::{self, FILE_MODE};
+use crate::storage::state_dir::{self, BACKUP_FILE, FILE_MODE};
 use crate::storage::store::summary;
-use crate::storage::tables::object::Table;
-use crate::storage::tables::rows;
+use crate::storage::tables::{Table, rows};
 use crate::storage::{AnyObject, StoreError, files};
 
 /// Limits on the files outside the database, such as certificates, which are read into memory.
@@ -36,7 +38,8 @@ pub struct Plan<'a> {
     /// The parent directory, which several nodes may share.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
-    /// The state directory of the running manager. The backup must not use up its disk reserve.
+    /// The state directory of the manager, if it is running. The backup fails rather than use up
+    /// the free space that the manager needs there.
     pub live_state_dir: Option<&'a Path>,
 }
 
@@ -84,14 +87,10 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
     let entries = fs::read_dir(&certificates).map_err(BackupError::io("list", &certificates))?;
     for entry in entries {
         let entry = entry.map_err(BackupError::io("list", &certificates))?;
-        let name = entry.file_name();
-        let Some(name) = name
-            .to_str()
-            .filter(|name| !name.starts_with(files::TEMP_PREFIX))
-        else {
-            continue;
-        };
-        if entry.file_type().is_ok_and(|kind| kind.is_file()) {
+        if let Some(name) = entry.file_name().to_str()
+            && !name.starts_with(files::TEMP_PREFIX)
+            && entry.file_type().is_ok_and(|kind| kind.is_file())
+        {
             small_files.extend(read_small_file(state_dir, format!("certificates/{name}"))?);
         }
         if small_files.len() > SMALL_FILES_MAX {
@@ -206,7 +205,7 @@ fn write_contents(
     let total = small_bytes + db_bytes;
     let mut writer = Writer {
         root: partial,
-        cipher: cipher.as_ref().map(|(cipher, _)| cipher),
+        cipher: cipher.as_ref(),
         live_state_dir: plan.live_state_dir,
         files: Vec::new(),
     };
@@ -233,15 +232,15 @@ fn write_contents(
         cluster_id: source.cluster_id.clone(),
         node_id: source.node_id.clone(),
         created_unix_s: name.started_at.unix_timestamp(),
-        applied: checkpoint.applied,
+        applied: checkpoint.applied.index,
         bytes: entries.iter().map(|file| file.bytes).sum(),
     };
     let manifest = Manifest {
         raft_id: source.raft_id,
         epoch: source.epoch,
         address: source.address.clone(),
-        applied_term: checkpoint.applied_term,
-        term: source.term.max(checkpoint.applied_term),
+        applied_term: checkpoint.applied.term,
+        term: source.term.max(checkpoint.applied.term),
         members: checkpoint.members,
         objects: checkpoint.objects,
         locked: source.locked,
@@ -251,13 +250,11 @@ fn write_contents(
         files: entries,
     };
     fail::fail_point!("backup::before_manifest");
-    let seal = cipher.as_ref().map(|(cipher, sealing)| (cipher, sealing));
-    let text = manifest::encode(&header, &manifest, seal)?;
+    let text = manifest::encode(&header, &manifest, cipher.as_ref())?;
     let file = partial.join(BACKUP_FILE);
     files::replace(&file, &text, FILE_MODE).map_err(BackupError::io("write", &file))?;
     fail::fail_point!("backup::after_manifest");
-    let read = fs::read(&file).map_err(BackupError::io("read", &file))?;
-    if read != text {
+    if fs::read(&file).map_err(BackupError::io("read", &file))? != text {
         let reason = "contents differ from what was written";
         return Err(BackupError::corrupt(partial, BACKUP_FILE, reason));
     }
@@ -265,7 +262,7 @@ fn write_contents(
         path: partial.clone(),
         header,
         manifest,
-        cipher: cipher.map(|(cipher, _)| cipher),
+        cipher,
     })
 }
 
@@ -283,11 +280,6 @@ fn require_space(
         require_reserve(state_dir, if same_device { needed } else { 0 })?;
     }
     require_free(plan.directory, needed)
-}
-
-fn temp_dir() -> Result<TempDir, BackupError> {
-    TempDir::with_prefix("swarm-backup-")
-        .map_err(BackupError::io("create a directory in", &env::temp_dir()))
 }
 
 fn device_of(path: &Path) -> Result<u64, BackupError> {
@@ -309,9 +301,8 @@ fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
 }
 
 /// Metadata read from a checkpoint.
-pub(in crate::storage) struct CheckpointInfo {
-    pub applied: u64,
-    pub applied_term: u64,
+pub(super) struct CheckpointInfo {
+    pub applied: LogPosition,
     members: Vec<GroupMember>,
     ca_key_encrypted: bool,
     /// Number of objects by table.
@@ -319,28 +310,21 @@ pub(in crate::storage) struct CheckpointInfo {
 }
 
 /// Reads a checkpoint's metadata, which also proves that `ring` decrypts it.
-pub(in crate::storage) fn read_checkpoint_info(
+pub(super) fn read_checkpoint_info(
     database: &Path,
     ring: &DekRing,
 ) -> Result<CheckpointInfo, BackupError> {
-    let info_log_dir = temp_dir()?;
     let options = DbOptions {
         block_cache_bytes: READ_CACHE_BYTES,
         ..DbOptions::default()
     };
-    let db = Arc::new(Db::open_read_only(
-        database,
-        ring,
-        &options,
-        info_log_dir.path(),
-    )?);
+    let db = Arc::new(Db::open_read_only(database, ring, &options)?);
     let applied = db.applied()?;
     let membership = rows::read_membership(&db.view())?;
     let counts = summary::Summary::load(&db.view())?;
     Ok(CheckpointInfo {
         ca_key_encrypted: is_ca_key_encrypted(&db)?,
-        applied: applied.index,
-        applied_term: applied.term,
+        applied,
         members: GroupMember::list(&membership),
         objects: Table::ALL
             .into_iter()
@@ -354,9 +338,8 @@ fn file_sizes(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     let mut listing = Vec::new();
     for entry in fs::read_dir(database).map_err(BackupError::io("list", database))? {
         let entry = entry.map_err(BackupError::io("list", database))?;
-        let metadata = entry
-            .metadata()
-            .map_err(BackupError::io("stat", &entry.path()))?;
+        let metadata = entry.metadata();
+        let metadata = metadata.map_err(BackupError::io("stat", &entry.path()))?;
         if metadata.is_file() {
             let name = entry.file_name().to_string_lossy().into_owned();
             listing.push((name, metadata.len()));
@@ -369,22 +352,19 @@ fn file_sizes(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
 /// Returns the linked RocksDB version. Creates a temporary database, because RocksDB exposes its
 /// version only in the OPTIONS file.
 pub(super) fn linked_rocksdb_version(ring: &DekRing) -> Result<String, BackupError> {
-    let temporary = temp_dir()?;
+    let temporary = TempDir::with_prefix("swarm-backup-")
+        .map_err(BackupError::io("create a directory in", &env::temp_dir()))?;
     let path = temporary.path().join("db");
     drop(Db::create(&path, ring, &DbOptions::default())?);
     Ok(rocksdb_version(&path, &file_sizes(&path)?))
 }
 
-/// Reads the RocksDB version from a database's OPTIONS file.
+/// Reads the RocksDB version from a database's newest OPTIONS file. It is empty if unknown.
 fn rocksdb_version(database: &Path, db_files: &[(String, u64)]) -> String {
-    let newest = db_files
-        .iter()
-        .rev()
-        .find(|(name, _)| name.starts_with("OPTIONS-"));
-    let text = newest.and_then(|(name, _)| fs::read_to_string(database.join(name)).ok());
-    let line = text.as_deref().and_then(|text| {
-        text.lines()
-            .find_map(|line| line.trim().strip_prefix(VERSION_KEY))
-    });
-    line.unwrap_or_default().trim().to_owned()
+    let mut names = db_files.iter().map(|(name, _)| name);
+    let newest = names.rfind(|name| name.starts_with("OPTIONS-"));
+    let text = newest.and_then(|name| fs::read_to_string(database.join(name)).ok());
+    let mut lines = text.iter().flat_map(|text| text.lines());
+    let version = lines.find_map(|line| line.trim().strip_prefix(VERSION_KEY));
+    version.unwrap_or_default().trim().to_owned()
 }

@@ -1,4 +1,5 @@
-//! Encryption at rest: AES-256-GCM sealing of rows, log entries and local records.
+//! Encryption at rest of rows, log entries and local records. To *seal* a value is to encrypt and
+//! authenticate it with AES-256-GCM, and to *open* it is the reverse.
 //!
 //! A [`DekRing`] holds the node's data encryption keys (DEKs): the current one, and older ones that
 //! a rotation still needs. A [`Sealer`] derives keys from them for one salt and label, so a value
@@ -53,6 +54,8 @@ const SEALS_PER_GENERATION_MAX: u64 = 1 << 31;
 /// Capacity of the derived key cache, which is cleared when full. There is usually one generation
 /// per process start.
 const DERIVED_KEYS_MAX: usize = 1024;
+/// Random nonces generated per system call.
+const NONCE_BATCH: usize = 128;
 
 /// A sealing or opening error. The caller adds which value it concerns.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -111,10 +114,8 @@ impl Dek {
 
     /// Creates a key from exactly [`DEK_BYTES`] bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Dek, SealError> {
-        let bytes: [u8; DEK_BYTES] = bytes
-            .try_into()
-            .map_err(|_| SealError::KeyLength(bytes.len()))?;
-        Ok(Dek(Zeroizing::new(bytes)))
+        let wrong_length = |_| SealError::KeyLength(bytes.len());
+        Ok(Dek(Zeroizing::new(bytes.try_into().map_err(wrong_length)?)))
     }
 
     /// Returns the secret bytes, for the node key file.
@@ -194,12 +195,8 @@ impl DekRing {
 
     /// Formats all key IDs for error messages.
     fn format_ids(&self) -> String {
-        let ids: Vec<String> = self
-            .all()
-            .filter_map(|dek| dek.id().ok())
-            .map(|id| id.to_string())
-            .collect();
-        ids.join(", ")
+        let ids = self.all().filter_map(|dek| dek.id().ok());
+        Vec::from_iter(ids.map(|id| id.to_string())).join(", ")
     }
 }
 
@@ -210,46 +207,20 @@ pub(crate) fn new_salt() -> Result<[u8; SALT_BYTES], SealError> {
     Ok(salt)
 }
 
-/// A buffer of random nonces that amortizes the system call.
-struct NoncePool {
-    bytes: Box<[u8; NONCE_LEN * NONCE_BATCH]>,
-    used: usize,
-}
-
-const NONCE_BATCH: usize = 128;
-
-impl Default for NoncePool {
-    fn default() -> NoncePool {
-        NoncePool {
-            bytes: Box::new([0; NONCE_LEN * NONCE_BATCH]),
-            used: NONCE_BATCH,
-        }
-    }
-}
-
-impl NoncePool {
-    fn next(&mut self) -> Result<[u8; NONCE_LEN], SealError> {
-        if self.used >= NONCE_BATCH {
-            fill_random(&mut self.bytes[..], "generate nonces")?;
-            self.used = 0;
-        }
-        let mut nonce = [0; NONCE_LEN];
-        nonce.copy_from_slice(&self.bytes[self.used * NONCE_LEN..][..NONCE_LEN]);
-        self.used += 1;
-        Ok(nonce)
-    }
-}
-
 fn fill_random(target: &mut [u8], operation: &'static str) -> Result<(), SealError> {
     SystemRandom::new()
         .fill(target)
         .map_err(|_| SealError::Crypto(operation))
 }
 
-/// A derived key's ID: the data key ID and the generation.
-type DerivedKeyId = ([u8; 4], [u8; 4]);
+/// The inputs that select one of a sealer's derived keys.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct DerivedKeyId {
+    dek: KeyId,
+    generation: [u8; 4],
+}
 
-/// The key that new values are sealed with.
+/// The derived key that new values are sealed with.
 struct ActiveKey {
     id: DerivedKeyId,
     /// Exactly one key; a slice, so that `candidate_keys` can return it without allocating.
@@ -264,9 +235,11 @@ pub struct Sealer {
     label: String,
     ring: ArcSwap<DekRing>,
     active: ArcSwap<ActiveKey>,
+    /// Cached keys for opening values of other generations or older data keys.
     derived: RwLock<HashMap<DerivedKeyId, Arc<[LessSafeKey]>>>,
     seals_per_generation_max: u64,
-    nonces: Mutex<NoncePool>,
+    /// Random nonces that have not been used yet.
+    nonces: Mutex<Vec<[u8; NONCE_LEN]>>,
 }
 
 /// An opened value.
@@ -287,15 +260,6 @@ pub struct UnverifiedHeader<'a> {
 impl Sealer {
     /// Creates a sealer for one database or log (`salt`) and purpose (`label`, such as `rows`).
     pub fn new(ring: DekRing, salt: &[u8], label: &str) -> Result<Sealer, SealError> {
-        Sealer::with_limit(ring, salt, label, SEALS_PER_GENERATION_MAX)
-    }
-
-    fn with_limit(
-        ring: DekRing,
-        salt: &[u8],
-        label: &str,
-        seals_per_generation_max: u64,
-    ) -> Result<Sealer, SealError> {
         let active = new_generation(&ring.current, salt, label)?;
         Ok(Sealer {
             salt: salt.to_vec(),
@@ -303,7 +267,7 @@ impl Sealer {
             ring: ArcSwap::from_pointee(ring),
             active: ArcSwap::from_pointee(active),
             derived: RwLock::new(HashMap::new()),
-            seals_per_generation_max,
+            seals_per_generation_max: SEALS_PER_GENERATION_MAX,
             nonces: Mutex::default(),
         })
     }
@@ -338,7 +302,7 @@ impl Sealer {
 
     /// Returns the ID of the data key that seals new values.
     pub(crate) fn current_key_id(&self) -> KeyId {
-        KeyId(self.active.load().id.0)
+        self.active.load().id.dek
     }
 
     /// Seals `body`. `context` names its location and is required to open it. `header` is stored
@@ -361,11 +325,11 @@ impl Sealer {
             Some(block) => (FORMAT_LZ4, block.as_slice()),
             None => (FORMAT_UNCOMPRESSED, body),
         };
-        let nonce = self.nonces.lock().next()?;
+        let nonce = self.next_nonce()?;
         let mut sealed = Vec::with_capacity(SEAL_OVERHEAD_BYTES + header.len() + stored.len());
         sealed.push(format);
-        sealed.extend_from_slice(&active.id.0);
-        sealed.extend_from_slice(&active.id.1);
+        sealed.extend_from_slice(&active.id.dek.0);
+        sealed.extend_from_slice(&active.id.generation);
         sealed.extend_from_slice(header);
         let aad = associated_data(context, &sealed);
         sealed.extend_from_slice(&nonce);
@@ -416,9 +380,21 @@ impl Sealer {
     pub fn peek(header_bytes: usize, sealed: &[u8]) -> Result<UnverifiedHeader<'_>, SealError> {
         let parts = SealedParts::split(header_bytes, sealed)?;
         Ok(UnverifiedHeader {
-            key_id: KeyId(parts.id.0),
+            key_id: parts.id.dek,
             header: parts.header,
         })
+    }
+
+    fn next_nonce(&self) -> Result<[u8; NONCE_LEN], SealError> {
+        let mut nonces = self.nonces.lock();
+        if let Some(nonce) = nonces.pop() {
+            return Ok(nonce);
+        }
+        let mut batch = [[0; NONCE_LEN]; NONCE_BATCH];
+        fill_random(batch.as_flattened_mut(), "generate nonces")?;
+        let [nonce, rest @ ..] = batch;
+        nonces.extend(rest);
+        Ok(nonce)
     }
 
     /// Returns the key for the next seal, starting a new generation at the usage limit.
@@ -447,13 +423,13 @@ impl Sealer {
         let ring = self.ring.load();
         let mut keys = Vec::new();
         for dek in ring.all() {
-            if dek.id()?.0 == id.0 {
-                keys.push(derive_key(dek, &self.salt, &self.label, id.1)?);
+            if dek.id()? == id.dek {
+                keys.push(derive_key(dek, &self.salt, &self.label, id.generation)?);
             }
         }
         if keys.is_empty() {
             return Err(SealError::UnknownKey {
-                key_id: KeyId(id.0),
+                key_id: id.dek,
                 available_ids: ring.format_ids(),
             });
         }
@@ -464,12 +440,6 @@ impl Sealer {
         }
         derived.insert(id, keys.clone());
         Ok(keys)
-    }
-}
-
-impl fmt::Debug for Sealer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Sealer({}, key {})", self.label, self.current_key_id())
     }
 }
 
@@ -487,41 +457,50 @@ struct SealedParts<'a> {
 
 impl<'a> SealedParts<'a> {
     fn split(header_bytes: usize, sealed: &'a [u8]) -> Result<SealedParts<'a>, SealError> {
-        let min_len = SEAL_OVERHEAD_BYTES.saturating_add(header_bytes);
-        if sealed.len() < min_len {
-            return Err(SealError::Format(format!(
+        let parts = SealedParts::try_split(header_bytes, sealed).ok_or_else(|| {
+            let min_len = SEAL_OVERHEAD_BYTES.saturating_add(header_bytes);
+            SealError::Format(format!(
                 "{} bytes, at least {min_len} expected",
                 sealed.len()
-            )));
-        }
-        let format = sealed[0];
-        if format != FORMAT_UNCOMPRESSED && format != FORMAT_LZ4 {
-            return Err(SealError::Format(format!(
+            ))
+        })?;
+        match parts.format {
+            FORMAT_UNCOMPRESSED | FORMAT_LZ4 => Ok(parts),
+            format => Err(SealError::Format(format!(
                 "unknown format {format}: corrupt or written by a newer release"
-            )));
+            ))),
         }
-        let (full_header, rest) = sealed.split_at(FIXED_HEADER_BYTES + header_bytes);
-        let (nonce, ciphertext) = rest.split_at(NONCE_LEN);
-        let mut parts = SealedParts {
+    }
+
+    /// Returns `None` if `sealed` is too short.
+    fn try_split(header_bytes: usize, sealed: &'a [u8]) -> Option<SealedParts<'a>> {
+        let (&format, rest) = sealed.split_first()?;
+        let (&key_id, rest) = rest.split_first_chunk()?;
+        let (&generation, rest) = rest.split_first_chunk()?;
+        let (header, rest) = rest.split_at_checked(header_bytes)?;
+        let (&nonce, ciphertext) = rest.split_first_chunk()?;
+        let (dek, full_header) = (KeyId(key_id), &sealed[..FIXED_HEADER_BYTES + header_bytes]);
+        let id = DerivedKeyId { dek, generation };
+        (ciphertext.len() >= MAX_TAG_LEN).then_some(SealedParts {
             format,
-            id: ([0; 4], [0; 4]),
+            id,
             full_header,
-            header: &full_header[FIXED_HEADER_BYTES..],
-            nonce: [0; NONCE_LEN],
+            header,
+            nonce,
             ciphertext,
-        };
-        parts.id.0.copy_from_slice(&full_header[1..5]);
-        parts.id.1.copy_from_slice(&full_header[5..9]);
-        parts.nonce.copy_from_slice(nonce);
-        Ok(parts)
+        })
     }
 }
 
+/// Derives a key for a new, random generation.
 fn new_generation(dek: &Dek, salt: &[u8], label: &str) -> Result<ActiveKey, SealError> {
     let mut generation = [0; 4];
     fill_random(&mut generation, "choose a key generation")?;
     Ok(ActiveKey {
-        id: (dek.id()?.0, generation),
+        id: DerivedKeyId {
+            dek: dek.id()?,
+            generation,
+        },
         key: Arc::from([derive_key(dek, salt, label, generation)?]),
         seals: AtomicU64::new(0),
     })
@@ -533,10 +512,8 @@ fn derive_key(
     label: &str,
     generation: [u8; 4],
 ) -> Result<LessSafeKey, SealError> {
-    let bytes = dek.derive::<32>(
-        salt,
-        &[b"swarm-manager seal ", label.as_bytes(), &[0], &generation],
-    )?;
+    let info: [&[u8]; 4] = [b"swarm-manager seal ", label.as_bytes(), &[0], &generation];
+    let bytes = dek.derive::<32>(salt, &info)?;
     let key = UnboundKey::new(&AES_256_GCM, &bytes[..])
         .map_err(|_| SealError::Crypto("use a derived key"))?;
     Ok(LessSafeKey::new(key))
@@ -606,12 +583,6 @@ impl IndexHasher {
         let mut hash = [0; INDEX_HASH_BYTES];
         hash.copy_from_slice(&tag.as_ref()[..INDEX_HASH_BYTES]);
         hash
-    }
-}
-
-impl fmt::Debug for IndexHasher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("IndexHasher")
     }
 }
 
@@ -717,7 +688,8 @@ mod tests {
     #[test]
     fn generation_changes_at_usage_limit() {
         let dek = Dek::generate().unwrap();
-        let sealer = Sealer::with_limit(DekRing::single(dek.clone()), b"salt", "rows", 10).unwrap();
+        let mut sealer = sealer(&dek);
+        sealer.seals_per_generation_max = 10;
         let sealed: Vec<Vec<u8>> = (0..25_u8)
             .map(|n| sealer.seal(&[&[n]], b"", &[n]).unwrap())
             .collect();

@@ -46,16 +46,12 @@ pub enum DbError {
         found: u32,
         supported: u32,
     },
+    /// A failure to create a directory or a temporary file.
     #[error("{0}")]
     Files(String),
 }
 
 impl DbError {
-    /// Returns true if the error was caused by a full disk.
-    pub fn is_full(&self) -> bool {
-        self.kind() == FailureKind::NoSpace
-    }
-
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
             DbError::RocksDb { kind, .. } => *kind,

@@ -32,6 +32,7 @@ use rocksdb::{
     Cache, CompactOptions, DB, IteratorMode, PrefixRange, ReadOptions, WriteBatch, WriteOptions,
 };
 use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
@@ -40,7 +41,7 @@ use super::log::LogPosition;
 use super::{files, state_dir};
 use error::rocksdb_error;
 use lease::PathLease;
-use options::{database_options, family_descriptors, new_cache};
+use options::{database_options, family_descriptors, new_cache, temp_file_error};
 
 pub(crate) use error::DbError;
 pub use options::DbOptions;
@@ -71,6 +72,9 @@ pub mod meta {
 /// The row and index format version, also called the *layout*. Increment it on every incompatible
 /// change.
 const SCHEMA_VERSION: u32 = 3;
+
+/// The associated data of the sealed [`meta::INDEX_KEY`].
+const INDEX_KEY_CONTEXT: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
 
 /// The oldest format version that can be opened.
 const SCHEMA_VERSION_MIN: u32 = 2;
@@ -129,11 +133,10 @@ pub struct TableFile {
     pub first_key: Vec<u8>,
 }
 
-/// An open database. Thread-safe, but writers of rows must hold the store's `applier` lock.
+/// An open database. Thread-safe, but writers of rows must hold `Store::lock_applier`.
 pub struct Db {
     db: DB,
     path: PathBuf,
-    read_only: bool,
     /// The failure of a WAL append. RocksDB 7.8 aborts if that file is written or synced again, so
     /// the database must be reopened.
     wal_error: OnceLock<DbError>,
@@ -141,16 +144,54 @@ pub struct Db {
     last_batch: Mutex<u64>,
     /// The first corruption that a read has found.
     corruption: OnceLock<String>,
-    sealer: Arc<Sealer>,
-    hasher: Arc<IndexHasher>,
-    schema: Schema,
-    /// Shared by all families; kept to report its use.
+    settings: Settings,
+    /// The block cache, shared by all families. Kept to report its usage.
     cache: Cache,
     options: DbOptions,
-    /// Dropped after the files are closed.
+    /// Removes a replaced database. Declared after `db`, so it runs after the files are closed.
     cleanup: DirCleanup,
     /// Dropped last.
-    _lease: Option<PathLease>,
+    mode: OpenMode,
+}
+
+/// The way a database was opened, with the resource that it holds until it is closed.
+enum OpenMode {
+    /// See [`PathLease::acquire`].
+    ReadWrite { _lease: Option<PathLease> },
+    /// RocksDB writes its info log even when read-only, so the log goes to a temporary directory.
+    ReadOnly { _info_log_dir: TempDir },
+}
+
+/// The settings that are chosen when a database is created and stored in its `meta` records.
+struct Settings {
+    schema: Schema,
+    sealer: Arc<Sealer>,
+    hasher: IndexHasher,
+}
+
+impl Settings {
+    fn read(db: &DB, path: &Path, ring: &DekRing) -> Result<Settings, DbError> {
+        let read = |key| required_meta(db, path, key);
+        let schema: Schema = decode_record(path, meta::SCHEMA, &read(meta::SCHEMA)?)?;
+        if !(SCHEMA_VERSION_MIN..=SCHEMA_VERSION).contains(&schema.version) {
+            return Err(DbError::UnsupportedVersion {
+                path: path.display().to_string(),
+                found: schema.version,
+                supported: SCHEMA_VERSION,
+            });
+        }
+        let sealer = rows_sealer(path, ring, &read(meta::SALT)?)?;
+        let wrong_length = |_| SealError::Format("wrong length".into());
+        let index_key: [u8; IndexHasher::KEY_BYTES] = sealer
+            .open(&INDEX_KEY_CONTEXT, 0, &read(meta::INDEX_KEY)?)
+            .and_then(|opened| opened.body.try_into().map_err(wrong_length))
+            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
+        Ok(Settings {
+            schema,
+            sealer,
+            hasher: IndexHasher::new(&index_key),
+        })
+    }
 }
 
 /// A guard that removes a directory on drop, if one was set.
@@ -184,34 +225,24 @@ impl Db {
 
         let salt = new_salt().map_err(|error| seal_error(path, meta::SALT, error))?;
         let sealer = rows_sealer(path, ring, &salt)?;
-        let index_key = IndexHasher::generate_key()
-            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
-        let sealed_key = sealer
-            .seal(&[b"meta", meta::INDEX_KEY], b"", &index_key[..])
-            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
-        let schema = Schema {
-            version: SCHEMA_VERSION,
-            created_by: env!("CARGO_PKG_VERSION").to_owned(),
+        let index_key_error = |error| seal_error(path, meta::INDEX_KEY, error);
+        let index_key = IndexHasher::generate_key().map_err(index_key_error)?;
+        let sealed_key = sealer.seal(&INDEX_KEY_CONTEXT, b"", &index_key[..]);
+        let sealed_key = sealed_key.map_err(index_key_error)?;
+        let settings = Settings {
+            schema: Schema {
+                version: SCHEMA_VERSION,
+                created_by: env!("CARGO_PKG_VERSION").to_owned(),
+            },
+            sealer,
+            hasher: IndexHasher::new(&index_key),
         };
-        let db = Db {
-            db,
-            path: path.to_owned(),
-            read_only: false,
-            wal_error: OnceLock::new(),
-            last_batch: Mutex::new(0),
-            corruption: OnceLock::new(),
-            sealer: Arc::new(sealer),
-            hasher: Arc::new(IndexHasher::new(&index_key)),
-            schema,
-            cache,
-            options: *options,
-            cleanup: DirCleanup::default(),
-            _lease: lease,
-        };
+        let mode = OpenMode::ReadWrite { _lease: lease };
+        let db = Db::new(db, path, settings, cache, options, mode);
         let mut changes = db.changes();
         changes.put(ColumnFamily::Meta, meta::SALT, &salt);
         changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
-        changes.put_record(meta::SCHEMA, &db.schema)?;
+        changes.put_record(meta::SCHEMA, db.schema())?;
         changes.put_record(meta::APPLIED, &LogPosition::default())?;
         changes.commit_synced()?;
         Ok(db)
@@ -225,73 +256,55 @@ impl Db {
         let db =
             DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
                 .map_err(|error| rocksdb_error("open", path, error))?;
-        let db = Db::from_open(lease, db, path, ring, cache, options, false)?;
+        let settings = Settings::read(&db, path, ring)?;
+        let mode = OpenMode::ReadWrite { _lease: lease };
+        let db = Db::new(db, path, settings, cache, options, mode);
         *db.last_batch.lock() = db.check_batches()?;
         Ok(db)
     }
 
-    /// Opens a database without modifying its directory, even on a read-only mount. RocksDB's info
-    /// log goes to `log_dir`, which the caller must remove.
+    /// Opens a database without modifying its directory, even on a read-only mount.
     pub(crate) fn open_read_only(
         path: &Path,
         ring: &DekRing,
         options: &DbOptions,
-        log_dir: &Path,
     ) -> Result<Db, DbError> {
+        const FAIL_IF_WAL_EXISTS: bool = false;
+        let info_log_dir = TempDir::with_prefix("swarm-db-").map_err(temp_file_error(path))?;
         let cache = new_cache(path, options)?;
         let mut rocksdb_options = database_options(path, options)?;
-        rocksdb_options.set_db_log_dir(log_dir);
-        let db = DB::open_cf_descriptors_read_only(
-            &rocksdb_options,
-            path,
-            family_descriptors(options, &cache),
-            false,
-        )
-        .map_err(|error| rocksdb_error("open", path, error))?;
-        Db::from_open(None, db, path, ring, cache, options, true)
+        rocksdb_options.set_db_log_dir(info_log_dir.path());
+        let families = family_descriptors(options, &cache);
+        let db =
+            DB::open_cf_descriptors_read_only(&rocksdb_options, path, families, FAIL_IF_WAL_EXISTS)
+                .map_err(|error| rocksdb_error("open", path, error))?;
+        let settings = Settings::read(&db, path, ring)?;
+        let mode = OpenMode::ReadOnly {
+            _info_log_dir: info_log_dir,
+        };
+        Ok(Db::new(db, path, settings, cache, options, mode))
     }
 
-    fn from_open(
-        lease: Option<PathLease>,
+    fn new(
         db: DB,
         path: &Path,
-        ring: &DekRing,
+        settings: Settings,
         cache: Cache,
         options: &DbOptions,
-        read_only: bool,
-    ) -> Result<Db, DbError> {
-        let read = |key| required_meta(&db, path, key);
-        let schema: Schema = decode_record(path, meta::SCHEMA, &read(meta::SCHEMA)?)?;
-        if !(SCHEMA_VERSION_MIN..=SCHEMA_VERSION).contains(&schema.version) {
-            return Err(DbError::UnsupportedVersion {
-                path: path.display().to_string(),
-                found: schema.version,
-                supported: SCHEMA_VERSION,
-            });
-        }
-        let salt = read(meta::SALT)?;
-        let sealer = rows_sealer(path, ring, &salt)?;
-        let sealed_key = read(meta::INDEX_KEY)?;
-        let wrong_length = |_| SealError::Format("wrong length".into());
-        let index_key: [u8; IndexHasher::KEY_BYTES] = sealer
-            .open(&[b"meta", meta::INDEX_KEY], 0, &sealed_key)
-            .and_then(|opened| opened.body.try_into().map_err(wrong_length))
-            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
-        Ok(Db {
+        mode: OpenMode,
+    ) -> Db {
+        Db {
             db,
             path: path.to_owned(),
-            read_only,
             wal_error: OnceLock::new(),
             last_batch: Mutex::new(0),
             corruption: OnceLock::new(),
-            sealer: Arc::new(sealer),
-            hasher: Arc::new(IndexHasher::new(&index_key)),
-            schema,
+            settings,
             cache,
             options: *options,
             cleanup: DirCleanup::default(),
-            _lease: lease,
-        })
+            mode,
+        }
     }
 
     /// Returns the number of the last write batch. Fails if earlier batches have been lost.
@@ -300,10 +313,10 @@ impl Db {
         options.set_iterate_range(PrefixRange(meta::BATCH));
         let family = self.family(ColumnFamily::Meta);
         let mut numbers = Vec::new();
-        for row in self
+        let rows = self
             .db
-            .iterator_cf_opt(family, options, IteratorMode::Start)
-        {
+            .iterator_cf_opt(family, options, IteratorMode::Start);
+        for row in rows {
             let (key, _) = row.map_err(|error| self.read_error("scan", error))?;
             numbers.extend(key.last_chunk().copied().map(u64::from_be_bytes));
         }
@@ -319,24 +332,24 @@ impl Db {
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.read_only
+        matches!(self.mode, OpenMode::ReadOnly { .. })
     }
 
     /// Durably records the current format version, after which older releases refuse the database.
     pub(crate) fn upgrade_schema_version(&self) -> Result<(), DbError> {
-        if self.schema.version == SCHEMA_VERSION {
+        if self.schema().version == SCHEMA_VERSION {
             return Ok(());
         }
         let schema = Schema {
             version: SCHEMA_VERSION,
-            ..self.schema.clone()
+            ..self.schema().clone()
         };
         let mut changes = self.changes();
         changes.put_record(meta::SCHEMA, &schema)?;
         changes.commit_synced()
     }
 
-    /// Deletes a snapshot's `INSTALLING` record. Call it once the raft log is durably reset.
+    /// Deletes the [`meta::INSTALLING`] record. Call it once the raft log is durably reset.
     pub(super) fn finish_install(&self) -> Result<(), DbError> {
         let mut changes = self.changes();
         changes.delete(ColumnFamily::Meta, meta::INSTALLING);
@@ -345,7 +358,7 @@ impl Db {
 
     /// Returns the schema as it was when the database was opened.
     pub fn schema(&self) -> &Schema {
-        &self.schema
+        &self.settings.schema
     }
 
     /// Describes the corruption that a read has found since the database was opened, if any.
@@ -359,7 +372,7 @@ impl Db {
 
     /// Records corruption that a read has found, so that the manager reports it and stops leading.
     pub(super) fn record_corruption(&self, error: &impl fmt::Display) {
-        if self.corruption.set(error.to_string()).is_ok() && !self.read_only {
+        if self.corruption.set(error.to_string()).is_ok() && !self.is_read_only() {
             tracing::error!(%error, "database is corrupt");
         }
     }
@@ -383,30 +396,27 @@ impl Db {
 
     /// Returns the sealer for this database's rows.
     pub(crate) fn sealer(&self) -> &Arc<Sealer> {
-        &self.sealer
+        &self.settings.sealer
     }
 
     /// Returns the hasher for this database's index keys.
-    pub(crate) fn hasher(&self) -> &Arc<IndexHasher> {
-        &self.hasher
+    pub(crate) fn hasher(&self) -> &IndexHasher {
+        &self.settings.hasher
     }
 
     /// Switches to the ring's current key and durably reseals the key for index hashes. The caller
     /// must reseal the rows.
     pub(crate) fn set_keys(&self, ring: DekRing) -> Result<(), DbError> {
-        let path = &self.path;
-        let sealed = required_meta(&self.db, path, meta::INDEX_KEY)?;
-        let context: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
-        let key = self
-            .sealer
-            .open(&context, 0, &sealed)
-            .and_then(|decrypted| {
-                self.sealer.set_keys(ring)?;
-                self.sealer.seal(&context, b"", &decrypted.body)
-            })
-            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
+        let sealer = self.sealer();
+        let sealed = required_meta(&self.db, &self.path, meta::INDEX_KEY)?;
+        let reseal = || {
+            let index_key = sealer.open(&INDEX_KEY_CONTEXT, 0, &sealed)?.body;
+            sealer.set_keys(ring)?;
+            sealer.seal(&INDEX_KEY_CONTEXT, b"", &index_key)
+        };
+        let resealed = reseal().map_err(|error| seal_error(&self.path, meta::INDEX_KEY, error))?;
         let mut changes = self.changes();
-        changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &key);
+        changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &resealed);
         changes.commit_synced()
     }
 
@@ -417,15 +427,12 @@ impl Db {
         let mut options = CompactOptions::default();
         // Allow automatic compactions to run concurrently.
         options.set_exclusive_manual_compaction(false);
-        for family in [
-            ColumnFamily::Meta,
-            ColumnFamily::Obj,
-            ColumnFamily::Task,
-            ColumnFamily::Idx,
-        ] {
-            let handle = self.family(family);
-            self.db
-                .compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
+        let unbounded = None::<&[u8]>;
+        for family in ColumnFamily::ALL {
+            if family != ColumnFamily::Uniq {
+                self.db
+                    .compact_range_cf_opt(self.family(family), unbounded, unbounded, &options);
+            }
         }
         Ok(())
     }
@@ -463,6 +470,7 @@ impl Db {
         }
     }
 
+    /// Fails if an earlier append to the WAL has failed; see `wal_error`.
     fn check_wal(&self) -> Result<(), DbError> {
         self.wal_error.get().cloned().map_or(Ok(()), Err)
     }
@@ -508,20 +516,16 @@ impl Db {
     pub fn table_files(&self) -> Result<Vec<TableFile>, DbError> {
         let files = self.db.live_files();
         let files = files.map_err(|error| rocksdb_error("list the files of", &self.path, error))?;
-        Ok(files
-            .into_iter()
-            .filter_map(|file| {
-                let family = ColumnFamily::ALL
-                    .into_iter()
-                    .find(|family| family.name() == file.column_family_name)?;
-                Some(TableFile {
-                    family,
-                    path: self.path.join(file.name.trim_start_matches('/')),
-                    bytes: file.size as u64,
-                    first_key: file.start_key.unwrap_or_default(),
-                })
+        let files = files.into_iter().filter_map(|file| {
+            let has_name = |family: &ColumnFamily| family.name() == file.column_family_name;
+            Some(TableFile {
+                family: ColumnFamily::ALL.into_iter().find(has_name)?,
+                path: self.path.join(file.name.trim_start_matches('/')),
+                bytes: file.size as u64,
+                first_key: file.start_key.unwrap_or_default(),
             })
-            .collect())
+        });
+        Ok(files.collect())
     }
 
     /// Returns the block cache usage in bytes.
@@ -545,6 +549,7 @@ impl Db {
             let mut rows = view.all_rows(family);
             while let Some((key, value)) = rows.next_row()? {
                 live_bytes += (key.len() + value.len()) as u64;
+                // The garbage must be at least half of the live data, plus `GARBAGE_BYTES_MIN`.
                 if file_bytes < live_bytes + live_bytes / 2 + GARBAGE_BYTES_MIN || cancelled() {
                     return Ok(false);
                 }
@@ -566,7 +571,7 @@ impl Db {
 
 impl Drop for Db {
     fn drop(&mut self) {
-        if !self.read_only
+        if !self.is_read_only()
             && let Err(error) = self.sync_wal()
         {
             tracing::warn!(%error, "cannot sync database on close");
@@ -587,7 +592,11 @@ pub struct Changes<'a> {
     batch: WriteBatch,
 }
 
-impl Changes<'_> {
+impl<'a> Changes<'a> {
+    pub(crate) fn db(&self) -> &'a Db {
+        self.db
+    }
+
     pub fn put(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
         self.batch.put_cf(self.db.family(family), key, value);
     }
@@ -613,11 +622,6 @@ impl Changes<'_> {
         self.batch.len()
     }
 
-    /// Returns the size of the batch in bytes.
-    pub fn size_bytes(&self) -> usize {
-        self.batch.size_in_bytes()
-    }
-
     /// Writes the batch. It survives a process crash, and a power loss after the next sync.
     pub fn commit(self) -> Result<(), DbError> {
         self.write(false)
@@ -641,6 +645,7 @@ impl Changes<'_> {
         self.put(ColumnFamily::Meta, &batch_key(*last_batch + 1), b"");
         self.db.check_wal()?;
         if let Err(error) = self.db.db.write_opt(self.batch, &options) {
+            // RocksDB names the file in its message, and WAL files end in `.log`.
             let in_wal = error.as_ref().contains(".log: ");
             let error = rocksdb_error("write to", &self.db.path, error);
             if in_wal {
@@ -678,8 +683,9 @@ fn record_error(path: &Path, key: &[u8], error: CodecError) -> DbError {
     }
 }
 
-fn rows_sealer(path: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, DbError> {
-    Sealer::new(ring.clone(), salt, "rows").map_err(|error| seal_error(path, meta::SALT, error))
+fn rows_sealer(path: &Path, ring: &DekRing, salt: &[u8]) -> Result<Arc<Sealer>, DbError> {
+    let sealer = Sealer::new(ring.clone(), salt, "rows").map(Arc::new);
+    sealer.map_err(|error| seal_error(path, meta::SALT, error))
 }
 
 fn seal_error(path: &Path, key: &[u8], error: SealError) -> DbError {

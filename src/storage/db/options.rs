@@ -84,21 +84,28 @@ const WAL_TRACKING_OPTIONS: &str = "\
 [CFOptions \"default\"]
 ";
 
-/// Loads [`WAL_TRACKING_OPTIONS`] through a temporary file.
-fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
-    let io_error = |error: std::io::Error| {
+/// Returns a function that wraps the error of a temporary file for the database at `path`.
+pub(super) fn temp_file_error(path: &Path) -> impl FnOnce(std::io::Error) -> DbError {
+    move |error| {
         DbError::Files(format!(
             "cannot prepare the options of the database {}: {error}; is there space for temporary \
              files?",
             path.display()
         ))
-    };
-    let dir = tempfile::tempdir().map_err(io_error)?;
-    std::fs::write(dir.path().join("OPTIONS-000001"), WAL_TRACKING_OPTIONS).map_err(io_error)?;
+    }
+}
+
+/// Loads [`WAL_TRACKING_OPTIONS`] through a temporary file.
+fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
+    let dir = tempfile::tempdir().map_err(temp_file_error(path))?;
+    std::fs::write(dir.path().join("OPTIONS-000001"), WAL_TRACKING_OPTIONS)
+        .map_err(temp_file_error(path))?;
     let load_error = |error| rocksdb_error("set the options of", path, error);
     let env = Env::new().map_err(load_error)?;
     let cache = Cache::new_lru_cache(0).map_err(load_error)?;
-    let (options, _) = Options::load_latest(dir.path(), env, true, cache).map_err(load_error)?;
+    let ignore_unknown_options = true;
+    let loaded = Options::load_latest(dir.path(), env, ignore_unknown_options, cache);
+    let (options, _families) = loaded.map_err(load_error)?;
     Ok(options)
 }
 
@@ -135,7 +142,7 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     cf.set_memtable_whole_key_filtering(true);
     cf.set_level_compaction_dynamic_level_bytes(true);
     cf.set_target_file_size_base(8 << 20);
-    // Keys are uniformly distributed, so each compaction rewrites all of L1. Compact rarely.
+    // Keys are uniformly distributed, so each compaction of L0 rewrites all of L1. Compact rarely.
     cf.set_level_zero_file_num_compaction_trigger(8);
     cf.set_max_bytes_for_level_base(256 << 20);
     // Small records and ciphertext do not compress. Indexes are compressed at the bottom level.
@@ -147,6 +154,7 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // A full (not block-based) filter with 10 bits per key.
     table.set_bloom_filter(10.0, false);
     table.set_whole_key_filtering(true);
     table.set_format_version(5);

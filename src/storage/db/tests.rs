@@ -2,10 +2,7 @@
 
 use super::*;
 use crate::storage::crypto::seal::{Dek, SealError};
-
-fn ring() -> DekRing {
-    DekRing::single(Dek::from_bytes(&[7; 32]).unwrap())
-}
+use crate::storage::testutil::ring;
 
 fn keys(rows: &mut Rows<'_>) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
@@ -130,6 +127,7 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
             .iter()
             .filter(|file| file.extension() == Some("log".as_ref())),
     );
+    // Each flush starts a new WAL file, so they hold batches 5 to 9, 10 to 19 and 20 to 29.
     assert_eq!(wals.len(), 3);
     for wal in &wals {
         let mut content = std::fs::read(wal).unwrap();
@@ -138,7 +136,8 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
         let outcomes =
             [None, Some(&content[..middle]), Some(&content)].map(|content| open_with(wal, content));
         if *wal == wals[2] {
-            // Only the newest file is unsynced, and so can be affected by a power loss.
+            // Only the newest file is unsynced, and so can be affected by a power loss. Without it
+            // 20 batches remain, and with its first half 25.
             assert_eq!(outcomes, [Ok(20), Ok(25), Ok(25)]);
         } else {
             assert_eq!(outcomes, [Err(FailureKind::Corruption); 3]);
@@ -276,9 +275,7 @@ fn checkpoint_opens_read_only_and_stays_unchanged() {
         names
     };
     let before = names(&copy);
-    let info_log_dir = tempfile::tempdir().unwrap();
-    let read_only =
-        Db::open_read_only(&copy, &ring(), &DbOptions::default(), info_log_dir.path()).unwrap();
+    let read_only = Db::open_read_only(&copy, &ring(), &DbOptions::default()).unwrap();
     assert_eq!(
         read_only.get(ColumnFamily::Obj, b"key").unwrap().unwrap(),
         b"value"

@@ -45,19 +45,18 @@ impl View {
         keys: impl IntoIterator<Item = &'k [u8]>,
     ) -> Result<Vec<Option<Vec<u8>>>, DbError> {
         const SORTED: bool = true;
-        let family = self.db().family(family);
+        let (db, family) = (self.db(), self.db().family(family));
         let mut options = ReadOptions::default();
         options.set_verify_checksums(true);
         options.set_snapshot(self.snapshot());
-        let values = self
-            .db()
+        let values = db
             .db
             .batched_multi_get_cf_opt(family, keys, SORTED, &options);
-        values
-            .into_iter()
-            .map(|value| Ok(value?.map(|value| value.to_vec())))
-            .collect::<Result<_, rocksdb::Error>>()
-            .map_err(|error| self.db().read_error("read from", error))
+        let values = values.into_iter().map(|value| {
+            let value = value.map_err(|error| db.read_error("read from", error))?;
+            Ok(value.map(|value| value.to_vec()))
+        });
+        values.collect()
     }
 
     /// Reads and decodes a record of the `meta` column family.

@@ -14,16 +14,16 @@ use std::hash::{BuildHasher, RandomState};
 use crate::storage::crypto::seal::INDEX_HASH_BYTES;
 use crate::storage::db::{ColumnFamily, View};
 use crate::storage::store::summary;
-use crate::storage::tables::digest::{ServiceTasks, TableCounts};
+use crate::storage::tables::counts::{ServiceTasks, TableCounts};
 use crate::storage::tables::keys::{self, DiskEncoding, Index, KeyRef, take_text};
-use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::upgrade::is_obsolete;
-use crate::storage::tables::{records, rows};
+use crate::storage::tables::{AnyObject, Table, records, rows};
 use crate::storage::{Store, StoreError};
 
 /// Maximum number of faults listed. Further ones are only counted.
 pub(crate) const LISTED_FAULTS_MAX: usize = 100;
 
+/// The result of a [`check`].
 #[derive(Debug, Clone, Default)]
 pub struct Report {
     /// Readable objects by table, in table order.
@@ -92,6 +92,7 @@ impl fmt::Display for Fault {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Checksum {
     count: u64,
+    /// The wrapping sum of the entries' hashes.
     hashes: u128,
 }
 
@@ -110,7 +111,7 @@ const RESOURCE_NAMES: IndexId = (ColumnFamily::Uniq, Table::Resource as u8, Inde
 /// The derived data, either as computed from the objects or as stored.
 #[derive(Clone, Default)]
 struct DerivedData {
-    /// Both sides of a comparison must use the same hashers.
+    /// Two 64-bit hashers, for a 128-bit hash. Both sides of a comparison must use the same ones.
     hashers: [RandomState; 2],
     checksums: HashMap<IndexId, Checksum>,
     service_tasks: BTreeMap<String, ServiceTasks>,
@@ -119,12 +120,9 @@ struct DerivedData {
     objects: TableCounts,
 }
 
-impl Store {
-    /// Checks all derived data against the objects. Reads the entire store, so call it from a
-    /// blocking context.
-    pub fn check(&self) -> Result<Report, StoreError> {
-        check(&self.inner.state.load_full().view)
-    }
+/// Checks all derived data in a running store. Reads the entire store and blocks meanwhile.
+pub fn check_store(store: &Store) -> Result<Report, StoreError> {
+    check(&store.db().view())
 }
 
 /// Checks all derived data in a database view against its objects.
@@ -137,12 +135,8 @@ pub fn check(view: &View) -> Result<Report, StoreError> {
     compare_service_tasks(&expected, &actual, &mut report);
     compare_resource_names(&expected, &actual, &mut report);
 
-    let index_ids: HashSet<&IndexId> = expected
-        .checksums
-        .keys()
-        .chain(actual.checksums.keys())
-        .collect();
-    for index in index_ids {
+    let index_ids = expected.checksums.keys().chain(actual.checksums.keys());
+    for index in HashSet::<&IndexId>::from_iter(index_ids) {
         if expected.checksums.get(index) != actual.checksums.get(index) {
             locate_faults(view, *index, &mut report)?;
         }
@@ -176,7 +170,7 @@ fn read_stored(
     mut data: DerivedData,
     report: &mut Report,
 ) -> Result<DerivedData, StoreError> {
-    data.objects = records::table_counts(view)?;
+    data.objects = records::read_table_counts(view)?;
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[]);
         while let Some((key, value)) = entries.next_row()? {
@@ -186,11 +180,9 @@ fn read_stored(
             report.index_entries += u64::from(!records::is_record(key));
             if index_id(family, key) == RESOURCE_NAMES {
                 let owner = String::from_utf8_lossy(value).into_owned();
-                data.resource_names
-                    .entry(key.to_vec())
-                    .or_default()
-                    .push(owner);
-            } else if records::is_service_tasks(key) {
+                let owners = data.resource_names.entry(key.to_vec()).or_default();
+                owners.push(owner);
+            } else if records::is_service_tasks_record(key) {
                 let id = String::from_utf8_lossy(&key[2..]).into_owned();
                 match records::open_service_tasks(view.db(), key, value) {
                     Ok(tasks) => drop(data.service_tasks.insert(id, tasks)),
@@ -228,9 +220,9 @@ impl DerivedData {
         }
         if let AnyObject::Task(task) = object {
             let service = task.service_id.clone();
-            summary::add_task(self.service_tasks.entry(service).or_default(), task);
+            self.service_tasks.entry(service).or_default().add(task);
         }
-        self.objects.0[object.table() as usize - 1] += 1;
+        *self.objects.of_mut(object.table()) += 1;
         Ok(())
     }
 }
@@ -238,6 +230,7 @@ impl DerivedData {
 /// An entry's column family, key and decrypted value.
 type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
+/// Returns the index entries and the name record that should be stored for an object.
 fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::has_disk_entry) {
@@ -245,15 +238,11 @@ fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreE
         let value = if key.is_unique() { object.id() } else { "" };
         entries.push((key.family(), disk, value.into()));
     }
-    let names = summary::prefix_keys(object);
+    let names = summary::name_keys(object);
     if !names.is_empty() {
-        entries.push((
-            ColumnFamily::Idx,
-            records::names_key(object),
-            records::encode_names(&names),
-        ));
+        let (key, value) = (records::names_key(object), records::encode_names(&names));
+        entries.push((ColumnFamily::Idx, key, value));
     }
-
     Ok(entries)
 }
 
@@ -302,20 +291,12 @@ fn compare_resource_names(expected: &DerivedData, actual: &DerivedData, report: 
 }
 
 /// Compares one index with its objects, entry by entry, in both directions.
-pub(super) fn locate_faults(
-    view: &View,
-    index: IndexId,
-    report: &mut Report,
-) -> Result<(), StoreError> {
+fn locate_faults(view: &View, index: IndexId, report: &mut Report) -> Result<(), StoreError> {
     let (family, table_number, kind) = index;
     let name = Index::from_repr(kind).map_or(records::kind_name(kind), Index::name);
     let Some(table) = rows::table_of(&[table_number]) else {
-        report.add(
-            Table::Cluster,
-            "",
-            "index of an unknown table",
-            FaultKind::Unexpected,
-        );
+        let place = "index of an unknown table";
+        report.add(Table::Cluster, "", place, FaultKind::Unexpected);
         return Ok(());
     };
     let mut stored = rows::scan(view, table);
@@ -362,10 +343,8 @@ fn is_expected_entry(
     let Ok(object) = rows::open_object(view.db(), &row, &sealed) else {
         return Ok(true);
     };
-    let derived_entries = derived_entries(view, &object)?;
-    Ok(derived_entries
-        .iter()
-        .any(|(entry_family, entry_key, _)| *entry_family == family && entry_key == key))
+    let mut entries = derived_entries(view, &object)?.into_iter();
+    Ok(entries.any(|(entry_family, entry_key, _)| entry_family == family && entry_key == key))
 }
 
 /// Decrypts a stored value for comparison with [`derived_entries`]. An unreadable name record
@@ -378,13 +357,9 @@ fn decrypted_value(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
         .map_or(Vec::new(), |names| records::encode_names(&names))
 }
 
-/// Returns the ID of the object that an entry belongs to.
-pub(in crate::storage) fn entry_owner(
-    family: ColumnFamily,
-    kind: u8,
-    key: &[u8],
-    value: &[u8],
-) -> String {
+/// Returns the ID of the object that an entry belongs to. `kind` is the number of its index or
+/// record kind.
+pub(super) fn entry_owner(family: ColumnFamily, kind: u8, key: &[u8], value: &[u8]) -> String {
     let id = match family {
         ColumnFamily::Uniq => value,
         _ => key.get(id_offset(kind, key)..).unwrap_or_default(),
@@ -403,7 +378,7 @@ fn id_offset(kind: u8, key: &[u8]) -> usize {
         + match (index.disk_encoding(), index) {
             (DiskEncoding::Hashed, _) => INDEX_HASH_BYTES,
             (DiskEncoding::Reference, _) => keys::reference_len(value),
-            (DiskEncoding::Clear, Index::ServiceSlot) => text_bytes() + size_of::<u64>(),
+            (DiskEncoding::Clear, Index::ServiceSlot) => text_bytes() + keys::SLOT_BYTES,
             (DiskEncoding::Clear, Index::Node) => text_bytes(),
             (DiskEncoding::Clear, _) => size_of::<i32>(),
         }

@@ -9,13 +9,11 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
 
-use super::Inspection;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::storage::log::{LogError, Overlay, RaftLog};
-use crate::storage::recovery::{self, OpenError};
 use crate::storage::store::proposal::{self, RawAction};
-use crate::storage::tables::object::{Action, AnyObject};
+use crate::storage::tables::{Action, AnyObject};
 
 /// Bytes read per batch. A larger entry is read alone.
 const READ_BATCH_BYTES: u64 = 1 << 20;
@@ -65,7 +63,7 @@ impl EntryKind {
 /// One change within a transaction.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ActionLine {
-    /// `create`, `update`, `remove` or `unknown`. The applier discards entries with `unknown`.
+    /// `create`, `update`, `remove` or `unknown`. The store discards entries with `unknown`.
     pub action: &'static str,
     /// Empty if the action has no object of a known kind.
     pub table: &'static str,
@@ -88,53 +86,31 @@ pub struct MemberChange {
     pub address: String,
 }
 
-impl Inspection {
-    /// Returns the log's index range, which may be empty.
-    pub fn entry_range(&self) -> Result<RangeInclusive<u64>, OpenError> {
-        let log = self.log()?;
-        Ok(log.first_index()..=log.last_index())
-    }
+/// Calls `f` with each retained entry in `range`, in order. `applied` is the database's applied
+/// index.
+pub fn each_line(
+    log: &RaftLog<Overlay>,
+    range: RangeInclusive<u64>,
+    applied: u64,
+    mut f: impl FnMut(EntryLine) -> ControlFlow<()>,
+) {
+    let commit = log.hard_state().commit.max(applied);
+    let first = log.first_index().max(*range.start());
+    let last = log.last_index().min(*range.end());
+    let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
+    read_in_batches(first, last, read, |index, entry| {
+        f(entry_line(index, entry, commit, applied))
+    });
+}
 
-    /// Returns the persisted commit index, a lower bound on the actual one.
-    pub fn commit_index(&self) -> Result<u64, OpenError> {
-        Ok(self.log()?.hard_state().commit)
-    }
-
-    /// Calls `f` with each retained entry in `range`, in order.
-    pub fn each_entry(
-        &self,
-        range: RangeInclusive<u64>,
-        mut f: impl FnMut(EntryLine) -> ControlFlow<()>,
-    ) -> Result<(), OpenError> {
-        let log = self.log()?;
-        let applied = recovery::applied_position(self.opened_database()).map_or(0, |at| at.index);
-        let commit = log.hard_state().commit.max(applied);
-        let first = log.first_index().max(*range.start());
-        let last = log.last_index().min(*range.end());
-        let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
-        read_in_batches(first, last, read, |index, entry| {
-            f(entry_line(index, entry, commit, applied))
-        });
-        Ok(())
-    }
-
-    /// Calls `f` with each decrypted entry or its read error, in order.
-    pub fn each_raw_entry(
-        &self,
-        mut f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
-    ) -> Result<(), OpenError> {
-        let log = self.log()?;
-        let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
-        read_in_batches(log.first_index(), log.last_index(), read, |_, entry| {
-            f(entry)
-        });
-        Ok(())
-    }
-
-    fn log(&self) -> Result<&RaftLog<Overlay>, OpenError> {
-        let log = self.stores.log.as_ref();
-        log.map_err(|error| OpenError::Other(error.to_string()))
-    }
+/// Calls `f` with each decrypted entry or its read error, in order.
+pub fn each_raw(
+    log: &RaftLog<Overlay>,
+    mut f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
+) {
+    let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
+    let (first, last) = (log.first_index(), log.last_index());
+    read_in_batches(first, last, read, |_, entry| f(entry));
 }
 
 /// Calls `f` with entries `first..=last`. `read` returns a non-empty prefix of `[low, high)`.
@@ -149,7 +125,8 @@ fn read_in_batches(
         let high = if one_by_one { next + 1 } else { last + 1 };
         let entries = match read(next, high) {
             Ok(entries) => entries.into_iter().map(Ok).collect(),
-            // Never return to batches: they could fail again, and each failure scans all log files.
+            // Read the rest one by one. Later batches could fail too, and each failure is slow,
+            // because it searches all log files for the entry's location.
             Err(_) if !one_by_one => {
                 one_by_one = true;
                 continue;
@@ -217,9 +194,7 @@ fn action_line(action: &RawAction) -> ActionLine {
             None => "unknown",
         },
         table: target.map_or("", |(table, _)| table.name()),
-        id: object
-            .as_ref()
-            .map_or_else(String::new, |object| object.id().to_owned()),
+        id: object.as_ref().map_or("", AnyObject::id).to_owned(),
         bytes: target.map_or(0, |(_, payload)| payload.len()),
         object,
     }

@@ -3,13 +3,11 @@
 
 use std::ops::ControlFlow;
 
-use super::Inspection;
 use super::check::entry_owner;
 use crate::api::types::{NodeRole, TaskState, node_spec};
 use crate::storage::db::{ColumnFamily, View};
 use crate::storage::tables::keys::{self, Index};
-use crate::storage::tables::object::{AnyObject, Table};
-use crate::storage::tables::{self, NameRule, check_selector, records, rows};
+use crate::storage::tables::{self, AnyObject, Table, check_selector, records, rows};
 use crate::storage::{By, StoreError};
 
 /// A lookup error.
@@ -37,11 +35,8 @@ pub trait Visitor: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()> {}
 impl<F: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>> Visitor for F {}
 
 pub fn index_by_name(name: &str) -> Result<Index, LookupError> {
-    let found = Index::ALL
-        .iter()
-        .copied()
-        .find(|index| index.name() == name);
-    found.ok_or_else(|| LookupError::UnknownIndex {
+    let index = Index::ALL.iter().find(|index| index.name() == name);
+    index.copied().ok_or_else(|| LookupError::UnknownIndex {
         name: name.to_owned(),
         valid_names: Vec::from_iter(Index::ALL.iter().map(|index| index.name())).join(", "),
     })
@@ -52,6 +47,7 @@ pub fn check_lookup(table: Table, index: Index, value: Option<&str>) -> Result<(
     validated_selector(table, index, value).map(drop)
 }
 
+/// Parses a lookup and checks that the table supports it.
 fn validated_selector(table: Table, index: Index, value: Option<&str>) -> Result<By, LookupError> {
     let by = parse_selector(index, value)?;
     check_selector(table, &by).map_err(|_| LookupError::UnsupportedIndex {
@@ -61,92 +57,74 @@ fn validated_selector(table: Table, index: Index, value: Option<&str>) -> Result
     Ok(by)
 }
 
-impl Inspection {
-    /// Reads an object by ID. Also returns `None` if the database could not be opened.
-    pub fn object(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
-        let Some(view) = self.view() else {
-            return Ok(None);
-        };
-        read_object(&view, table, id)
-    }
-
-    /// Calls `f` with each object that has this name, ignoring case.
-    pub fn each_named(&self, table: Table, name: &str, f: impl Visitor) -> Result<(), LookupError> {
-        self.each_in_index(table, Index::Name, Some(name), f)
-    }
-
-    /// Calls `f` with each object in an index, optionally only those with `value`. Results are in
-    /// on-disk order, which is arbitrary for hashed values.
-    pub fn each_in_index(
-        &self,
-        table: Table,
-        index: Index,
-        value: Option<&str>,
-        mut f: impl Visitor,
-    ) -> Result<(), LookupError> {
-        let by = validated_selector(table, index, value)?;
-        let Some(view) = self.view() else {
-            return Ok(());
-        };
-        if tables::is_unindexed(table, &by) {
-            return Ok(scan_tasks(&view, value.map(|_| &by), f)?);
-        }
-        let unhashed = match value {
-            Some(_) => by.key_prefix(table).ok_or(StoreError::InvalidFindBy)?,
-            None => vec![table as u8, index as u8],
-        };
-        let is_unique = index == Index::Name && table.name_rule() == NameRule::Unique;
-        // Unique names are kept in name records; only `Resource` objects have entries in `Uniq`.
-        if is_unique && table != Table::Resource {
-            let mut ids = Vec::new();
-            records::each_name_record(&view, table, |id, names| {
-                // Encoded names are terminated, so one is never a prefix of another.
-                if names.iter().any(|name| name.starts_with(&unhashed)) {
-                    ids.push(id.to_owned());
+/// Calls `f` with each object in an index, optionally only those with `value`.
+pub fn each_in_index(
+    view: &View,
+    table: Table,
+    index: Index,
+    value: Option<&str>,
+    mut f: impl Visitor,
+) -> Result<(), LookupError> {
+    let by = validated_selector(table, index, value)?;
+    if tables::is_unindexed(table, &by) {
+        return Ok(each_object(
+            view,
+            Table::Task,
+            |object: Result<AnyObject, StoreError>| match &object {
+                Ok(AnyObject::Task(task))
+                    if value.is_some() && !tables::task_matches(task, &by) =>
+                {
+                    ControlFlow::Continue(())
                 }
-            })?;
-            for id in ids {
-                if f(read_indexed(&view, table, index, &id)).is_break() {
-                    break;
-                }
+                _ => f(object),
+            },
+        )?);
+    }
+    let unhashed = match value {
+        Some(_) => by.key_prefix(table).ok_or(StoreError::InvalidFindBy)?,
+        None => vec![table as u8, index as u8],
+    };
+    let is_unique = index == Index::Name && table.has_unique_names();
+    // Unique names are kept in name records; only `Resource` objects have entries in `Uniq`.
+    if is_unique && table != Table::Resource {
+        let mut ids = Vec::new();
+        records::each_name_record(view, table, |id, names| {
+            // Encoded names are terminated, so one is never a prefix of another.
+            if names.iter().any(|name| name.starts_with(&unhashed)) {
+                ids.push(id.to_owned());
             }
-            return Ok(());
-        }
-        let prefix = match value {
-            Some(_) => keys::disk_prefix(&unhashed, view.db().hasher()),
-            None => unhashed,
-        };
-        let family = if is_unique {
-            ColumnFamily::Uniq
-        } else {
-            ColumnFamily::Idx
-        };
-        let mut entries = view.rows_with_prefix(family, &prefix);
-        while let Some((key, owner)) = entries.next_row().map_err(StoreError::from)? {
-            let id = entry_owner(family, index as u8, key, owner);
-            if f(read_indexed(&view, table, index, &id)).is_break() {
+        })?;
+        for id in ids {
+            if f(read_indexed(view, table, index, &id)).is_break() {
                 break;
             }
         }
-        Ok(())
+        return Ok(());
     }
-
-    pub(super) fn view(&self) -> Option<View> {
-        self.opened_database().map(|db| db.view())
+    let prefix = match value {
+        Some(_) => keys::disk_prefix(&unhashed, view.db().hasher()),
+        None => unhashed,
+    };
+    let family = if is_unique {
+        ColumnFamily::Uniq
+    } else {
+        ColumnFamily::Idx
+    };
+    let mut entries = view.rows_with_prefix(family, &prefix);
+    while let Some((key, owner)) = entries.next_row().map_err(StoreError::from)? {
+        let id = entry_owner(family, index as u8, key, owner);
+        if f(read_indexed(view, table, index, &id)).is_break() {
+            break;
+        }
     }
+    Ok(())
 }
 
-/// Calls `f` with each task that matches the unindexed selector `by`, or with all tasks for `None`.
-fn scan_tasks(view: &View, by: Option<&By>, mut f: impl Visitor) -> Result<(), StoreError> {
-    let mut tasks = view.all_rows(ColumnFamily::Task);
-    while let Some((key, sealed)) = tasks.next_row()? {
-        let object = rows::open_object(view.db(), key, sealed);
-        if let (Ok(AnyObject::Task(task)), Some(by)) = (&object, by)
-            && !tables::task_matches(task, by)
-        {
-            continue;
-        }
-        if f(object).is_break() {
+/// Calls `f` with each object in a table, in ID order.
+pub fn each_object(view: &View, table: Table, mut f: impl Visitor) -> Result<(), StoreError> {
+    let mut cursor = rows::scan(view, table);
+    while let Some((key, sealed)) = cursor.next_row()? {
+        if f(rows::open_object(view.db(), key, sealed)).is_break() {
             break;
         }
     }
@@ -160,7 +138,7 @@ fn read_indexed(
     index: Index,
     id: &str,
 ) -> Result<AnyObject, StoreError> {
-    read_object(view, table, id)?.ok_or_else(|| {
+    rows::read_object(view, table, id)?.ok_or_else(|| {
         StoreError::corrupt(format!(
             "index {} refers to missing {} {id}; {}",
             index.name(),
@@ -170,15 +148,8 @@ fn read_indexed(
     })
 }
 
-fn read_object(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
-    let key = keys::row(table, id);
-    let Some(sealed) = view.get(rows::family_of(table), &key)? else {
-        return Ok(None);
-    };
-    rows::open_object(view.db(), &key, &sealed).map(Some)
-}
-
-/// Parses a command-line index value into a selector. Uses a placeholder if there is no value.
+/// Parses a command-line index value into a selector. Without a value, the selector has an
+/// arbitrary one and only identifies the index.
 fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
     let text = || value.unwrap_or_default().to_owned();
     let invalid = |expected| LookupError::Value {

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ring::digest;
@@ -19,8 +20,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::StoreError;
 use crate::storage::backup::throttle;
-use crate::storage::db::ColumnFamily;
-use crate::storage::store::{MarkerState, Store};
+use crate::storage::db::{ColumnFamily, View};
+use crate::storage::store::Store;
+use crate::storage::store::read::State;
 use crate::storage::tables::rows;
 
 /// SHA-256 over keys and payloads of all objects, in the order of their keys.
@@ -30,9 +32,7 @@ pub struct StateHash(pub [u8; digest::SHA256_OUTPUT_LEN]);
 impl fmt::Display for StateHash {
     /// Prints the first eight bytes, which is enough to compare a few members.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0[..8]
-            .iter()
-            .try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&data_encoding::HEXLOWER.encode(&self.0[..8]))
     }
 }
 
@@ -42,35 +42,25 @@ impl fmt::Debug for StateHash {
     }
 }
 
-impl MarkerState {
-    pub fn index(&self) -> u64 {
-        self.0.applied
-    }
-
-    /// Hashes all objects. Returns `None` once `should_continue` is false. Blocks on disk I/O.
-    pub fn hash(
-        &self,
-        should_continue: &dyn Fn() -> bool,
-    ) -> Result<Option<StateHash>, StoreError> {
-        let view = &self.0.view;
-        let mut hash = digest::Context::new(&digest::SHA256);
-        for family in [ColumnFamily::Obj, ColumnFamily::Task] {
-            let mut cursor = view.all_rows(family);
-            while let Some((key, sealed)) = cursor.next_row()? {
-                if !should_continue() {
-                    return Ok(None);
-                }
-                let payload = rows::open(view.db(), key, sealed)?.payload;
-                for part in [key, &payload] {
-                    hash.update(&(part.len() as u64).to_be_bytes());
-                    hash.update(part);
-                }
+/// Hashes all objects. Returns `None` once `stop` is cancelled. Blocks on disk I/O.
+fn hash_objects(view: &View, stop: &CancellationToken) -> Result<Option<StateHash>, StoreError> {
+    let mut hash = digest::Context::new(&digest::SHA256);
+    for family in [ColumnFamily::Obj, ColumnFamily::Task] {
+        let mut cursor = view.all_rows(family);
+        while let Some((key, sealed)) = cursor.next_row()? {
+            if stop.is_cancelled() {
+                return Ok(None);
+            }
+            let payload = rows::open(view.db(), key, sealed)?.payload;
+            for part in [key, &payload] {
+                hash.update(&(part.len() as u64).to_be_bytes());
+                hash.update(part);
             }
         }
-        let mut bytes = [0; digest::SHA256_OUTPUT_LEN];
-        bytes.copy_from_slice(hash.finish().as_ref());
-        Ok(Some(StateHash(bytes)))
     }
+    let mut bytes = [0; digest::SHA256_OUTPUT_LEN];
+    bytes.copy_from_slice(hash.finish().as_ref());
+    Ok(Some(StateHash(bytes)))
 }
 
 /// A member's hash at one marker.
@@ -82,6 +72,7 @@ pub struct HashResult {
     pub hash: Result<StateHash, String>,
 }
 
+/// The number of most recent results that [`StateHashes`] can return.
 const RESULTS_KEPT: usize = 4;
 
 /// A cheaply cloneable handle to the most recent state hashes.
@@ -97,6 +88,7 @@ pub struct StateHasher {
 }
 
 impl StateHashes {
+    /// Starts hashing the store's state at each marker.
     pub fn start(store: &Store) -> (StateHashes, StateHasher) {
         let (sender, results) = watch::channel(VecDeque::new());
         let stop = CancellationToken::new();
@@ -144,12 +136,12 @@ impl StateHasher {
 }
 
 async fn hash_loop(
-    mut marker_states: mpsc::Receiver<MarkerState>,
+    mut marker_states: mpsc::Receiver<Arc<State>>,
     results: watch::Sender<VecDeque<HashResult>>,
     stop: CancellationToken,
 ) {
     while let Some(Some(state)) = stop.run_until_cancelled(marker_states.recv()).await {
-        let index = state.index();
+        let index = state.applied.index;
         let Some(hash) = hash_in_background(state, stop.clone()).await else {
             return;
         };
@@ -166,11 +158,12 @@ async fn hash_loop(
 
 /// Hashes a state on a low-priority thread. Returns `None` if cancelled.
 async fn hash_in_background(
-    state: MarkerState,
+    state: Arc<State>,
     stop: CancellationToken,
 ) -> Option<Result<StateHash, String>> {
     let thread = throttle::spawn_low_priority("fingerprint", move || {
-        let result = state.hash(&|| !stop.is_cancelled());
+        let result = hash_objects(&state.view, &stop);
+        // Release the database before the result lets `StateHasher::stop` return.
         drop(state);
         result.map_err(|error| error.to_string()).transpose()
     });
@@ -273,7 +266,7 @@ pub(crate) mod tests {
         let db = store.db();
         let mut changes = db.changes();
         let payload = service(id, name).encode_to_vec();
-        rows::put(&mut changes, &db, &key, 3, &payload).unwrap();
+        rows::put(&mut changes, &key, 3, &payload).unwrap();
         changes.commit().unwrap();
     }
 

@@ -8,12 +8,14 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
 
-use super::Inspection;
+use super::entries;
+use crate::storage::StoreError;
 use crate::storage::db::{ColumnFamily, Db};
+use crate::storage::log::{Overlay, RaftLog};
+use crate::storage::recovery::{self, ReadOnlyStores};
+use crate::storage::state_dir::StateDir;
 use crate::storage::store::proposal;
-use crate::storage::tables::object::Table;
-use crate::storage::tables::rows;
-use crate::storage::{OpenError, StoreError};
+use crate::storage::tables::{Table, rows};
 
 /// Disk usage of a state directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
@@ -26,7 +28,7 @@ pub struct Stats {
     pub reclaimable: Reclaimable,
     /// The largest objects, the largest first.
     pub largest: Vec<LargeObject>,
-    /// Number of unreadable rows. Their plaintext size is not included.
+    /// Number of rows with a malformed header. Their plaintext size is not included.
     pub unreadable_rows: u64,
 }
 
@@ -98,7 +100,7 @@ pub struct FileStats {
 /// Estimates of space that will be reclaimed automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Reclaimable {
-    /// Obsolete rows, reclaimed by RocksDB compaction.
+    /// Obsolete rows in SST files, reclaimed by RocksDB compaction.
     pub table_file_bytes: u64,
     /// Compacted raft entries, reclaimed when the raft log is purged.
     pub log_file_bytes: u64,
@@ -106,82 +108,67 @@ pub struct Reclaimable {
     pub leftover_bytes: u64,
 }
 
-impl Inspection {
-    /// Computes the statistics by streaming the raft log and all rows.
-    pub fn stats(&self) -> Result<Stats, OpenError> {
-        let mut stats = Stats {
-            log: self.log_stats(),
-            files: file_stats(self.dir().path()),
-            ..Stats::default()
-        };
-        if let Some(db) = self.opened_database() {
-            let open_error = |error: StoreError| OpenError::Other(error.to_string());
-            for table in Table::ALL {
-                let rows = table_stats(db, table, &mut stats).map_err(open_error)?;
-                stats.tables.push(rows);
-            }
-            for family in ColumnFamily::ALL {
-                stats
-                    .families
-                    .push(family_stats(db, family).map_err(open_error)?);
-            }
+/// Computes the statistics by streaming the raft log and all rows.
+pub fn compute(dir: &StateDir, stores: &ReadOnlyStores) -> Result<Stats, StoreError> {
+    let mut stats = Stats {
+        log: stores.log.as_ref().ok().map(log_stats),
+        files: file_stats(dir.path()),
+        ..Stats::default()
+    };
+    if let Ok(db) = &stores.db {
+        for table in Table::ALL {
+            let rows = table_stats(db, table, &mut stats)?;
+            stats.tables.push(rows);
         }
-        stats.reclaimable = self.reclaimable(&stats);
-        Ok(stats)
+        for family in ColumnFamily::ALL {
+            stats.families.push(family_stats(db, family)?);
+        }
     }
+    stats.reclaimable = reclaimable(dir, &stats);
+    Ok(stats)
+}
 
-    fn log_stats(&self) -> Option<LogStats> {
-        let range = self.entry_range().ok()?;
-        let (mut entries, mut entry_bytes) = (0, 0);
-        let mut changes = Table::ALL.map(|table| TableChanges {
+fn log_stats(log: &RaftLog<Overlay>) -> LogStats {
+    let mut stats = LogStats {
+        first: log.first_index(),
+        last: log.last_index(),
+        entries: 0,
+        entry_bytes: 0,
+        file_bytes: directory_bytes(log.dir()),
+        changes: Vec::from(Table::ALL.map(|table| TableChanges {
             table: table.name(),
             changes: 0,
             bytes: 0,
-        });
-        let result = self.each_raw_entry(|entry| {
-            entries += 1;
-            if let Ok(entry) = entry {
-                entry_bytes += entry.data.len() as u64;
-                count_changes(entry, &mut changes);
-            }
-            ControlFlow::Continue(())
-        });
-        result.ok()?;
-        let mut changes = changes.to_vec();
-        changes.retain(|table| table.changes > 0);
-        Some(LogStats {
-            first: *range.start(),
-            last: *range.end(),
-            entries,
-            entry_bytes,
-            file_bytes: directory_bytes(&self.dir().raft_log()),
-            changes,
-        })
-    }
-
-    fn reclaimable(&self, stats: &Stats) -> Reclaimable {
-        let kind_bytes = |kind| {
-            let found = stats.files.iter().find(|files| files.kind == kind);
-            found.map_or(0, |files| files.bytes)
-        };
-        let obsolete_bytes = stats
-            .families
-            .iter()
-            .map(|family| family.table_file_bytes.saturating_sub(family.live_bytes))
-            .sum();
-        let unused = self.unused_databases();
-        let log = stats.log.as_ref().map_or(0, |log| {
-            let files = kind_bytes(LOG_FILES) + kind_bytes(REWRITTEN_LOG_FILES);
-            files.saturating_sub(log.entry_bytes)
-        });
-        Reclaimable {
-            table_file_bytes: obsolete_bytes,
-            log_file_bytes: log,
-            leftover_bytes: unused.iter().map(|path| directory_bytes(path)).sum(),
+        })),
+    };
+    entries::each_raw(log, |entry| {
+        stats.entries += 1;
+        if let Ok(entry) = entry {
+            stats.entry_bytes += entry.data.len() as u64;
+            count_changes(entry, &mut stats.changes);
         }
+        ControlFlow::Continue(())
+    });
+    stats.changes.retain(|table| table.changes > 0);
+    stats
+}
+
+fn reclaimable(dir: &StateDir, stats: &Stats) -> Reclaimable {
+    let obsolete_bytes =
+        |family: &FamilyStats| family.table_file_bytes.saturating_sub(family.live_bytes);
+    let is_log_file = |files: &&FileStats| [LOG_FILES, REWRITTEN_LOG_FILES].contains(&files.kind);
+    let log_files = stats.files.iter().filter(is_log_file);
+    let log_file_bytes: u64 = log_files.map(|files| files.bytes).sum();
+    let compacted_bytes = |log: &LogStats| log_file_bytes.saturating_sub(log.entry_bytes);
+    let unused = recovery::unused_databases(dir);
+    Reclaimable {
+        table_file_bytes: stats.families.iter().map(obsolete_bytes).sum(),
+        log_file_bytes: stats.log.as_ref().map_or(0, compacted_bytes),
+        leftover_bytes: unused.iter().map(|path| directory_bytes(path)).sum(),
     }
 }
 
+/// Adds an entry's changes to `changes`, which has one element per table, in table order.
 fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
     if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
         return;
@@ -253,7 +240,6 @@ fn family_stats(db: &Arc<Db>, family: ColumnFamily) -> Result<FamilyStats, Store
 
 const LOG_FILES: &str = "log files";
 const REWRITTEN_LOG_FILES: &str = "rewritten log files";
-const OTHER_FILES: &str = "other";
 
 /// Classifies a file by its path.
 fn kind_of(path: &Path) -> &'static str {
@@ -274,7 +260,7 @@ fn kind_of(path: &Path) -> &'static str {
             "manifests and options"
         }
         () if name.starts_with("LOG") && is_below("db") => "RocksDB info logs",
-        () => OTHER_FILES,
+        () => "other",
     }
 }
 
@@ -306,7 +292,8 @@ fn directory_bytes(dir: &Path) -> u64 {
     file_stats(dir).iter().map(|kind| kind.bytes).sum()
 }
 
-/// Calls `f` with the relative path and size of each file. Skips unreadable entries and symlinks.
+/// Calls `f` with the size of each file below `dir` and its path relative to `root`. Skips
+/// unreadable entries and symlinks.
 fn each_file(root: &Path, dir: &Path, visited_count: &mut usize, f: &mut impl FnMut(&Path, u64)) {
     let entries = fs::read_dir(dir).into_iter().flatten();
     for entry in entries.flatten() {

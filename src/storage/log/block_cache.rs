@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{panic, thread};
 
 thread_local! {
+    /// The ID of the first log that this thread has read.
     static OWNER: OnceCell<u64> = const { OnceCell::new() };
 }
 
-/// A unique ID of one open raft log, by which the log claims a thread's cache.
+/// The unique ID of one open raft log, which decides on which thread its entries are read.
 pub(super) struct CacheScope(u64);
 
 impl CacheScope {

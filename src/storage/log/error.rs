@@ -1,9 +1,10 @@
 //! Raft log errors.
 
+use std::io;
 use std::path::Path;
 
-use super::WatermarkError;
 use super::scan::Corruption;
+use super::watermark::WatermarkError;
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
 use crate::storage::failure::FailureKind;
@@ -58,7 +59,7 @@ pub enum LogError {
 
 impl LogError {
     /// Creates an error that advises checking the disk.
-    pub(in crate::storage) fn disk(
+    pub(super) fn disk(
         operation: &'static str,
         dir: &Path,
         kind: FailureKind,
@@ -71,6 +72,14 @@ impl LogError {
             advice: ADVICE_DISK,
             kind,
         }
+    }
+
+    /// Returns a function that wraps the I/O error of an operation on the log's files.
+    pub(in crate::storage) fn io(
+        operation: &'static str,
+        dir: &Path,
+    ) -> impl FnOnce(io::Error) -> LogError {
+        move |error| LogError::disk(operation, dir, FailureKind::of_io(&error), error)
     }
 
     /// Creates an error for corruption whose file and offset are unknown.

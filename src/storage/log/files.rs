@@ -15,7 +15,7 @@ use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
 use crate::storage::state_dir::FILE_MODE;
 
-/// The fill pattern for preallocated space.
+/// The block of zeros with which preallocated space is filled.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The real file system.

@@ -7,19 +7,22 @@
 //! A failed sync panics, because the page cache can no longer be trusted. A full disk is an
 //! ordinary error: nothing was acknowledged and the append can be retried.
 //!
-//! Indexes are validated here because raft-engine panics on gaps. A record of the last compacted
-//! entry (`truncated`) defines where the log starts. A new log is *claimed* by writing a member's
-//! identity to it. The *watermark* is a separate file that records how far the log was synced, so
-//! that startup can detect a lost tail.
+//! Indexes are validated here because raft-engine panics on gaps.
+//!
+//! * The *truncated* position is that of the last compacted entry. The log starts after it.
+//! * A new log is *claimed* by writing a member's identity to it.
+//! * The *watermark* is a separate file that records how far the log was synced, so that startup
+//!   can detect a lost tail.
+//! * A *marker* is a named string stored in the log, such as [`FORCED_MARKER`].
+//! * An *epoch* identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
+//!
+//! Validation at startup, and the choice of a repair, are in `storage::recovery`.
 
 mod block_cache;
+mod engine;
 mod error;
 mod files;
-mod open;
 mod records;
-mod repair;
-mod reseal;
-mod restore;
 pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
@@ -27,45 +30,44 @@ mod watermark;
 
 use std::path::{Path, PathBuf};
 
+use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
 use raft_engine::env::FileSystem;
 use raft_engine::{Command, Engine, LogBatch, MessageExt};
 
 use super::codec::{self, CodecError, Record};
-use super::crypto::seal::{KeyId, Sealer};
-use crate::storage::failure::FailureKind;
+use super::crypto::seal::{DekRing, KeyId, Sealer, new_salt};
+use super::failure::FailureKind;
+use super::state_dir::StateDir;
+use crate::api::admin::Epoch;
 use block_cache::CacheScope;
+use engine::{open_engine, remove_all_but_newest};
 use records::{HardStateRecord, key};
 
+pub use engine::LogOptions;
 pub(crate) use error::LogError;
 pub(super) use files::Disk;
 pub(crate) use files::Overlay;
-pub use records::{Identity, LogPosition};
-pub(super) use reseal::{RESEALED_MARKER, STARTUP_REWRITE_BYTES_MAX};
-pub use restore::FORCED_MARKER;
-pub(crate) use restore::RESTORED_MARKER;
-pub(super) use watermark::{Watermark, WatermarkError, WatermarkFile};
+pub use records::{FORCED_MARKER, Identity, LogPosition};
+pub(crate) use records::{RESEALED_MARKER, RESTORED_MARKER};
+pub(super) use watermark::{Watermark, WatermarkFile};
 
 /// raft-engine supports many raft groups; a manager has one.
 const GROUP: u64 = 1;
 
-/// Sizes of the log's files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogOptions {
-    /// Size at which a log file is rotated.
-    pub file_bytes: u64,
-    /// Log size above which files with compacted entries are purged.
-    pub purge_bytes: u64,
-}
+/// Maximum size of a rewrite while the manager runs. It takes about 100 ms on a slow disk.
+const RESEAL_BYTES_MAX: u64 = 16 << 20;
+/// Maximum size of a rewrite at startup. A larger log keeps its old files until they are purged or
+/// a later start finds it smaller.
+pub(super) const STARTUP_REWRITE_BYTES_MAX: u64 = 64 << 20;
+/// The amount of entry data that [`RaftLog::verify`] reads at a time.
+const VERIFY_BATCH_BYTES: u64 = 4 << 20;
 
-impl Default for LogOptions {
-    fn default() -> LogOptions {
-        LogOptions {
-            file_bytes: 16 << 20,
-            purge_bytes: 32 << 20,
-        }
-    }
-}
+/// Options that start a new file on every write.
+const FILE_PER_WRITE: LogOptions = LogOptions {
+    file_bytes: 1,
+    purge_bytes: 1,
+};
 
 /// The entry type adapter for raft-engine.
 struct EntryFormat;
@@ -78,11 +80,12 @@ impl MessageExt for EntryFormat {
     }
 }
 
-/// The open log. Used by one thread.
+/// The open raft log. Used by one thread. Only `RaftLog<Disk>` can be written.
 pub struct RaftLog<F: FileSystem = Disk> {
     dir: PathBuf,
     engine: Engine<F>,
-    /// Isolates raft-engine's block cache. Every `engine` call that reads entries must run in it.
+    /// Keeps raft-engine's block cache apart from that of other logs. Every `engine` call that
+    /// reads entries must go through `cache.run`.
     cache: CacheScope,
     sealer: Sealer,
     watermark_path: PathBuf,
@@ -90,7 +93,9 @@ pub struct RaftLog<F: FileSystem = Disk> {
     watermark: Option<WatermarkFile>,
     purge_bytes: u64,
     identity: Option<Identity>,
+    /// The last compacted entry.
     truncated: LogPosition,
+    /// The last entry, or `truncated` if the log is empty.
     last: LogPosition,
     /// The last applied entry when the log was opened. Raft needs that entry's term even if the
     /// entry is corrupt.
@@ -105,6 +110,123 @@ pub struct RaftLog<F: FileSystem = Disk> {
 }
 
 impl<F: FileSystem> RaftLog<F> {
+    /// Opens a log whose files have passed [`scan::scan`]. raft-engine opens `engine_dir`: the log
+    /// directory or, when read-only, a directory of links to its files. `applied` is the last entry
+    /// that the database has applied.
+    pub(super) fn open_with(
+        dir: &StateDir,
+        engine_dir: &Path,
+        files: F,
+        watermark: Option<WatermarkFile>,
+        ring: &DekRing,
+        options: &LogOptions,
+        applied: LogPosition,
+    ) -> Result<RaftLog<F>, LogError> {
+        let (watermark_path, dir) = (dir.raft_watermark(), dir.raft_log());
+        let engine = open_engine(&dir, engine_dir, files, options)?;
+        let mut log = RaftLog {
+            purge_bytes: options.purge_bytes,
+            watermark_path,
+            sealer: sealer(&dir, ring, &[])?,
+            dir,
+            engine,
+            cache: CacheScope::new(),
+            watermark,
+            identity: None,
+            truncated: LogPosition::default(),
+            last: LogPosition::default(),
+            applied_at_open: applied,
+            hard_state: HardStateRecord::default(),
+            commit_unwritten: false,
+            // A purge may still be due from before the restart.
+            needs_purge: true,
+            salt: Vec::new(),
+        };
+        log.load(ring)?;
+        Ok(log)
+    }
+
+    /// Loads the metadata records and the first and last index.
+    fn load(&mut self, ring: &DekRing) -> Result<(), LogError> {
+        self.identity = self.record::<Identity>(key::IDENTITY)?;
+        if self.identity.is_none() {
+            return self.init_unclaimed(ring);
+        }
+        let format: records::Format = self.required_record(key::FORMAT)?;
+        if format.version != records::FORMAT_VERSION {
+            let reason = format!(
+                "it has format {}, this release knows format {}: start the release that wrote it",
+                format.version,
+                records::FORMAT_VERSION
+            );
+            let kind = FailureKind::Inaccessible;
+            return Err(LogError::disk("open", &self.dir, kind, reason));
+        }
+        self.salt = self
+            .engine
+            .get(GROUP, key::SALT)
+            .ok_or_else(|| self.missing_record_error(key::SALT))?;
+        self.sealer = sealer(&self.dir, ring, &self.salt)?;
+        self.hard_state = self.required_record(key::HARD_STATE)?;
+        self.truncated = self.required_record(key::TRUNCATED)?;
+        self.last = self.truncated;
+        self.load_last_position()
+    }
+
+    /// Generates the salt of a log that has no member identity yet. Fails if the log holds data.
+    fn init_unclaimed(&mut self, ring: &DekRing) -> Result<(), LogError> {
+        let has_data = self.engine.last_index(GROUP).is_some()
+            || self.engine.get(GROUP, key::HARD_STATE).is_some();
+        if has_data {
+            return Err(self.missing_record_error(key::IDENTITY));
+        }
+        let salt = new_salt().map_err(|error| LogError::Seal { index: 0, error })?;
+        self.salt = salt.to_vec();
+        self.sealer = sealer(&self.dir, ring, &salt)?;
+        Ok(())
+    }
+
+    /// Finds the last entry, and checks that the stored entries start right after `truncated`.
+    fn load_last_position(&mut self) -> Result<(), LogError> {
+        let first = self.first_index();
+        let stored_first = self.engine.first_index(GROUP);
+        if stored_first.is_some_and(|index| index < first) {
+            // The recorded compaction point is authoritative; drop any entries up to it.
+            let mut batch = LogBatch::default();
+            batch.add_command(GROUP, Command::Compact { index: first });
+            self.engine.write(&mut batch, true).map_err(|error| {
+                let kind = FailureKind::of_raft_engine(&error);
+                LogError::disk("open", &self.dir, kind, error)
+            })?;
+        }
+        let (Some(lowest), Some(highest)) = (
+            self.engine.first_index(GROUP),
+            self.engine.last_index(GROUP),
+        ) else {
+            return Ok(());
+        };
+        if lowest != first {
+            let reason = format!("entries {first} to {} are missing", lowest - 1);
+            return Err(LogError::corrupt("open", &self.dir, reason));
+        }
+
+        self.last = LogPosition {
+            index: highest,
+            term: self.read_term(highest)?,
+        };
+        Ok(())
+    }
+
+    fn required_record<R: Record>(&self, key: &[u8]) -> Result<R, LogError> {
+        self.record(key)?
+            .ok_or_else(|| self.missing_record_error(key))
+    }
+
+    fn missing_record_error(&self, key: &[u8]) -> LogError {
+        let reason = format!("its record {} is missing", String::from_utf8_lossy(key));
+        LogError::corrupt("open", &self.dir, reason)
+    }
+
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -226,10 +348,7 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     fn unseal(&self, entry: &mut Entry) -> Result<(), LogError> {
-        let context = SealContext::of(entry);
-        let opened = self
-            .sealer
-            .open(&context.parts(), 0, &entry.data)
+        let opened = with_seal_context(entry, |context| self.sealer.open(context, 0, &entry.data))
             .map_err(|error| self.read_error(entry.index, error.to_string()))?;
         entry.data = opened.body.into();
         Ok(())
@@ -246,14 +365,34 @@ impl<F: FileSystem> RaftLog<F> {
 
     /// Returns the ID of the data key that sealed the last entry, if any.
     pub(crate) fn last_entry_key_id(&self) -> Option<KeyId> {
-        let entry = self
-            .cache
-            .run(|| self.engine.get_entry::<EntryFormat>(GROUP, self.last.index))
-            .ok()??;
+        let entry = self.read_entry(self.last.index).ok()?;
         Some(Sealer::peek(0, &entry.data).ok()?.key_id)
     }
 
-    /// Reads a marker: a named string stored in the log, unrelated to the watermark.
+    /// Verifies the checksum and seal of every entry from index `from` on. On failure, returns the
+    /// index of the first unreadable entry with the error.
+    pub(super) fn verify(&self, from: u64) -> Result<(), (u64, LogError)> {
+        let mut next = from.max(self.first_index());
+        while next <= self.last_index() {
+            let batch = self.entries(next, self.last_index() + 1, VERIFY_BATCH_BYTES);
+            let entries = batch.map_err(|error| {
+                let is_unreadable = |index: &u64| self.entries(*index, index + 1, 1).is_err();
+                let index = (next..=self.last_index()).find(is_unreadable);
+                (index.unwrap_or(next), error)
+            })?;
+            next += entries.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Returns the recovery epoch. A log written by swarmd 0.1 has epoch 0.
+    pub fn epoch(&self) -> Result<Epoch, LogError> {
+        let bytes = self.engine.get(GROUP, key::EPOCH).unwrap_or_default();
+        Epoch::decode(bytes.as_slice())
+            .map_err(|error| LogError::corrupt("read the epoch of", &self.dir, error))
+    }
+
+    /// Returns the text of a marker, or `None` if the marker is not set.
     pub fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
         let marker: Option<records::Marker> = self.record(&marker_key(name))?;
         Ok(marker.map(|marker| marker.0))
@@ -276,7 +415,26 @@ impl<F: FileSystem> RaftLog<F> {
     }
 }
 
+impl RaftLog<Overlay> {
+    /// Applies, in memory only, the [`RaftLog::reset`] that the next start would perform.
+    pub(super) fn simulate_reset(&mut self, at: LogPosition) {
+        self.hard_state = self.hard_state.after_reset(at);
+        (self.truncated, self.last) = (at, at);
+    }
+}
+
 impl RaftLog {
+    /// Opens a log that is new or known to be intact, for writing.
+    pub(super) fn open(
+        dir: &StateDir,
+        watermark: Option<WatermarkFile>,
+        ring: &DekRing,
+        options: &LogOptions,
+    ) -> Result<RaftLog, LogError> {
+        let (path, applied) = (dir.raft_log(), LogPosition::default());
+        RaftLog::open_with(dir, &path, Disk, watermark, ring, options, applied)
+    }
+
     /// Initializes the log with a member's identity, hard state and initial entries (none when
     /// joining), in one synced batch.
     pub fn claim(
@@ -286,6 +444,102 @@ impl RaftLog {
         entries: &[Entry],
     ) -> Result<(), LogError> {
         self.claim_after(identity, LogPosition::default(), hard_state, entries, None)
+    }
+
+    /// Atomically initializes the log for a restored backup whose last entry is `at`. Sets the
+    /// [`RESTORED_MARKER`], and the current term to at least `term`.
+    pub(crate) fn claim_restored(
+        &mut self,
+        identity: Identity,
+        at: LogPosition,
+        term: u64,
+        backup_name: &str,
+    ) -> Result<(), LogError> {
+        let hard_state = HardState {
+            term: term.max(at.term),
+            commit: at.index,
+            ..HardState::default()
+        };
+        self.claim_after(identity, at, &hard_state, &[], Some(backup_name))
+    }
+
+    /// Writes the first records of a log that starts after `at`, as one durable batch.
+    fn claim_after(
+        &mut self,
+        identity: Identity,
+        at: LogPosition,
+        hard_state: &HardState,
+        entries: &[Entry],
+        restored_from: Option<&str>,
+    ) -> Result<(), LogError> {
+        if let Some(owner) = &self.identity {
+            return Err(LogError::AlreadyClaimed {
+                dir: self.dir.display().to_string(),
+                raft_id: owner.raft_id,
+            });
+        }
+        self.watermark = Some(WatermarkFile::create(
+            &self.watermark_path,
+            Watermark::default(),
+        )?);
+        (self.truncated, self.last) = (at, at);
+        let mut batch = LogBatch::default();
+        self.put(&mut batch, key::SALT, self.salt.clone())?;
+        let format = records::Format {
+            version: records::FORMAT_VERSION,
+            created_by: env!("CARGO_PKG_VERSION").to_owned(),
+        };
+        self.put_record(&mut batch, key::FORMAT, &format)?;
+        self.put_record(&mut batch, key::IDENTITY, &identity)?;
+        self.put_record(&mut batch, key::TRUNCATED, &self.truncated)?;
+        let hard_state = HardStateRecord::of(hard_state);
+        self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
+        if let Some(backup_name) = restored_from {
+            self.put_marker(&mut batch, RESTORED_MARKER, backup_name)?;
+        }
+        let last = self.add_entries(&mut batch, entries)?;
+        self.write(batch, "write the first records of")?;
+        self.identity = Some(identity);
+        self.last = last.unwrap_or(self.last);
+        self.hard_state = hard_state;
+        Ok(())
+    }
+
+    /// Durably sets the epoch of a log that already has an identity.
+    pub(crate) fn set_epoch(&mut self, epoch: &Epoch) -> Result<(), LogError> {
+        let mut batch = LogBatch::default();
+        self.put(&mut batch, key::EPOCH, epoch.encode_to_vec())?;
+        self.write(batch, "write the epoch of")
+    }
+
+    /// Starts a new epoch under a new identity, as one durable batch. `entries` overwrite the log
+    /// from their first index on. Removes the `RESTORED_MARKER` and sets the `FORCED_MARKER`, with
+    /// `time` as its text.
+    pub(crate) fn fork(
+        &mut self,
+        identity: Identity,
+        epoch: &Epoch,
+        entries: &[Entry],
+        hard_state: &HardState,
+        time: &str,
+    ) -> Result<(), LogError> {
+        let hard_state = HardStateRecord::of(hard_state);
+        let mut batch = LogBatch::default();
+        self.put_record(&mut batch, key::IDENTITY, &identity)?;
+        let last = self.add_entries(&mut batch, entries)?;
+        self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
+        batch.delete(GROUP, marker_key(RESTORED_MARKER));
+        self.put_marker(&mut batch, FORCED_MARKER, time)?;
+        self.put(&mut batch, key::EPOCH, epoch.encode_to_vec())?;
+        if let Some(first) = entries.first() {
+            self.lower_watermark(first.index - 1)?;
+        }
+        self.write(batch, "start a new epoch in")?;
+        self.identity = Some(identity);
+        self.last = last.unwrap_or(self.last);
+        self.hard_state = hard_state;
+        self.commit_unwritten = false;
+        Ok(())
     }
 
     /// Durably replaces the identity, for a new raft ID or address.
@@ -411,8 +665,9 @@ impl RaftLog {
         let mut batch = LogBatch::default();
         self.put_record(&mut batch, key::HARD_STATE, &self.hard_state)?;
         let mut result = Ok(());
+        let reverse = false;
         self.engine
-            .scan_raw_messages(GROUP, None, None, false, |key, value| {
+            .scan_raw_messages(GROUP, None, None, reverse, |key, value| {
                 if key != key::HARD_STATE {
                     result = batch.put(GROUP, key.to_vec(), value.to_vec());
                 }
@@ -425,10 +680,7 @@ impl RaftLog {
 
     /// Advances the watermark to the end of the log. Call it about once a second and at shutdown.
     pub fn update_watermark(&mut self) -> Result<(), LogError> {
-        self.set_watermark(Watermark {
-            last: self.last,
-            hard_state_term: self.hard_state.term,
-        })
+        self.set_watermark(self.watermark_at_end())
     }
 
     /// Persists the deferred commit index and the watermark at shutdown.
@@ -440,12 +692,119 @@ impl RaftLog {
     /// Durably writes a commit index that is only in memory.
     pub(crate) fn sync_commit(&mut self) -> Result<(), LogError> {
         if self.commit_unwritten {
-            let mut batch = LogBatch::default();
-            self.put_record(&mut batch, key::HARD_STATE, &self.hard_state)?;
-            self.write(batch, "write the commit index of")?;
-            self.commit_unwritten = false;
+            self.write_hard_state(self.hard_state, "write the commit index of")?;
         }
         Ok(())
+    }
+
+    /// Raises the commit index in memory; it is written with the next batch.
+    pub(super) fn raise_commit(&mut self, commit: u64) {
+        if commit > self.hard_state.commit {
+            self.hard_state.commit = commit;
+            self.commit_unwritten = true;
+        }
+    }
+
+    /// Durably overwrites the hard state without validation.
+    pub(super) fn force_hard_state(
+        &mut self,
+        term: u64,
+        vote: u64,
+        commit: u64,
+    ) -> Result<(), LogError> {
+        self.write_hard_state(
+            HardStateRecord { term, vote, commit },
+            "write the hard state of",
+        )
+    }
+
+    fn write_hard_state(
+        &mut self,
+        hard_state: HardStateRecord,
+        operation: &'static str,
+    ) -> Result<(), LogError> {
+        let mut batch = LogBatch::default();
+        self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
+        self.write(batch, operation)?;
+        self.hard_state = hard_state;
+        self.commit_unwritten = false;
+        Ok(())
+    }
+
+    /// Switches to the ring's current key and durably reseals all entries. Returns their count, or
+    /// `None` if they exceed 16 MiB, in which case only new entries use that key.
+    ///
+    /// Overwriting an entry truncates all later ones, so the entries must be rewritten in one
+    /// atomic batch. To get below the limit, compacts to each index of `compact_to` in turn. The
+    /// state machine must be synced up to those indexes.
+    ///
+    /// The overwritten entries remain in the log files until the next start, which sees the
+    /// `RESEALED_MARKER` and calls `rewrite_files`.
+    pub fn reseal(&mut self, ring: DekRing, compact_to: &[u64]) -> Result<Option<u64>, LogError> {
+        self.sealer
+            .set_keys(ring)
+            .map_err(|error| LogError::Seal { index: 0, error })?;
+        let keep_all = self.truncated.index;
+        for target in std::iter::once(keep_all).chain(compact_to.iter().copied()) {
+            self.compact(target.min(self.last.index))?;
+            let mut batch = LogBatch::default();
+            self.put_marker(&mut batch, RESEALED_MARKER, "")?;
+            if let Some(entries) = self.rewrite_entries(batch, RESEAL_BYTES_MAX)? {
+                return Ok(Some(entries));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Rewrites all entries as part of `batch` and returns their count. Writes nothing and returns
+    /// `None` if they exceed `bytes_max`.
+    fn rewrite_entries(
+        &mut self,
+        mut batch: LogBatch,
+        bytes_max: u64,
+    ) -> Result<Option<u64>, LogError> {
+        let (first, last) = (self.first_index(), self.last_index());
+        let entries = self.entries(first, last + 1, bytes_max)?;
+        if entries.len() as u64 != last + 1 - first {
+            return Ok(None);
+        }
+        self.add_entries(&mut batch, &entries)?;
+        self.write(batch, "rewrite")?;
+        self.needs_purge = true;
+        Ok(Some(entries.len() as u64))
+    }
+
+    /// Copies a closed log to a new file and removes the old files, so that nothing on disk is
+    /// readable with a previous data key. Returns false, without changes, if the log is too large.
+    /// Old files left by a crash are harmless.
+    pub(super) fn rewrite_files(dir: &StateDir, ring: &DekRing) -> Result<bool, LogError> {
+        let path = dir.raft_log();
+        let mut log = RaftLog::open(dir, None, ring, &FILE_PER_WRITE)?;
+        let records = log.all_records()?;
+        if log
+            .rewrite_entries(records, STARTUP_REWRITE_BYTES_MAX)?
+            .is_none()
+        {
+            return Ok(false);
+        }
+        drop(log);
+        remove_all_but_newest(&path).map_err(LogError::io("remove old files of", &path))?;
+        Ok(true)
+    }
+
+    /// Recreates the watermark file at the current end of the log. The old file may be missing,
+    /// corrupt or ahead of the log.
+    pub(super) fn replace_watermark(&mut self) -> Result<(), LogError> {
+        let file = WatermarkFile::create(&self.watermark_path, self.watermark_at_end())?;
+        self.watermark = Some(file);
+        Ok(())
+    }
+
+    fn watermark_at_end(&self) -> Watermark {
+        Watermark {
+            last: self.last,
+            hard_state_term: self.hard_state.term,
+        }
     }
 
     /// Lowers the watermark to at most `index`. Call it before dropping the entries after `index`.
@@ -503,18 +862,13 @@ impl RaftLog {
 
     /// Seals an entry's data and drops the fields that SwarmKit's entry format lacks.
     fn seal(&self, entry: &Entry) -> Result<Entry, LogError> {
-        let context = SealContext::of(entry);
-        let data = self
-            .sealer
-            .seal(&context.parts(), b"", &entry.data)
-            .map_err(|error| LogError::Seal {
-                index: entry.index,
-                error,
-            })?;
+        let index = entry.index;
+        let data = with_seal_context(entry, |context| self.sealer.seal(context, b"", &entry.data))
+            .map_err(|error| LogError::Seal { index, error })?;
         Ok(Entry {
             entry_type: entry.entry_type,
             term: entry.term,
-            index: entry.index,
+            index,
             data: data.into(),
             ..Entry::default()
         })
@@ -528,6 +882,10 @@ impl RaftLog {
     ) -> Result<(), LogError> {
         let bytes = codec::encode(record).map_err(|error| self.record_error(key, error))?;
         self.put(batch, key, bytes)
+    }
+
+    fn put_marker(&self, batch: &mut LogBatch, name: &str, text: &str) -> Result<(), LogError> {
+        self.put_record(batch, &marker_key(name), &records::Marker(text.to_owned()))
     }
 
     fn put(&self, batch: &mut LogBatch, key: &[u8], bytes: Vec<u8>) -> Result<(), LogError> {
@@ -568,25 +926,14 @@ fn marker_key(name: &str) -> Vec<u8> {
     [key::MARKER, name.as_bytes()].concat()
 }
 
-/// The associated data of a sealed entry.
-struct SealContext {
-    group: [u8; 8],
-    index: [u8; 8],
-    term: [u8; 8],
-    kind: [u8; 1],
+fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
+    Sealer::new(ring.clone(), salt, "log").map_err(|error| {
+        LogError::disk("derive the keys of", dir, FailureKind::Inaccessible, error)
+    })
 }
 
-impl SealContext {
-    fn of(entry: &Entry) -> SealContext {
-        SealContext {
-            group: GROUP.to_be_bytes(),
-            index: entry.index.to_be_bytes(),
-            term: entry.term.to_be_bytes(),
-            kind: [entry.entry_type as u8],
-        }
-    }
-
-    fn parts(&self) -> [&[u8]; 4] {
-        [&self.group, &self.index, &self.term, &self.kind]
-    }
+/// Calls `f` with the associated data that binds an entry's sealed data to its position and type.
+fn with_seal_context<T>(entry: &Entry, f: impl FnOnce(&[&[u8]]) -> T) -> T {
+    let [group, index, term] = [GROUP, entry.index, entry.term].map(u64::to_be_bytes);
+    f(&[&group, &index, &term, &[entry.entry_type as u8]])
 }

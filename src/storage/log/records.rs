@@ -9,14 +9,24 @@ use crate::storage::codec::Record;
 /// Keys of the records.
 pub mod key {
     pub const HARD_STATE: &[u8] = b"hs";
+    /// The position of the last compacted entry.
     pub const TRUNCATED: &[u8] = b"ts";
     pub const IDENTITY: &[u8] = b"id";
     pub const FORMAT: &[u8] = b"fmt";
     /// Random public salt of this log, raw bytes.
     pub const SALT: &[u8] = b"salt";
+    /// The recovery epoch, as a protobuf `Epoch`.
+    pub const EPOCH: &[u8] = b"epoch";
     /// Prefix of markers, which are named strings stored with the log.
     pub const MARKER: &[u8] = b"mark/";
 }
+
+/// Marks a log that was restored from a backup and not started since. Its text names the backup.
+pub const RESTORED_MARKER: &str = "restored";
+/// Marks a forced recovery that is not yet recorded in `safety/`. Its text is a timestamp.
+pub const FORCED_MARKER: &str = "forced";
+/// Marks a log whose files still contain data sealed with a previous data key. It has no text.
+pub const RESEALED_MARKER: &str = "resealed";
 
 /// The current log format version.
 pub const FORMAT_VERSION: u32 = 1;

@@ -30,6 +30,14 @@ const NUMBER_DIGITS: usize = 16;
 /// The shortest possible list of items: a count of one byte and its checksum.
 const ITEMS_BYTES_MIN: usize = 1 + CHECKSUM_BYTES;
 
+// raft-engine's type bytes for items, commands and key-value operations.
+const ITEM_ENTRIES: u8 = 1;
+const ITEM_COMMAND: u8 = 2;
+const ITEM_KEY_VALUE: u8 = 3;
+const COMMAND_CLEAN: u8 = 1;
+const COMMAND_COMPACT: u8 = 2;
+const OPERATION_PUT: u8 = 1;
+
 /// One of raft-engine's two file queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
@@ -88,6 +96,7 @@ pub struct Scan {
 pub struct Padding {
     /// The end of the corrupt batch.
     pub location: Location,
+    /// The file's [`signature`].
     signature: u32,
 }
 
@@ -97,6 +106,7 @@ impl Padding {
         let length = (BATCH_HEADER_BYTES + ITEMS_BYTES_MIN) as u64;
         let item_count = [0];
         let batch = [
+            // The low byte is the compression type, 0.
             &(length << 8).to_be_bytes()[..],
             &(BATCH_HEADER_BYTES as u64).to_be_bytes(),
             &item_count,
@@ -108,7 +118,8 @@ impl Padding {
     }
 }
 
-/// Scans all log files in `dir`. Entries up to index `applied` need not be readable.
+/// Scans all log files in `dir`. Entries up to index `applied` are in the database already, so they
+/// need not be readable.
 pub fn scan(dir: &Path, applied: u64) -> io::Result<Scan> {
     let mut result = Scan::default();
     for queue in [Queue::Rewrite, Queue::Append] {
@@ -184,14 +195,14 @@ fn scan_file(
         let reason = format!("{reason}, but readable data follows");
         result.report(Corruption { location, reason });
     } else {
-        // The rewrite queue is not synced per batch. Data lost there is detected later as a missing
-        // record or entry.
+        // A torn write. In the rewrite queue, readable data may follow, because that queue is not
+        // synced per batch. Data lost there is detected later as a missing record or entry.
         result.torn = Some(location);
     }
     Ok(())
 }
 
-/// Preallocated space is skipped in blocks of this size.
+/// A block of preallocated space. The search for readable data skips such blocks.
 const ZEROS: [u8; 4096] = [0; 4096];
 /// Size of a batch's length and compression fields together, which are never all zeros.
 const FIRST_WORD_BYTES: usize = 8;
@@ -199,22 +210,21 @@ const FIRST_WORD_BYTES: usize = 8;
 /// Finds the newest batch that holds the entry `index`, for error messages.
 pub fn locate(dir: &Path, index: u64) -> Option<Location> {
     let mut location = None;
-    for queue in [Queue::Rewrite, Queue::Append] {
-        for file in list(dir, queue).ok()? {
-            let content = fs::read(&file.path).ok()?;
-            let mut batches = Batches::new(&content, file.number);
-            let mut offset = batches.offset;
-            while let Ok(Some(batch)) = batches.next() {
-                if batch.entries.iter().any(|run| run.contains(&index)) {
-                    location = Some(file.at(offset));
-                }
-                offset = batches.offset;
+    for file in list_all(dir).ok()? {
+        let content = fs::read(&file.path).ok()?;
+        let mut batches = Batches::new(&content, file.number);
+        let mut offset = batches.offset;
+        while let Ok(Some(batch)) = batches.next() {
+            if batch.entries.iter().any(|run| run.contains(&index)) {
+                location = Some(file.at(offset));
             }
+            offset = batches.offset;
         }
     }
     location
 }
 
+/// A file of one queue. The files of a queue are numbered consecutively.
 pub struct LogFile {
     pub number: u64,
     pub path: PathBuf,
@@ -227,6 +237,13 @@ impl LogFile {
             offset: offset as u64,
         }
     }
+}
+
+/// Lists the files of both queues. The rewrite queue comes first, because its data is older.
+pub fn list_all(dir: &Path) -> io::Result<Vec<LogFile>> {
+    let mut files = list(dir, Queue::Rewrite)?;
+    files.extend(list(dir, Queue::Append)?);
+    Ok(files)
 }
 
 /// Lists a queue's files in order.
@@ -248,7 +265,7 @@ pub fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
     Ok(files)
 }
 
-/// Returns the value that is XORed into the items checksum.
+/// Returns the value that is XORed into the checksum of the items in the file with this `number`.
 fn signature(version: u64, number: u64) -> u32 {
     if version >= 2 { number as u32 } else { 0 }
 }
@@ -270,6 +287,7 @@ impl<'a> Batches<'a> {
             .and_then(|rest| rest.first_chunk::<8>())
             .map(|bytes| u64::from_be_bytes(*bytes))
             .filter(|version| (1..=2).contains(version));
+        // The header is `MAGIC`, the 8-byte format version and, in version 2, 8 more bytes.
         let offset = match version {
             Some(1) => MAGIC.len() + 8,
             Some(_) => MAGIC.len() + 16,
@@ -290,6 +308,7 @@ impl<'a> Batches<'a> {
         while offset < self.content.len() {
             // Skip the megabytes of preallocated zeros at the end of an active file.
             while self.content[offset..].starts_with(&ZEROS) {
+                // A batch may start with up to seven zeros, so do not skip those.
                 offset += ZEROS.len() - (FIRST_WORD_BYTES - 1);
             }
             let parse =
@@ -373,64 +392,44 @@ fn verify_checksum(bytes: &[u8], signature: u32) -> Option<&[u8]> {
 }
 
 /// Parses an item list and returns the index range of each run of entries.
-fn entry_runs(items: &[u8]) -> Option<Vec<RangeInclusive<u64>>> {
-    let mut reader = Reader(items);
+fn entry_runs(mut items: &[u8]) -> Option<Vec<RangeInclusive<u64>>> {
+    let varint = |items: &mut &[u8]| prost::encoding::decode_varint(items).ok();
+    let skip_bytes_field = |items: &mut &[u8]| {
+        let length = usize::try_from(varint(items)?).ok()?;
+        items.split_off(..length).map(drop)
+    };
     let mut runs = Vec::new();
-    for _ in 0..reader.varint()? {
-        // Each item starts with its raft group ID and its type.
-        reader.varint()?;
-        match reader.byte()? {
-            // Entries: count, first index, end offset of each entry.
-            1 => {
-                let count = reader.varint()?;
+    for _ in 0..varint(&mut items)? {
+        let _raft_group = varint(&mut items)?;
+        match *items.split_off_first()? {
+            ITEM_ENTRIES => {
+                let count = varint(&mut items)?;
                 if count > 0 {
-                    let first = reader.varint()?;
+                    let first = varint(&mut items)?;
                     runs.push(first..=first.checked_add(count - 1)?);
                 }
                 for _ in 0..count {
-                    reader.varint()?;
+                    let _end_offset = varint(&mut items)?;
                 }
             }
-            // Commands: clean, or compact with an index.
-            2 => match reader.byte()? {
-                1 => {}
-                2 => {
-                    reader.varint()?;
+            ITEM_COMMAND => match *items.split_off_first()? {
+                COMMAND_CLEAN => {}
+                COMMAND_COMPACT => {
+                    let _index = varint(&mut items)?;
                 }
                 _ => return None,
             },
-            // A key that is put with a value, or deleted.
-            3 => {
-                let put = reader.byte()? == 1;
-                let key_bytes = reader.varint()?;
-                reader.skip(key_bytes)?;
-                if put {
-                    let value_bytes = reader.varint()?;
-                    reader.skip(value_bytes)?;
+            ITEM_KEY_VALUE => {
+                let has_value = *items.split_off_first()? == OPERATION_PUT;
+                skip_bytes_field(&mut items)?;
+                if has_value {
+                    skip_bytes_field(&mut items)?;
                 }
             }
             _ => return None,
         }
     }
     Some(runs)
-}
-
-/// A cursor over an item list.
-struct Reader<'a>(&'a [u8]);
-
-impl Reader<'_> {
-    fn byte(&mut self) -> Option<u8> {
-        self.0.split_off_first().copied()
-    }
-
-    fn varint(&mut self) -> Option<u64> {
-        prost::encoding::decode_varint(&mut self.0).ok()
-    }
-
-    fn skip(&mut self, bytes: u64) -> Option<()> {
-        self.0 = self.0.get(usize::try_from(bytes).ok()?..)?;
-        Some(())
-    }
 }
 
 /// The result of [`verify_all`].
@@ -445,7 +444,7 @@ pub struct VerifyReport {
     pub torn_tails: Vec<Corruption>,
 }
 
-/// Maximum number of errors recorded.
+/// The number of errors at which `add_corruption` stops recording further ones.
 const ERRORS_MAX: usize = 1000;
 
 impl VerifyReport {

@@ -1,15 +1,11 @@
 //! Tests of the raft log on real files.
 
 use super::*;
-use crate::storage::crypto::seal::{Dek, DekRing};
 use crate::storage::db::{Db, meta};
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::state_dir::StateDir;
 use crate::storage::tests::support::scaled;
-
-fn ring() -> DekRing {
-    DekRing::single(Dek::from_bytes(&[7; 32]).unwrap())
-}
+use crate::storage::testutil::ring;
 
 /// Returns the log's owner. Its raft ID, 11, is also the vote in most hard states below.
 fn identity() -> Identity {
@@ -147,25 +143,15 @@ fn commit_index_write_is_deferred() {
     let fixture = Fixture::new();
     let mut log = fixture.log_with_entries(9);
     let size = log.engine.get_used_size();
-    let metadata_before = std::fs::metadata(
-        scan::list(log.dir(), scan::Queue::Append).unwrap()[0]
-            .path
-            .clone(),
-    );
+    let file = scan::list(log.dir(), scan::Queue::Append)
+        .unwrap()
+        .remove(0);
+    let modified_at = || file.path.metadata().unwrap().modified().unwrap();
+    let modified_before = modified_at();
     log.append(&[], Some(&hard_state(1, 11, 7))).unwrap();
     assert_eq!(log.hard_state().commit, 7);
     assert_eq!(log.engine.get_used_size(), size);
-    assert_eq!(
-        metadata_before.unwrap().modified().unwrap(),
-        std::fs::metadata(
-            scan::list(log.dir(), scan::Queue::Append).unwrap()[0]
-                .path
-                .clone()
-        )
-        .unwrap()
-        .modified()
-        .unwrap()
-    );
+    assert_eq!(modified_at(), modified_before);
     drop(log);
     let mut log = fixture.open();
     assert_eq!(log.hard_state(), hard_state(1, 11, 0));
@@ -341,6 +327,7 @@ fn read_limit_uses_uncompressed_size() {
     };
     let all: Vec<Entry> = (2..=20).map(compressible).collect();
     log.append(&all, None).unwrap();
+    // Each entry holds 500,000 bytes, so two fit in 1 MiB and six in 3 MiB.
     for (bytes_max, count) in [(0, 1), (1 << 20, 2), (3 << 20, 6), (u64::MAX, 19)] {
         let found = log.entries(2, 21, bytes_max).unwrap();
         assert_eq!(found, all[..count], "{bytes_max} bytes");
@@ -358,7 +345,7 @@ fn purging_bounds_the_directory() {
     let mut log = fixture.log_with_entries(1);
     let total = scaled(1_000_000);
     // Twice `purge_bytes`, because the log keeps growing between purges.
-    let bound = 6 * (1 << 20) + 2 * (1 << 20);
+    let bound = 8 << 20;
     let mut next = 2;
     while next < total {
         log.append(&entries(next..next + 500, 1), None).unwrap();

@@ -2,8 +2,10 @@
 //!
 //! raft-engine can silently lose the log's tail to one corrupt byte; comparing with the watermark
 //! at startup detects that. The watermark is synced after the log, at most once a second and at
-//! shutdown, and is lowered before the log is truncated, so it never exceeds the log. Writes
-//! alternate between two slots, so a torn write leaves the previous value.
+//! shutdown, and is lowered before the log is truncated, so it never exceeds the log.
+//!
+//! The file has two *slots*, each with a watermark, a sequence number and a checksum. Writes
+//! alternate between them, so a torn write leaves the previous value.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
@@ -33,12 +35,6 @@ pub enum WatermarkError {
     Missing(String),
     #[error("both slots of {0} are corrupt")]
     Corrupt(String),
-    #[error("cannot {operation} {path}: {error}")]
-    Io {
-        operation: &'static str,
-        path: String,
-        error: io::Error,
-    },
     #[error(transparent)]
     Files(#[from] StateDirError),
 }
@@ -47,17 +43,8 @@ impl WatermarkError {
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
             WatermarkError::Missing(_) | WatermarkError::Corrupt(_) => FailureKind::Corruption,
-            WatermarkError::Io { error, .. } => FailureKind::of_io(error),
             WatermarkError::Files(error) => error.kind(),
         }
-    }
-}
-
-fn io_error(operation: &'static str, path: &Path, error: io::Error) -> WatermarkError {
-    WatermarkError::Io {
-        operation,
-        path: path.display().to_string(),
-        error,
     }
 }
 
@@ -75,21 +62,27 @@ impl WatermarkFile {
     pub fn create(path: &Path, watermark: Watermark) -> Result<WatermarkFile, WatermarkError> {
         let content = [encode(0, watermark), encode(1, watermark)].concat();
         state_dir::write_atomic(path, &content, FILE_MODE)?;
-        WatermarkFile::open(path, true)
+        WatermarkFile::open_writable(path)
     }
 
-    /// Opens an existing file and reads the newest valid slot.
-    pub fn open(path: &Path, writable: bool) -> Result<WatermarkFile, WatermarkError> {
+    /// Opens an existing file for reading and writing.
+    pub fn open_writable(path: &Path) -> Result<WatermarkFile, WatermarkError> {
+        WatermarkFile::open(path, OpenOptions::new().read(true).write(true))
+    }
+
+    /// Reads the watermark from an existing file, which may be read-only.
+    pub fn read(path: &Path) -> Result<Watermark, WatermarkError> {
+        Ok(WatermarkFile::open(path, OpenOptions::new().read(true))?.watermark)
+    }
+
+    /// Opens the file and reads the newest valid slot.
+    fn open(path: &Path, options: &OpenOptions) -> Result<WatermarkFile, WatermarkError> {
         let name = || path.display().to_string();
-        let file = OpenOptions::new()
-            .read(true)
-            .write(writable)
-            .open(path)
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => WatermarkError::Missing(name()),
-                _ => io_error("open", path, error),
-            })?;
-        let slots = read_intact_slots(&file).map_err(|error| io_error("read", path, error))?;
+        let file = options.open(path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => WatermarkError::Missing(name()),
+            _ => StateDirError::io("open", path, error).into(),
+        })?;
+        let slots = read_intact_slots(&file).map_err(|error| StateDirError::read(path, error))?;
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
         let (sequence, watermark) = newest.ok_or_else(|| WatermarkError::Corrupt(name()))?;
         Ok(WatermarkFile {
@@ -116,7 +109,7 @@ impl WatermarkFile {
         self.file
             .write_all_at(&encode(sequence, watermark), offset)
             .and_then(|()| self.file.sync_data())
-            .map_err(|error| io_error("write", &self.path, error))?;
+            .map_err(|error| StateDirError::io("write", &self.path, error))?;
         self.sequence = sequence;
         self.watermark = watermark;
         Ok(())
@@ -130,13 +123,13 @@ fn read_intact_slots(file: &File) -> io::Result<Vec<(u64, Watermark)>> {
     Ok(content.as_chunks().0.iter().filter_map(decode).collect())
 }
 
+/// Encodes a slot: `MAGIC`, four big-endian `u64`s, zero padding and a CRC-32 in the last 4 bytes.
 fn encode(sequence: u64, watermark: Watermark) -> [u8; SLOT_BYTES] {
+    let LogPosition { index, term } = watermark.last;
+    let numbers = [sequence, index, term, watermark.hard_state_term].map(u64::to_be_bytes);
+    let fields = [MAGIC, numbers.as_flattened()].concat();
     let mut slot = [0; SLOT_BYTES];
-    slot[..8].copy_from_slice(MAGIC);
-    slot[8..16].copy_from_slice(&sequence.to_be_bytes());
-    slot[16..24].copy_from_slice(&watermark.last.index.to_be_bytes());
-    slot[24..32].copy_from_slice(&watermark.last.term.to_be_bytes());
-    slot[32..40].copy_from_slice(&watermark.hard_state_term.to_be_bytes());
+    slot[..fields.len()].copy_from_slice(&fields);
     let checksum = crc32fast::hash(&slot[..SLOT_BYTES - 4]);
     slot[SLOT_BYTES - 4..].copy_from_slice(&checksum.to_be_bytes());
     slot
@@ -144,21 +137,17 @@ fn encode(sequence: u64, watermark: Watermark) -> [u8; SLOT_BYTES] {
 
 fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Watermark)> {
     let (body, checksum) = slot.split_last_chunk::<4>()?;
-    if !body.starts_with(MAGIC) || crc32fast::hash(body) != u32::from_be_bytes(*checksum) {
+    if crc32fast::hash(body) != u32::from_be_bytes(*checksum) {
         return None;
     }
-    let number = |at: usize| -> Option<u64> {
-        let bytes = body.get(at..at + 8)?;
-        Some(u64::from_be_bytes(bytes.try_into().ok()?))
-    };
+    let numbers: &[[u8; 8]; 4] = body.strip_prefix(MAGIC)?.as_chunks().0.first_chunk()?;
+    let [sequence, index, term, hard_state_term] = numbers.map(u64::from_be_bytes);
+    let last = LogPosition { index, term };
     let watermark = Watermark {
-        last: LogPosition {
-            index: number(16)?,
-            term: number(24)?,
-        },
-        hard_state_term: number(32)?,
+        last,
+        hard_state_term,
     };
-    Some((number(8)?, watermark))
+    Some((sequence, watermark))
 }
 
 #[cfg(test)]
@@ -179,10 +168,7 @@ mod tests {
         let mut file = WatermarkFile::create(&path, watermark(0)).unwrap();
         for index in 1..6 {
             file.write(watermark(index)).unwrap();
-            assert_eq!(
-                WatermarkFile::open(&path, false).unwrap().watermark(),
-                watermark(index)
-            );
+            assert_eq!(WatermarkFile::read(&path).unwrap(), watermark(index));
         }
         let intact = std::fs::read(&path).unwrap();
         assert_eq!(intact.len(), 128);
@@ -191,10 +177,7 @@ mod tests {
             let mut torn = intact.clone();
             torn[at] ^= 0x10;
             std::fs::write(&path, &torn).unwrap();
-            assert_eq!(
-                WatermarkFile::open(&path, false).unwrap().watermark(),
-                watermark(4)
-            );
+            assert_eq!(WatermarkFile::read(&path).unwrap(), watermark(4));
         }
     }
 
@@ -203,13 +186,13 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("MARK");
         assert!(matches!(
-            WatermarkFile::open(&path, false),
+            WatermarkFile::read(&path),
             Err(WatermarkError::Missing(_))
         ));
         for content in [vec![], vec![0; 128], vec![7; 100]] {
             std::fs::write(&path, content).unwrap();
             assert!(matches!(
-                WatermarkFile::open(&path, false),
+                WatermarkFile::read(&path),
                 Err(WatermarkError::Corrupt(_))
             ));
         }

@@ -8,7 +8,6 @@ use std::{fmt, io};
 use raft::eraftpb::Entry;
 
 use super::{OpenError, ValidationError};
-use crate::storage::failure::FailureKind;
 use crate::storage::files::if_exists;
 use crate::storage::log::scan::{self, Corruption, Queue};
 use crate::storage::log::{LogError, LogPosition, RaftLog};
@@ -32,11 +31,10 @@ pub struct LogLoss {
 impl fmt::Display for LogLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.entries {
-            Some((first, last)) => write!(
-                f,
-                "{} log entries are lost ({first} to {last})",
-                last - first + 1
-            )?,
+            Some((first, last)) => {
+                let count = last - first + 1;
+                write!(f, "{count} log entries are lost ({first} to {last})")?;
+            }
             None => write!(f, "no log entry is known to be lost")?,
         }
         write!(f, ": {}", self.reasons.join("; "))?;
@@ -48,10 +46,6 @@ impl fmt::Display for LogLoss {
 }
 
 impl LogLoss {
-    pub(super) fn into_option(self) -> Option<LogLoss> {
-        (!self.reasons.is_empty()).then_some(self)
-    }
-
     fn record_lost(&mut self, first: u64, last: u64) {
         if first > last {
             return;
@@ -72,9 +66,7 @@ impl LogLoss {
         }
         self.reasons
             .push(ValidationError::Corruption(corruption.clone()).to_string());
-        truncate_files(log_dir, corruption).map_err(|error| {
-            LogError::disk("truncate", log_dir, FailureKind::of_io(&error), error)
-        })?;
+        truncate_files(log_dir, corruption).map_err(LogError::io("truncate", log_dir))?;
         Ok(())
     }
 
@@ -100,6 +92,7 @@ impl LogLoss {
                 log.reset(applied)?
             }
             ValidationError::TermLost { expected, .. } => {
+                // The vote in the lost term is unknown; 0 means no vote.
                 log.force_hard_state(expected, 0, log.hard_state().commit)?;
             }
             _ => {}
@@ -119,7 +112,8 @@ impl LogLoss {
         self.reasons.push(error.to_string());
         self.record_lost(index, log.last_index());
         if index == applied.index + 1 {
-            // An append may need the previous entry, which may be unreadable too, so reset instead.
+            // No unapplied entry is left. Overwriting would read the term of the previous entry,
+            // which may be unreadable too, so restart the log after the applied one.
             return Ok(log.reset(applied)?);
         }
         // Overwriting entry `index` with an empty entry also truncates the later ones.
@@ -138,22 +132,19 @@ fn copy_log_files(log_dir: &Path) -> Result<PathBuf, OpenError> {
     let copy_dir = (1..COPIES_MAX)
         .map(|number| parent.join(format!("{CORRUPT_LOG_PREFIX}{number}")))
         .find(|path| !path.exists())
-        .ok_or_else(|| StateDirError::Unsuitable {
-            path: parent.display().to_string(),
-            reason: format!("already holds {COPIES_MAX} corrupt logs"),
+        .ok_or_else(|| {
+            StateDirError::unsuitable(parent, format!("already holds {COPIES_MAX} corrupt logs"))
         })?;
     state_dir::create_dir(&copy_dir)?;
     let copy = || -> io::Result<()> {
-        for queue in [Queue::Append, Queue::Rewrite] {
-            for file in scan::list(log_dir, queue)? {
-                let target = copy_dir.join(file.path.file_name().unwrap_or_default());
-                fs::copy(&file.path, &target)?;
-                File::open(&target)?.sync_all()?;
-            }
+        for file in scan::list_all(log_dir)? {
+            let target = copy_dir.join(file.path.file_name().unwrap_or_default());
+            fs::copy(&file.path, &target)?;
+            File::open(&target)?.sync_all()?;
         }
         Ok(())
     };
-    copy().map_err(|error| StateDirError::copy(log_dir, error))?;
+    copy().map_err(|error| StateDirError::io("copy", log_dir, error))?;
     state_dir::sync_dir(&copy_dir)?;
     Ok(copy_dir)
 }

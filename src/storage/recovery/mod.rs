@@ -25,7 +25,7 @@ use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Db, DbError, DbOptions, meta};
 use super::files::{children, total_file_bytes};
-use super::log::scan::{self, Scan};
+use super::log::scan::{self, Corruption, Scan};
 use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, RaftLog, STARTUP_REWRITE_BYTES_MAX,
     Watermark, WatermarkFile,
@@ -141,9 +141,53 @@ impl RaftStores {
         prepare_raft_dir(dir)?;
         snapshot::install_at_startup(dir, ring, &options.db)?;
         let db = open_db(dir, ring, &options.db)?;
-        let mut loss = LogLoss::default();
-        let applied_index = applied_position(db.as_ref())?.index;
-        let mut log_scan = scan_log(dir, applied_index)?;
+        let mut recovery = Recovery {
+            dir,
+            ring,
+            options,
+            loss: LogLoss::default(),
+        };
+        recovery.repair_log_files(db.as_ref())?;
+        let (mut log, watermark) = recovery.open_log(db.as_ref())?;
+        let db = match db {
+            Some(db) => db,
+            // The watermark is created after the database, so it proves that a database existed.
+            // That database's files must not be overwritten.
+            None if log.identity().is_some() || dir.raft_watermark().exists() => {
+                return Err(missing_database_error(dir));
+            }
+            None => Arc::new(create_db(dir, ring, options)?),
+        };
+        check_owner(dir, &db, &log, &watermark, options)?;
+        let applied = match log.identity() {
+            Some(_) => recovery.reconcile(&db, &mut log, watermark)?,
+            None => LogPosition::default(),
+        };
+        let log = remove_old_key_log_files(dir, log, ring, options)?;
+        let loss = (!recovery.loss.reasons.is_empty()).then_some(recovery.loss);
+        Ok(RaftStores {
+            db,
+            log,
+            applied,
+            loss,
+        })
+    }
+}
+
+/// The steps of [`RaftStores::open`] that may discard log entries, and the report of that loss.
+struct Recovery<'a> {
+    dir: &'a StateDir,
+    ring: &'a DekRing,
+    options: &'a RaftStoreOptions,
+    loss: LogLoss,
+}
+
+impl Recovery<'_> {
+    /// Scans the log files and prepares them for raft-engine. Fails on corruption, or truncates the
+    /// log there if that is allowed.
+    fn repair_log_files(&mut self, db: Option<&Arc<Db>>) -> Result<(), OpenError> {
+        let applied_index = applied_position(db)?.index;
+        let mut log_scan = scan_log(self.dir, applied_index)?;
         if let Some(torn) = log_scan.torn {
             tracing::info!(
                 file = %torn.file.display(),
@@ -152,68 +196,108 @@ impl RaftStores {
             );
         }
         if let Some(corruption) = log_scan.corruption {
-            let rejection = ValidationError::Corruption(corruption.clone());
-            check_loss_allowed(dir, db.as_ref(), options, &rejection)?;
-            loss.truncate_at(&dir.raft_log(), &corruption)?;
-            log_scan = scan_log(dir, applied_index)?;
+            self.truncate_log(db, &corruption)?;
+            log_scan = scan_log(self.dir, applied_index)?;
         }
         for padding in log_scan.paddings {
             let file = &padding.location.file;
             tracing::warn!(file = %file.display(), "raft log file ends in a corrupt applied entry");
-            padding
-                .write_to(file)
-                .map_err(|error| StateDirError::io("write", file, error))?;
+            let written = padding.write_to(file);
+            written.map_err(|error| StateDirError::io("write", file, error))?;
         }
-        let (mut log, watermark) = open_log(dir, db.as_ref(), ring, options, &mut loss)?;
-        let db = match db {
-            Some(db) => db,
-            // The watermark is created after the database, so it proves that a database existed.
-            // That database's files must not be overwritten.
-            None if log.identity().is_some() || dir.raft_watermark().exists() => {
-                let rejection = ValidationError::NoDatabase("no such file".into());
-                return Err(validation_error(dir, rejection));
-            }
-            None => Arc::new(create_db(dir, ring, options)?),
-        };
-        check_owner(dir, &db, &log, &watermark, options)?;
-        let applied = match log.identity() {
-            Some(_) => reconcile(dir, &db, &mut log, watermark, options, &mut loss)?,
-            None => LogPosition::default(),
-        };
-        let log = remove_old_key_log_files(dir, log, ring, options)?;
-        Ok(RaftStores {
-            db,
-            log,
-            applied,
-            loss: loss.into_option(),
-        })
+        Ok(())
     }
-}
 
-/// Opens the log, and returns it with the watermark or the error from reading that file. With
-/// `accept_log_loss`, truncates the log until its last entry is readable.
-fn open_log(
-    dir: &StateDir,
-    db: Option<&Arc<Db>>,
-    ring: &DekRing,
-    options: &RaftStoreOptions,
-    loss: &mut LogLoss,
-) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
-    loop {
-        let (watermark, file) = match WatermarkFile::open(&dir.raft_watermark(), true) {
-            Ok(file) => (Ok(file.watermark()), Some(file)),
-            Err(error) if error.kind() == FailureKind::Corruption => (Err(error.to_string()), None),
-            Err(error) => return Err(LogError::from(error).into()),
-        };
-        let (path, applied) = (dir.raft_log(), applied_position(db)?);
-        let opened = RaftLog::open_with(dir, &path, Disk, file, ring, &options.log, applied);
-        let corruption = match opened {
-            Err(LogError::Corrupt(corruption)) if options.accept_log_loss => corruption,
-            opened => return Ok((opened?, watermark)),
-        };
-        let rejection = ValidationError::Corruption(corruption.clone());
-        check_loss_allowed(dir, db, options, &rejection)?;
-        loss.truncate_at(&path, &corruption)?;
+    /// Opens the log, and returns it with the watermark or the error from reading that file. With
+    /// `accept_log_loss`, truncates the log until its last entry is readable.
+    fn open_log(
+        &mut self,
+        db: Option<&Arc<Db>>,
+    ) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
+        let (dir, ring, options) = (self.dir, self.ring, self.options);
+        loop {
+            let (watermark, file) = match WatermarkFile::open_writable(&dir.raft_watermark()) {
+                Ok(file) => (Ok(file.watermark()), Some(file)),
+                Err(error) if error.kind() == FailureKind::Corruption => {
+                    (Err(error.to_string()), None)
+                }
+                Err(error) => return Err(LogError::from(error).into()),
+            };
+            let (path, applied) = (dir.raft_log(), applied_position(db)?);
+            match RaftLog::open_with(dir, &path, Disk, file, ring, &options.log, applied) {
+                Err(LogError::Corrupt(corruption)) if options.accept_log_loss => {
+                    self.truncate_log(db, &corruption)?
+                }
+                opened => return Ok((opened?, watermark)),
+            }
+        }
+    }
+
+    /// Truncates the log files at a corruption. Fails if log loss is not allowed.
+    fn truncate_log(
+        &mut self,
+        db: Option<&Arc<Db>>,
+        corruption: &Corruption,
+    ) -> Result<(), OpenError> {
+        self.check_loss_allowed(db, &ValidationError::Corruption(corruption.clone()))?;
+        self.loss.truncate_at(&self.dir.raft_log(), corruption)
+    }
+
+    /// Validates the log against the database, repairing it where allowed. Returns the last applied
+    /// entry.
+    fn reconcile(
+        &mut self,
+        db: &Arc<Db>,
+        log: &mut RaftLog,
+        watermark: Result<Watermark, String>,
+    ) -> Result<LogPosition, OpenError> {
+        let mut disk = read_disk_state(db, log, watermark, self.options)?;
+        for _ in 0..REPAIR_ROUNDS_MAX {
+            let applied = disk.applied;
+            match validate(&disk) {
+                RecoveryAction::Start { commit } => {
+                    log.raise_commit(commit);
+                    if disk.installing.is_some() {
+                        db.finish_install()?;
+                    }
+                    if let Err((index, error)) = log.verify(applied.index + 1) {
+                        if !self.options.accept_log_loss {
+                            return Err(error.into());
+                        }
+                        require_single_voter(self.dir, db)?;
+                        self.loss.discard_from(log, applied, index, &error)?;
+                    }
+                    return Ok(applied);
+                }
+                RecoveryAction::FinishInstall { at } => {
+                    tracing::info!(index = at.index, "finishing snapshot install");
+                    log.reset(at)?;
+                }
+                RecoveryAction::Refuse(rejection) => {
+                    self.check_loss_allowed(Some(db), &rejection)?;
+                    self.loss.repair(log, applied, &rejection)?;
+                }
+            }
+            disk = read_disk_state(db, log, read_watermark(self.dir), self.options)?;
+        }
+        Err(OpenError::Other(format!(
+            "cannot reconcile the raft log and database in {}; restore a backup with `swarm-db \
+             restore`",
+            self.dir.raft().display()
+        )))
+    }
+
+    /// Fails unless `accept_log_loss` is set, `rejection` is a log loss, and there is no other
+    /// voter.
+    fn check_loss_allowed(
+        &self,
+        db: Option<&Arc<Db>>,
+        rejection: &ValidationError,
+    ) -> Result<(), OpenError> {
+        if !self.options.accept_log_loss || !rejection.is_log_loss() {
+            return Err(validation_error(self.dir, rejection.clone()));
+        }
+        db.map_or(Ok(()), |db| require_single_voter(self.dir, db))
     }
 }
 
@@ -240,8 +324,9 @@ fn remove_old_key_log_files(
     ring: &DekRing,
     options: &RaftStoreOptions,
 ) -> Result<RaftLog, OpenError> {
-    let is_due = log.marker(RESEALED_MARKER)?.is_some() && ring.older_keys().is_empty();
-    if !is_due || dir.free_bytes()? < STARTUP_REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
+    // The ring has older keys until the rotation is complete.
+    let has_old_files = log.marker(RESEALED_MARKER)?.is_some() && ring.older_keys().is_empty();
+    if !has_old_files || dir.free_bytes()? < STARTUP_REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
         return Ok(log);
     }
     // A corrupt entry cannot be copied, so wait for a start after it has been compacted.
@@ -253,7 +338,7 @@ fn remove_old_key_log_files(
     log.close()?;
     drop(log);
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
-    let watermark = WatermarkFile::open(&dir.raft_watermark(), true).map_err(LogError::from)?;
+    let watermark = WatermarkFile::open_writable(&dir.raft_watermark()).map_err(LogError::from)?;
     let mut log = RaftLog::open(dir, Some(watermark), ring, &options.log)?;
     if rewritten {
         log.set_marker(RESEALED_MARKER, None)?;
@@ -262,97 +347,21 @@ fn remove_old_key_log_files(
     Ok(log)
 }
 
-/// Validates the log against the database, repairing it where allowed.
-fn reconcile(
-    dir: &StateDir,
-    db: &Arc<Db>,
-    log: &mut RaftLog,
-    watermark: Result<Watermark, String>,
-    options: &RaftStoreOptions,
-    loss: &mut LogLoss,
-) -> Result<LogPosition, OpenError> {
-    let mut disk = read_disk_state(db, log, watermark, options)?;
-    for _ in 0..REPAIR_ROUNDS_MAX {
-        let applied = disk.applied;
-        match validate(&disk) {
-            RecoveryAction::Start { commit } => {
-                log.raise_commit(commit);
-                if disk.installing.is_some() {
-                    db.finish_install()?;
-                }
-                verify_unapplied(dir, db, log, applied, options, loss)?;
-                return Ok(applied);
-            }
-            RecoveryAction::FinishInstall { at } => {
-                tracing::info!(index = at.index, "finishing snapshot install");
-                log.reset(at)?;
-            }
-            RecoveryAction::Refuse(rejection) => {
-                check_loss_allowed(dir, Some(db), options, &rejection)?;
-                loss.repair(log, applied, &rejection)?;
-            }
-        }
-        disk = read_disk_state(db, log, read_watermark(dir), options)?;
-    }
-    Err(OpenError::Other(format!(
-        "cannot reconcile the raft log and database in {}; restore a backup with `swarm-db \
-         restore`",
-        dir.raft().display()
-    )))
-}
-
-/// Verifies every unapplied entry. With `accept_log_loss`, truncates at the first unreadable one.
-fn verify_unapplied(
-    dir: &StateDir,
-    db: &Arc<Db>,
-    log: &mut RaftLog,
-    applied: LogPosition,
-    options: &RaftStoreOptions,
-    loss: &mut LogLoss,
-) -> Result<(), OpenError> {
-    match log.verify(applied.index + 1) {
-        Ok(()) => Ok(()),
-        Err((index, error)) if options.accept_log_loss => {
-            require_single_voter(dir, db)?;
-            loss.discard_from(log, applied, index, &error)
-        }
-        Err((_, error)) => Err(error.into()),
-    }
-}
-
-/// Fails unless `accept_log_loss` is set, `rejection` is a log loss, and there is no other voter.
-fn check_loss_allowed(
-    dir: &StateDir,
-    db: Option<&Arc<Db>>,
-    options: &RaftStoreOptions,
-    rejection: &ValidationError,
-) -> Result<(), OpenError> {
-    if !options.accept_log_loss || !rejection.is_log_loss() {
-        return Err(validation_error(dir, rejection.clone()));
-    }
-    match db {
-        Some(db) => require_single_voter(dir, db),
-        None => Ok(()),
-    }
-}
-
 /// Fails if there are other voters: a member that forgets acknowledged entries or votes could make
 /// the group lose committed writes.
 fn require_single_voter(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
     let membership =
         rows::read_membership(&db.view()).map_err(|error| OpenError::Other(error.to_string()))?;
-    match membership.conf_state.voters.len() {
-        0 | 1 => Ok(()),
-        voters => Err(validation_error(
-            dir,
-            ValidationError::NotSingleVoter { voters },
-        )),
+    let voters = membership.conf_state.voters.len();
+    if voters > 1 {
+        let rejection = ValidationError::NotSingleVoter { voters };
+        return Err(validation_error(dir, rejection));
     }
+    Ok(())
 }
 
 fn read_watermark(dir: &StateDir) -> Result<Watermark, String> {
-    let file = WatermarkFile::open(&dir.raft_watermark(), false);
-    Ok(file.map_err(|error| error.to_string())?.watermark())
+    WatermarkFile::read(&dir.raft_watermark()).map_err(|error| error.to_string())
 }
 
 fn read_disk_state<F: FileSystem>(
@@ -408,13 +417,11 @@ fn check_owner<F: FileSystem>(
         return Ok(());
     };
     match &options.cluster_id {
-        Some(expected) if *expected != identity.cluster_id => Err(validation_error(
-            dir,
-            ValidationError::OtherCluster {
-                found: identity.cluster_id.clone(),
-                expected: expected.clone(),
-            },
-        )),
+        Some(expected) if *expected != identity.cluster_id => {
+            let (found, expected) = (identity.cluster_id.clone(), expected.clone());
+            let rejection = ValidationError::OtherCluster { found, expected };
+            Err(validation_error(dir, rejection))
+        }
         _ => Ok(()),
     }
 }
@@ -424,6 +431,10 @@ fn validation_error(dir: &StateDir, rejection: ValidationError) -> OpenError {
         dir: dir.raft().display().to_string(),
         rejection,
     }
+}
+
+fn missing_database_error(dir: &StateDir) -> OpenError {
+    validation_error(dir, ValidationError::NoDatabase("no such file".into()))
 }
 
 /// Returns the last applied entry, or the start of the log if there is no database.
@@ -444,17 +455,15 @@ fn prepare_raft_dir(dir: &StateDir) -> Result<(), OpenError> {
     if dir.raft_format().exists() {
         return check_format(dir);
     }
-    if !is_empty(&dir.raft_log())? || !is_empty(&dir.raft_db())? {
-        return Err(validation_error(
-            dir,
-            ValidationError::Format("is missing, but data is present".into()),
-        ));
+    for path in [dir.raft_log(), dir.raft_db()] {
+        let entries = children(&path).map_err(|error| StateDirError::read(&path, error))?;
+        if !entries.is_empty() {
+            let rejection = ValidationError::Format("is missing, but data is present".into());
+            return Err(validation_error(dir, rejection));
+        }
     }
-    Ok(state_dir::write_atomic(
-        &dir.raft_format(),
-        format_text().as_bytes(),
-        FILE_MODE,
-    )?)
+    state_dir::write_atomic(&dir.raft_format(), format_text().as_bytes(), FILE_MODE)?;
+    Ok(())
 }
 
 /// Returns the contents of `FORMAT`.
@@ -467,11 +476,8 @@ fn check_format(dir: &StateDir) -> Result<(), OpenError> {
     let path = dir.raft_format();
     let text = fs::read(&path).map_err(|error| StateDirError::read(&path, error))?;
     let text = String::from_utf8_lossy(&text);
-    let version = text
-        .trim_end()
-        .strip_prefix(FORMAT_PREFIX)
-        .and_then(|number| number.parse::<u32>().ok());
-    let reason = match version {
+    let version = text.trim_end().strip_prefix(FORMAT_PREFIX);
+    let reason = match version.and_then(|number| number.parse::<u32>().ok()) {
         Some(FORMAT_VERSION) => return Ok(()),
         Some(found) => ValidationError::UnsupportedVersion {
             found,
@@ -482,12 +488,8 @@ fn check_format(dir: &StateDir) -> Result<(), OpenError> {
     Err(validation_error(dir, reason))
 }
 
-fn is_empty(path: &Path) -> Result<bool, OpenError> {
-    let entries = children(path).map_err(|error| StateDirError::read(path, error))?;
-    Ok(entries.is_empty())
-}
-
-/// Returns the path of the active database, or `None` if `ACTIVE` is missing.
+/// Returns the path of the active database, or `None` if the `ACTIVE` file, which names it, is
+/// missing.
 pub(super) fn active_database(dir: &StateDir) -> Result<Option<PathBuf>, OpenError> {
     let number = read_active(dir).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => {
@@ -496,6 +498,15 @@ pub(super) fn active_database(dir: &StateDir) -> Result<Option<PathBuf>, OpenErr
         _ => StateDirError::read(&dir.raft_active(), error).into(),
     })?;
     Ok(number.map(|number| database_path(dir, number)))
+}
+
+/// Lists the databases that were replaced, or left by an interrupted snapshot install.
+pub(super) fn unused_databases(dir: &StateDir) -> Vec<PathBuf> {
+    let active = active_database(dir).ok().flatten();
+    let mut paths = children(&dir.raft_db()).unwrap_or_default();
+    paths.retain(|path| path.is_dir() && Some(path) != active.as_ref());
+    paths.sort();
+    paths
 }
 
 /// Opens the active database and removes any others left by an interrupted install.

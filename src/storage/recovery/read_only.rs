@@ -12,12 +12,12 @@ use tempfile::TempDir;
 
 use super::validate::{RecoveryAction, validate};
 use super::{
-    OpenError, RaftStoreOptions, ValidationError, active_database, check_format, read_disk_state,
-    validation_error,
+    OpenError, RaftStoreOptions, ValidationError, active_database, check_format,
+    missing_database_error, read_disk_state, validation_error,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::Db;
-use crate::storage::log::scan::{self, Queue};
+use crate::storage::log::scan;
 use crate::storage::log::{LogPosition, Overlay, RaftLog};
 use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
@@ -27,7 +27,7 @@ pub struct ReadOnlyStores {
     pub log: Result<RaftLog<Overlay>, OpenError>,
     /// The last applied entry if the node would start, or the error if it would not.
     pub status: Result<LogPosition, OpenError>,
-    /// Holds the symlinks to the raft log files, and RocksDB's info log.
+    /// Holds the symlinks to the raft log files.
     _scratch: TempDir,
 }
 
@@ -44,11 +44,9 @@ impl ReadOnlyStores {
             }));
         }
         check_format(dir)?;
-        let scratch = tempfile::Builder::new()
-            .prefix("swarm-db-")
-            .tempdir()
-            .map_err(|error| StateDirError::copy(&std::env::temp_dir(), error))?;
-        let db = open_db(dir, ring, options, &scratch);
+        let scratch = TempDir::with_prefix("swarm-db-")
+            .map_err(|error| StateDirError::io("copy", &std::env::temp_dir(), error))?;
+        let db = open_db(dir, ring, options);
         let (log, status) = match missing_log_reason(dir) {
             Some(reason) => {
                 let status = match &db {
@@ -77,12 +75,9 @@ fn open_db(
     dir: &StateDir,
     ring: &DekRing,
     options: &RaftStoreOptions,
-    scratch: &TempDir,
 ) -> Result<Arc<Db>, OpenError> {
-    let path = active_database(dir)?
-        .ok_or_else(|| validation_error(dir, ValidationError::NoDatabase("no such file".into())))?;
-    let db = Db::open_read_only(&path, ring, &options.db, scratch.path())?;
-    Ok(Arc::new(db))
+    let path = active_database(dir)?.ok_or_else(|| missing_database_error(dir))?;
+    Ok(Arc::new(Db::open_read_only(&path, ring, &options.db)?))
 }
 
 fn open_log(
@@ -95,16 +90,12 @@ fn open_log(
     let links = scratch.path().join("log");
     let create_links = || -> io::Result<()> {
         std::fs::create_dir(&links)?;
-        for queue in [Queue::Append, Queue::Rewrite] {
-            for file in scan::list(&dir.raft_log(), queue)? {
-                symlink(
-                    &file.path,
-                    links.join(file.path.file_name().unwrap_or_default()),
-                )?;
-            }
+        for file in scan::list_all(&dir.raft_log())? {
+            let name = file.path.file_name().unwrap_or_default();
+            symlink(&file.path, links.join(name))?;
         }
         for padding in scan::scan(&links, applied.index)?.paddings {
-            // Startup would pad this file (see `Padding`). Pad a copy instead of the original.
+            // Startup would append an empty batch to this file (see `Padding`). Do so in a copy.
             let link = &padding.location.file;
             let content = std::fs::read(link)?;
             std::fs::remove_file(link)?;
@@ -113,12 +104,12 @@ fn open_log(
         }
         Ok(())
     };
-    create_links().map_err(|error| StateDirError::copy(&dir.raft_log(), error))?;
+    create_links().map_err(|error| StateDirError::io("copy", &dir.raft_log(), error))?;
     let log = RaftLog::open_with(dir, &links, Overlay, None, ring, &options.log, applied)?;
     Ok(log)
 }
 
-/// Returns why the directory has no raft log, if it is a backup or a checkpoint.
+/// Explains why the directory has no raft log, if it is a backup or a checkpoint.
 pub fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
     if dir.path().join(BACKUP_FILE).exists() {
         return Some(
@@ -138,12 +129,9 @@ fn check_startup(
     options: &RaftStoreOptions,
     applied: u64,
 ) -> Result<LogPosition, OpenError> {
-    let log_scan = super::scan_log(dir, applied)?;
-    if let Some(corruption) = log_scan.corruption {
-        return Err(validation_error(
-            dir,
-            ValidationError::Corruption(corruption),
-        ));
+    if let Some(corruption) = super::scan_log(dir, applied)?.corruption {
+        let rejection = ValidationError::Corruption(corruption);
+        return Err(validation_error(dir, rejection));
     }
     let copy_error = |error: &OpenError| OpenError::Other(error.to_string());
     let log = log.as_mut().map_err(|error| copy_error(error))?;

@@ -18,15 +18,19 @@ use crate::storage::log::{LogPosition, Watermark};
 /// The persisted state to validate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskState {
+    /// The last entry that the database has applied.
     pub applied: LogPosition,
     /// The position of an installed snapshot for which the log may not have been reset yet.
     pub installing: Option<LogPosition>,
+    /// The last compacted entry of the log.
     pub truncated: LogPosition,
+    /// The last entry of the log.
     pub last: LogPosition,
     /// Term of the log's entry at the applied index, if the log has it.
     pub term_at_applied: Option<u64>,
     pub hard_state_term: u64,
     pub commit: u64,
+    /// The watermark, or the error from reading its file.
     pub watermark: Result<Watermark, String>,
     /// Term of the log's entry at the watermark, if the log has it.
     pub term_at_watermark: Option<u64>,
@@ -76,6 +80,7 @@ pub enum ValidationError {
         index: u64,
         log_term: u64,
         expected_term: u64,
+        /// The source of `expected_term`: "the database" or "the watermark".
         evidence: &'static str,
     },
     #[error(
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn log_is_reset_only_with_install_marker() {
+    fn log_is_reset_only_for_an_unfinished_snapshot_install() {
         let snapshot = LogPosition { index: 50, term: 4 };
         let mut disk = DiskState {
             applied: snapshot,

@@ -1,4 +1,4 @@
-//! A streaming decoder for `Snapshot` messages.
+//! The field numbers of `Snapshot` messages, and a streaming decoder for them.
 //!
 //! Our chunks are complete messages, but SwarmKit splits at arbitrary offsets, even inside a
 //! varint. Incomplete data is buffered, so at most one object and one chunk are in memory.
@@ -7,14 +7,34 @@ use prost::Message as _;
 use prost::bytes::{Buf as _, Bytes, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-use super::{
-    CHUNK_BYTES_MAX, FIELD_MEMBERSHIP, FIELD_STORE, FIELD_VERSION, SnapshotError, corrupt, field_of,
-};
+use super::error::{SnapshotError, corrupt};
 use crate::api::types::ClusterSnapshot;
-use crate::storage::tables::object::Table;
+use crate::storage::tables::Table;
 
+/// Maximum accepted chunk size. An object fits in a raft entry, so it is at most 1.5 MiB.
+pub const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
+// Field numbers of `Snapshot`.
+const FIELD_VERSION: u32 = 1;
+const FIELD_MEMBERSHIP: u32 = 2;
+pub const FIELD_STORE: u32 = 3;
 /// Maximum size of a field's key and length: two varints.
 const HEADER_BYTES_MAX: usize = 20;
+
+/// Returns the `StoreSnapshot` field number for a table's objects.
+pub fn field_of(table: Table) -> u32 {
+    match table {
+        Table::Node => 1,
+        Table::Service => 2,
+        Table::Network => 3,
+        Table::Task => 4,
+        Table::Cluster => 5,
+        Table::Secret => 6,
+        Table::Resource => 7,
+        Table::Extension => 8,
+        Table::Config => 9,
+        Table::Volume => 10,
+    }
+}
 
 /// The decoder state between chunks.
 #[derive(Default)]
@@ -120,7 +140,7 @@ impl Decoder {
 /// Parses a field header. Returns `None` if more input is needed.
 fn parse_header(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
     let mut rest = bytes;
-    let read = decode_key(&mut rest).and_then(|(field, wire_type)| {
+    let parsed = decode_key(&mut rest).and_then(|(field, wire_type)| {
         Ok(Header {
             field,
             wire_type,
@@ -128,7 +148,7 @@ fn parse_header(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
             encoded_len: bytes.len() - rest.len(),
         })
     });
-    match read {
+    match parsed {
         Ok(header) => Ok(Some(header)),
         Err(_) if bytes.len() < HEADER_BYTES_MAX => Ok(None),
         Err(error) => Err(corrupt(error)),

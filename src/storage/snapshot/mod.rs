@@ -5,14 +5,14 @@
 //!
 //! An incoming snapshot is encrypted and written to a *spool* file under `raft/incoming`.
 //! [`Incoming::install`] builds a new database from it and switches over by replacing the `ACTIVE`
-//! file, so a crash leaves either the old or the new state. At startup, `install_at_startup`
-//! repeats an interrupted install.
+//! file, which names the database in use, so a crash leaves either the old or the new state. At
+//! startup, `install_at_startup` repeats an interrupted install.
 //!
 //! Any subset of the chunks would decode as a snapshot. Each spooled chunk is therefore sealed with
 //! its number, and an empty chunk marks the end.
 
 mod decode;
-pub(super) mod install;
+mod error;
 #[cfg(test)]
 mod tests;
 
@@ -30,77 +30,30 @@ use prost::encoding::bytes::encode as encode_bytes_field;
 use prost::encoding::encoded_len_varint;
 
 use super::crypto::seal::{DekRing, Sealer};
-use super::db::{ColumnFamily, Db, DbError, DbOptions, View, active, meta};
+use super::db::{ColumnFamily, Db, DbOptions, View, active, meta};
 use super::log::LogPosition;
-use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
+use super::state_dir::{self, FILE_MODE, StateDir};
 use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal;
-use super::tables::object::{Action, Table};
-use super::tables::rows;
+use super::tables::{Action, Table, rows};
 use super::{Membership, Store, StoreError, files};
 use crate::api::raftpb;
 use crate::api::types::{ClusterSnapshot, Snapshot};
-use decode::Decoder;
+use decode::{CHUNK_BYTES_MAX, Decoder, FIELD_STORE, field_of};
+use error::{corrupt, file_error};
+
+pub use error::SnapshotError;
 
 /// Target chunk size. A larger object gets a chunk of its own.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum accepted chunk size. An object fits in a raft entry, so it is at most 1.5 MiB.
-const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Free space to preserve while spooling.
 const RESERVE_BYTES: u64 = 96 * 1024 * 1024;
-/// Fields of `Snapshot`.
-const FIELD_VERSION: u32 = 1;
-const FIELD_MEMBERSHIP: u32 = 2;
-const FIELD_STORE: u32 = 3;
-/// The spool file's successive names: in transfer, complete, and accepted by raft.
+// The spool file's successive names: in transfer, complete, and accepted by raft.
 const PARTIAL: &str = "part";
 const RECEIVED: &str = "received";
 const ACCEPTED: &str = "accepted";
 /// The prefix of a spooled chunk's associated data. The chunk's number follows it.
 const CONTEXT: &[u8] = b"incoming snapshot";
-
-/// An error receiving or installing a snapshot.
-#[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
-    #[error("cannot {operation} the incoming snapshot {path}: {error}", path = .path.display())]
-    File {
-        operation: &'static str,
-        path: PathBuf,
-        error: io::Error,
-    },
-    #[error("not enough disk space for the incoming snapshot")]
-    Full,
-    #[error("the incoming snapshot is corrupt: {0}")]
-    Corrupt(String),
-    #[error("snapshot install was interrupted; it will resume at the next start")]
-    Interrupted,
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Db(#[from] DbError),
-    #[error(transparent)]
-    Dir(#[from] StateDirError),
-}
-
-fn corrupt(reason: impl ToString) -> SnapshotError {
-    SnapshotError::Corrupt(reason.to_string())
-}
-
-/// Returns the `StoreSnapshot` field number for a table's objects.
-fn field_of(table: Table) -> u32 {
-    match table {
-        Table::Node => 1,
-        Table::Service => 2,
-        Table::Network => 3,
-        Table::Task => 4,
-        Table::Cluster => 5,
-        Table::Secret => 6,
-        Table::Resource => 7,
-        Table::Extension => 8,
-        Table::Config => 9,
-        Table::Volume => 10,
-    }
-}
 
 /// A consistent snapshot to send or export.
 pub struct OutgoingSnapshot {
@@ -155,7 +108,8 @@ impl OutgoingSnapshot {
                     StoreError::corrupt("row belongs to an unknown table".to_owned())
                 })?;
                 let payload = rows::open(view.db(), key, sealed)?.payload;
-                let bytes = payload.len() + encoded_len_varint(payload.len() as u64) + 2;
+                // The field's key takes at most 2 bytes.
+                let bytes = 2 + encoded_len_varint(payload.len() as u64) + payload.len();
                 if !objects.is_empty()
                     && objects.len() + bytes > CHUNK_BYTES
                     && !sink(wrap_chunk(std::mem::take(&mut objects)))
@@ -178,51 +132,52 @@ fn wrap_chunk(objects: Vec<u8>) -> Vec<u8> {
 
 /// The receiving side of snapshot transfers. It handles one snapshot at a time.
 pub struct Incoming {
-    dir: PathBuf,
-    state_dir: Arc<StateDir>,
     store: Store,
-    received: Received,
-    /// Incremented for each chunk received or installed.
-    progress: Arc<AtomicU64>,
+    shared: Arc<Shared>,
 }
 
-/// The index and term of the fully received snapshot. Locked while spool files are renamed.
-type Received = Arc<Mutex<Option<(u64, u64)>>>;
+/// The state that an [`Incoming`] shares with its [`Spool`]s.
+struct Shared {
+    state_dir: Arc<StateDir>,
+    /// The last entry of the fully received snapshot. Locked while spool files are renamed.
+    received: Mutex<Option<LogPosition>>,
+    /// Incremented for each chunk received or installed.
+    progress: AtomicU64,
+}
 
 /// A snapshot being received. Dropping it unfinished removes its file.
 pub struct Spool {
-    dir: PathBuf,
-    state_dir: Arc<StateDir>,
+    shared: Arc<Shared>,
     sealer: Arc<Sealer>,
+    path: PathBuf,
     file: BufWriter<File>,
-    position: (u64, u64),
+    /// The snapshot's last entry.
+    position: LogPosition,
     next_chunk: u64,
     is_complete: bool,
-    received: Received,
-    progress: Arc<AtomicU64>,
 }
 
 impl Incoming {
     /// Creates a receiver that installs into `store`.
     pub fn new(state_dir: Arc<StateDir>, store: Store) -> Incoming {
-        Incoming {
-            dir: state_dir.raft_incoming(),
+        let shared = Arc::new(Shared {
             state_dir,
-            store,
-            received: Received::default(),
-            progress: Arc::default(),
-        }
+            received: Mutex::default(),
+            progress: AtomicU64::new(0),
+        });
+        Incoming { store, shared }
     }
 
     /// Returns a counter that increases while a transfer or install makes progress.
     pub fn progress(&self) -> u64 {
-        self.progress.load(Ordering::Relaxed)
+        self.shared.progress.load(Ordering::Relaxed)
     }
 
     /// Starts spooling a snapshot, replacing any partial one.
     pub fn begin(&self, metadata: &raftpb::SnapshotMetadata) -> Result<Spool, SnapshotError> {
-        state_dir::create_dir(&self.dir)?;
-        let path = self.dir.join(PARTIAL);
+        let dir = self.shared.state_dir.raft_incoming();
+        state_dir::create_dir(&dir)?;
+        let path = dir.join(PARTIAL);
         let file = OpenOptions::new()
             .write(true)
             .create(true)
@@ -230,16 +185,15 @@ impl Incoming {
             .mode(FILE_MODE)
             .open(&path)
             .map_err(file_error("create", &path))?;
+        let (index, term) = (metadata.index(), metadata.term());
         let mut spool = Spool {
-            dir: self.dir.clone(),
-            state_dir: self.state_dir.clone(),
+            shared: self.shared.clone(),
             sealer: self.store.db().sealer().clone(),
+            path,
             file: BufWriter::new(file),
-            position: (metadata.index(), metadata.term()),
+            position: LogPosition { index, term },
             next_chunk: 0,
             is_complete: false,
-            received: self.received.clone(),
-            progress: self.progress.clone(),
         };
         spool.push(&metadata.encode_to_vec())?;
         Ok(spool)
@@ -248,34 +202,38 @@ impl Incoming {
     /// Durably marks the received snapshot for install. Returns false, without changes, if it is
     /// not the one at `index` and `term`; the leader then sends it again.
     pub fn accept(&self, index: u64, term: u64) -> Result<bool, SnapshotError> {
-        let mut received = self.received.lock();
-        if *received != Some((index, term)) {
+        let mut received = self.shared.received.lock();
+        if *received != Some(LogPosition { index, term }) {
             return Ok(false);
         }
         fail::fail_point!("snapshot::before_accept");
-        rename(&self.dir, RECEIVED, ACCEPTED)?;
+        rename_spool(&self.shared.state_dir, RECEIVED, ACCEPTED)?;
         fail::fail_point!("snapshot::after_accept");
         *received = None;
         Ok(true)
     }
 
-    /// Installs the accepted snapshot while reads continue. Returns its membership, or `None` if it
-    /// is corrupt. Blocks until done or until `should_continue` returns false. Afterwards, reset
-    /// the raft log and call [`Store::finish_install`].
+    /// Durably installs the accepted snapshot while reads continue, and returns its membership. A
+    /// corrupt snapshot is discarded and yields `None`. Only the apply thread may call this. Blocks
+    /// until done or until `should_continue` returns false.
+    ///
+    /// The caller must then reset the raft log and call [`Store::finish_install`]. After a crash,
+    /// startup recovery does both.
     pub fn install(
         &self,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<Membership>, SnapshotError> {
-        if self.state_dir.free_bytes()? < space_needed_to_install(&self.state_dir) + RESERVE_BYTES {
+        let dir = &self.shared.state_dir;
+        if dir.free_bytes()? < space_needed_to_install(dir) + RESERVE_BYTES {
             return Err(SnapshotError::Full);
         }
         let should_continue = || {
-            self.progress.fetch_add(1, Ordering::Relaxed);
+            self.shared.progress.fetch_add(1, Ordering::Relaxed);
             should_continue()
         };
-        let installed = install::install_online(&self.store, &self.state_dir, &should_continue);
+        let installed = install_online(&self.store, dir, &should_continue);
         // The install also removed any snapshot received in the meantime.
-        *self.received.lock() = None;
+        *self.shared.received.lock() = None;
         installed
     }
 }
@@ -289,39 +247,36 @@ impl Spool {
         self.append(chunk)
     }
 
+    /// Writes a chunk's sealed and plain lengths, as big-endian `u32`s, and then the sealed chunk.
     fn append(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
-        let path = self.dir.join(PARTIAL);
         if chunk.len() > CHUNK_BYTES_MAX {
             return Err(corrupt(format!("chunk too large: {} bytes", chunk.len())));
         }
-        if self.state_dir.free_bytes()? < RESERVE_BYTES + chunk.len() as u64 {
+        if self.shared.state_dir.free_bytes()? < RESERVE_BYTES + chunk.len() as u64 {
             return Err(SnapshotError::Full);
         }
-        self.progress.fetch_add(1, Ordering::Relaxed);
+        self.shared.progress.fetch_add(1, Ordering::Relaxed);
         let context = [CONTEXT, &self.next_chunk.to_be_bytes()];
         self.next_chunk += 1;
-        let sealed = self.sealer.seal(&context, &[], chunk);
-        let sealed = sealed.map_err(corrupt)?;
-        let [sealed_len, plain_len] = [sealed.len(), chunk.len()].map(u32::try_from);
-        let sealed_len = sealed_len.map_err(corrupt)?.to_be_bytes();
-        let plain_len = plain_len.map_err(corrupt)?.to_be_bytes();
+        let sealed = self.sealer.seal(&context, &[], chunk).map_err(corrupt)?;
+        // The size limit above keeps both lengths far below 4 GiB.
+        let lengths = [sealed.len(), chunk.len()].map(|len| (len as u32).to_be_bytes());
         self.file
-            .write_all([sealed_len, plain_len].as_flattened())
+            .write_all(lengths.as_flattened())
             .and_then(|()| self.file.write_all(&sealed))
-            .map_err(file_error("write", &path))
+            .map_err(file_error("write", &self.path))
     }
 
     /// Syncs the spool and marks the snapshot as received.
     pub fn finish(mut self) -> Result<(), SnapshotError> {
         self.append(&[])?;
-        let path = self.dir.join(PARTIAL);
         self.file
             .flush()
             .and_then(|()| self.file.get_ref().sync_all())
-            .map_err(file_error("sync", &path))?;
-        let mut received = self.received.lock();
+            .map_err(file_error("sync", &self.path))?;
+        let mut received = self.shared.received.lock();
         *received = None;
-        rename(&self.dir, PARTIAL, RECEIVED)?;
+        rename_spool(&self.shared.state_dir, PARTIAL, RECEIVED)?;
         *received = Some(self.position);
         self.is_complete = true;
         Ok(())
@@ -332,26 +287,17 @@ impl Drop for Spool {
     fn drop(&mut self) {
         if !self.is_complete {
             // On failure, the next transfer truncates the file.
-            let _ = fs::remove_file(self.dir.join(PARTIAL));
+            let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-fn file_error<'a>(
-    operation: &'static str,
-    path: &'a Path,
-) -> impl FnOnce(io::Error) -> SnapshotError + use<'a> {
-    move |error| SnapshotError::File {
-        operation,
-        path: path.to_owned(),
-        error,
-    }
-}
-
-fn rename(dir: &Path, from: &str, to: &str) -> Result<(), SnapshotError> {
+/// Durably renames a spool file.
+fn rename_spool(state_dir: &StateDir, from: &str, to: &str) -> Result<(), SnapshotError> {
+    let dir = state_dir.raft_incoming();
     let path = dir.join(from);
     fs::rename(&path, dir.join(to)).map_err(file_error("rename", &path))?;
-    Ok(state_dir::sync_dir(dir)?)
+    Ok(state_dir::sync_dir(&dir)?)
 }
 
 /// Estimates the disk space needed to install the accepted snapshot, or 0 if there is none. Objects
@@ -371,14 +317,31 @@ pub(super) fn space_needed_to_install(dir: &StateDir) -> u64 {
 
 /// Reads a spooled chunk's sealed and plain lengths. Returns `None` at the end of the file.
 fn next_lengths(file: &mut impl Read) -> io::Result<Option<(u32, u32)>> {
-    let mut lengths = [0; 8];
-    match file.read_exact(&mut lengths) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        Err(error) => return Err(error),
+    let mut lengths = [[0; 4]; 2];
+    match file.read_exact(lengths.as_flattened_mut()) {
+        Ok(()) => Ok(Some(lengths.map(u32::from_be_bytes).into())),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        Err(error) => Err(error),
     }
-    let lengths = u64::from_be_bytes(lengths);
-    Ok(Some(((lengths >> 32) as u32, lengths as u32)))
+}
+
+/// Installs the accepted snapshot in a running store; see [`Incoming::install`].
+fn install_online(
+    store: &Store,
+    dir: &StateDir,
+    should_continue: &dyn Fn() -> bool,
+) -> Result<Option<Membership>, SnapshotError> {
+    let _applier = store.lock_applier();
+    let old = store.db();
+    let number = active::read_active(dir).map_err(corrupt)?;
+    let number = number.unwrap_or(active::FIRST_NUMBER);
+    let built = build_accepted(dir, number, old.sealer(), old.options(), should_continue);
+    let Some(db) = discard_if_corrupt(built, &dir.raft_incoming())? else {
+        return Ok(None);
+    };
+    let membership = store.replace_database(&db)?;
+    clear_spool(&dir.raft_incoming())?;
+    Ok(Some(membership))
 }
 
 /// Installs the accepted snapshot, if any. Call it before opening the database and raft log;
@@ -441,22 +404,21 @@ fn build_accepted(
     };
     let path = active::database_path(dir, number + 1);
     remove(&path)?;
-    let result = Db::create(&path, &sealer.keys(), &options)
-        .map(Arc::new)
-        .map_err(SnapshotError::from)
-        .and_then(|db| {
-            fail::fail_point!("snapshot::before_build");
-            build(&mut chunks, &db, should_continue)?;
-            // The database has no other user: the store that built it is gone.
-            db.flush()?;
-            fail::fail_point!("snapshot::before_active");
-            active::set_active(dir, number + 1)?;
-            fail::fail_point!("snapshot::after_active", |_| {
-                let file_error = file_error("sync the directory of", &path);
-                Err(file_error(io::Error::other("injected")))
-            });
-            Ok(db)
+    let mut build_and_activate = || -> Result<Arc<Db>, SnapshotError> {
+        let db = Arc::new(Db::create(&path, &sealer.keys(), &options)?);
+        fail::fail_point!("snapshot::before_build");
+        build(&mut chunks, &db, should_continue)?;
+        // The database has no other user: the store that built it is gone.
+        db.flush()?;
+        fail::fail_point!("snapshot::before_active");
+        active::set_active(dir, number + 1)?;
+        fail::fail_point!("snapshot::after_active", |_| {
+            let file_error = file_error("sync the directory of", &path);
+            Err(file_error(io::Error::other("injected")))
         });
+        Ok(db)
+    };
+    let result = build_and_activate();
     // Remove a failed build, which may have filled the disk. Keep it if `ACTIVE` already names it
     // (only the sync failed), because the next start needs it.
     let is_inactive = || active::read_active(dir).is_ok_and(|active| active != Some(number + 1));
@@ -475,6 +437,7 @@ fn remove(path: &Path) -> Result<(), SnapshotError> {
     files::remove_directory(path).map_err(file_error("remove", path))
 }
 
+/// A reader of the chunks in a spool file.
 struct SpoolReader {
     file: BufReader<File>,
     path: PathBuf,
@@ -483,6 +446,7 @@ struct SpoolReader {
 }
 
 impl SpoolReader {
+    /// Returns the next chunk, or `None` at the end marker.
     fn next(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         let lengths = next_lengths(&mut self.file).map_err(file_error("read", &self.path))?;
         let (sealed_len, _) = lengths.ok_or_else(|| corrupt("missing end marker"))?;
@@ -499,11 +463,8 @@ impl SpoolReader {
             })?;
         let context = [CONTEXT, &self.next_chunk.to_be_bytes()];
         self.next_chunk += 1;
-        let body = self
-            .sealer
-            .open(&context, 0, &sealed)
-            .map_err(corrupt)?
-            .body;
+        let opened = self.sealer.open(&context, 0, &sealed);
+        let body = opened.map_err(corrupt)?.body;
         Ok((!body.is_empty()).then(|| body.into()))
     }
 }
@@ -519,7 +480,8 @@ fn build(
     let (index, term) = (metadata.index(), metadata.term());
     let store = Store::open(db.clone())?;
     let mut batches = 0;
-    let mut put = |objects: &[(Table, Bytes)]| -> Result<(), SnapshotError> {
+    // Applies objects as one made-up log entry, so that they are validated and indexed as usual.
+    let mut put = |objects: &[(Table, Bytes)]| {
         if objects.is_empty() {
             return Ok(());
         }
@@ -530,13 +492,13 @@ fn build(
         let changes = objects
             .iter()
             .map(|(table, payload)| (Action::Create, *table, payload));
-        let data = proposal::encode(0, bytes, changes);
+        let payload = Payload::Request(proposal::encode(0, bytes, changes).into());
         batches += 1;
-        Ok(store.apply(vec![CommittedEntry {
+        store.apply(vec![CommittedEntry {
             index: batches,
             term,
-            payload: Payload::Request(data.into()),
-        }])?)
+            payload,
+        }])
     };
     let mut decoder = Decoder::default();
     // SwarmKit sends the few `Resource` objects before the extensions they need, so defer them.
@@ -563,7 +525,7 @@ fn build(
     // So far the applied index counts the batches above. Replace it with the snapshot's index.
     let position = LogPosition { index, term };
     let mut changes = db.changes();
-    rows::put_membership(&mut changes, db, &membership)?;
+    rows::put_membership(&mut changes, &membership)?;
     changes.put_record(meta::APPLIED, &position)?;
     changes.put_record(meta::INSTALLING, &position)?;
     Ok(changes.commit_synced()?)

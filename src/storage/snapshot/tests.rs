@@ -8,10 +8,11 @@ use super::*;
 use crate::api::types::{
     Annotations, Config, ConfigSpec, Extension, Meta, RaftMember, Resource, Task, Version,
 };
+use crate::storage::inspect::check::check_store;
 use crate::storage::log::Identity;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::{TestStore, ring};
-use crate::storage::watch::events::QUEUE_CHANGES_MAX;
+use crate::storage::watch::QUEUE_CHANGES_MAX;
 use crate::storage::{By, Interest, RecvError, Tx};
 
 fn config(id: &str, bytes: usize) -> Config {
@@ -239,7 +240,7 @@ async fn large_snapshot_at_a_low_raft_index_is_installed() {
     assert_eq!((stores.applied.index, stores.applied.term), (3, 1));
     let installed = Store::open(stores.db.clone()).unwrap();
     assert_eq!(objects_of(&installed), objects_of(&store.store()));
-    assert!(installed.check().unwrap().is_clean());
+    assert!(check_store(&installed).unwrap().is_clean());
 }
 
 #[tokio::test]
@@ -306,13 +307,13 @@ async fn online_install_publishes_the_difference() {
     });
     let batch = events.try_recv().unwrap().unwrap();
     assert_eq!(batch.index, 1000);
-    let seen: Vec<_> = batch
+    let changes: Vec<_> = batch
         .changes
         .iter()
         .map(|change| (change.action, change.object.id(), change.old.is_some()))
         .collect();
     assert_eq!(
-        seen,
+        changes,
         [
             (Action::Update, "other", true),
             (Action::Create, "new", false),
@@ -324,7 +325,7 @@ async fn online_install_publishes_the_difference() {
     let named = store.view(|tx| tx.find::<Config>(By::Name("name-of-gone".into())));
     assert_eq!(named.unwrap()[0].id, "new");
     assert_eq!((store.applied(), store.len(Table::Config)), (1000, 3));
-    assert!(store.check().unwrap().is_clean());
+    assert!(check_store(&store).unwrap().is_clean());
     assert!(!old_db_path.exists(), "the old database should be removed");
     store.finish_install().unwrap();
 

@@ -1,30 +1,29 @@
 //! Application of committed raft log entries.
 //!
 //! A batch of entries becomes one atomic RocksDB write of rows, index entries and the applied
-//! index. The applier (the apply thread) then publishes the new state, emits events in order,
-//! retires the applied transactions from the pipeline and wakes their callers.
+//! index. `Store::apply` then publishes the new state, emits events in order, removes the applied
+//! transactions from the pipeline and wakes their callers.
 //!
 //! A locally proposed entry reuses the changes prepared by its transaction. Any other entry is
 //! decoded and replayed. If one of its actions is invalid, every manager discards the entire entry.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
 use super::overlay::{Overlay, TxChange};
-use super::pipeline::WakeList;
-use super::proposal::{self, RawRequest};
+use super::proposal::RawRequest;
 use super::read::State;
 use super::summary::{DirtyRecords, Summary};
 use super::tx::{Mode, ReplayError, Tx};
-use super::{MarkerState, Store};
-use crate::storage::db::{Db, meta};
+use crate::storage::StoreError;
+use crate::storage::db::{Changes, meta};
 use crate::storage::log::LogPosition;
 use crate::storage::membership::Membership;
-use crate::storage::metrics;
-use crate::storage::tables::keys::{Id, IndexKey};
-use crate::storage::tables::{records, rows};
-use crate::storage::{ProposeError, StoreError};
+use crate::storage::tables::diff::{Difference, diff_table};
+use crate::storage::tables::{Action, Table, records, rows};
+use crate::storage::watch::{Change, QUEUE_CHANGES_MAX, Registry};
 
 /// The contents of a committed entry.
 #[derive(Debug, Clone)]
@@ -45,12 +44,6 @@ pub struct CommittedEntry {
     pub payload: Payload,
 }
 
-#[derive(Default)]
-struct NetChanges<'a> {
-    rows: Vec<(u64, &'a TxChange)>,
-    index_entries: Vec<(&'a IndexKey, Option<&'a Id>)>,
-}
-
 /// The changes of one entry.
 struct Commit {
     index: u64,
@@ -58,7 +51,8 @@ struct Commit {
 }
 
 /// Consecutive entries that are written together.
-struct ApplyBatch {
+pub(super) struct ApplyBatch {
+    /// The state before the first entry.
     base: Arc<State>,
     /// Entries with changes, in order.
     commits: Vec<Commit>,
@@ -68,15 +62,18 @@ struct ApplyBatch {
     summary: Summary,
     /// The records of `summary` that the changes affect, which are written with them.
     dirty: DirtyRecords,
+    /// The indexes of the invalid entries.
     discarded: Vec<u64>,
-    applied: u64,
-    term: u64,
-    membership: Option<Membership>,
-    has_local_proposals: bool,
+    /// The last entry of the batch, or that of `base` if there is none yet.
+    pub applied: LogPosition,
+    /// The new membership, if an entry changes it.
+    pub membership: Option<Membership>,
+    /// True if a pending transaction of this store is among the entries.
+    pub has_local_proposals: bool,
 }
 
 impl ApplyBatch {
-    fn new(base: Arc<State>) -> ApplyBatch {
+    pub fn new(base: Arc<State>) -> ApplyBatch {
         ApplyBatch {
             commits: Vec::new(),
             overlay: Arc::default(),
@@ -85,14 +82,14 @@ impl ApplyBatch {
             dirty: DirtyRecords::default(),
             discarded: Vec::new(),
             applied: base.applied,
-            term: base.applied_term,
             membership: None,
             has_local_proposals: false,
             base,
         }
     }
 
-    fn add_entry(&mut self, index: u64, changes: Arc<[TxChange]>) {
+    /// Adds an entry whose changes are known to be valid.
+    pub fn add_entry(&mut self, index: u64, changes: Arc<[TxChange]>) {
         for change in changes.iter() {
             self.summary.apply(change, &mut self.dirty);
         }
@@ -101,8 +98,14 @@ impl ApplyBatch {
         }
     }
 
+    /// Records an invalid entry, which every manager discards.
+    pub fn discard(&mut self, index: u64, error: &dyn std::error::Error) {
+        self.discarded.push(index);
+        tracing::error!(index, %error, "discarded invalid committed entry");
+    }
+
     /// Replays an entry that was not proposed locally. Has no effect on error.
-    fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
+    pub fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
         for commit in &self.commits[self.commits_in_overlay..] {
             Arc::make_mut(&mut self.overlay).apply_all(&commit.changes, commit.index);
         }
@@ -118,202 +121,132 @@ impl ApplyBatch {
         Ok(())
     }
 
-    /// Returns the last change to each row and index entry, sorted by key because RocksDB inserts
-    /// adjacent keys much faster.
-    fn net_changes(&self) -> NetChanges<'_> {
-        let mut net = NetChanges::default();
-        for commit in self.commits.iter().rev() {
-            for change in commit.changes.iter().rev() {
-                net.rows.push((commit.index, change));
-                net.index_entries.extend(
-                    change
-                        .index
-                        .iter()
-                        .map(|(key, owner)| (key, owner.as_ref())),
-                );
-            }
-        }
-        // The sorts are stable, so the newest change to each key comes first and is kept.
-        net.rows.sort_by_key(|&(_, change)| &change.row);
-        net.rows.dedup_by_key(|&mut (_, change)| &change.row);
-        net.index_entries.sort_by_key(|&(key, _)| &key.plain);
-        net.index_entries.dedup_by_key(|&mut (key, _)| &key.plain);
-        net
+    /// Iterates over the changes and the indexes of their entries, newest first.
+    fn changes_newest_first(&self) -> impl Iterator<Item = (u64, &TxChange)> {
+        let commits = self.commits.iter().rev();
+        commits.flat_map(|commit| {
+            commit
+                .changes
+                .iter()
+                .rev()
+                .map(|change| (commit.index, change))
+        })
     }
 
-    /// Writes everything as one batch.
-    fn write(&self, net_changes: &NetChanges<'_>, db: &Db) -> Result<(), StoreError> {
+    /// Writes everything as one RocksDB batch, updates the object cache and returns the new state.
+    /// Only the last change to each key is written, in key order, because RocksDB inserts adjacent
+    /// keys much faster.
+    pub fn write(&self) -> Result<State, StoreError> {
+        let db = self.base.view.db();
         let mut changes = db.changes();
-        for (index, change) in &net_changes.rows {
+        let mut changed_rows: Vec<_> = self.changes_newest_first().collect();
+        // The sort is stable, so the newest change to each key comes first and is kept.
+        changed_rows.sort_by_key(|&(_, change)| &change.row);
+        changed_rows.dedup_by_key(|&mut (_, change)| &change.row);
+        for &(index, change) in &changed_rows {
             let row = &change.row;
             match change.stored() {
-                Some(_) => rows::put(&mut changes, db, row, *index, &change.payload)?,
+                Some(_) => rows::put(&mut changes, row, index, &change.payload)?,
                 None => changes.delete(rows::family_of_row(row), row),
             }
         }
-        for (key, owner) in &net_changes.index_entries {
+        self.write_index_entries(&mut changes);
+        self.summary.write(&self.dirty, &mut changes)?;
+        if !self.discarded.is_empty() {
+            let mut discarded = records::read_discarded_indexes(&self.base.view)?;
+            for index in &self.discarded {
+                discarded.record(*index);
+            }
+            changes.put_record(meta::DISCARDED, &discarded)?;
+        }
+        if let Some(membership) = &self.membership {
+            rows::put_membership(&mut changes, membership)?;
+        }
+        changes.put_record(meta::APPLIED, &self.applied)?;
+        changes.commit()?;
+
+        for (index, change) in changed_rows {
+            let object = change.stored().map(|object| (object, change.payload.len()));
+            self.base.cache.apply_change(&change.row, object, index);
+        }
+        Ok(State {
+            view: db.view(),
+            applied: self.applied,
+            summary: self.summary.clone(),
+            cache: self.base.cache.clone(),
+        })
+    }
+
+    fn write_index_entries(&self, changes: &mut Changes<'_>) {
+        let entries = self
+            .changes_newest_first()
+            .flat_map(|(_, change)| &change.index);
+        let mut entries: Vec<_> = entries.collect();
+        // As for rows, keep the newest change to each key.
+        entries.sort_by_key(|&(key, _)| &key.plain);
+        entries.dedup_by_key(|&mut (key, _)| &key.plain);
+        for (key, owner) in entries {
             let key = key.as_ref();
             if !key.has_disk_entry() {
                 continue;
             }
-            let family = key.family();
-            let disk_key = key.disk_form(db.hasher());
+            let (family, disk_key) = (key.family(), key.disk_form(changes.db().hasher()));
             match owner {
                 Some(owner) if key.is_unique() => changes.put(family, &disk_key, owner.as_bytes()),
                 Some(_) => changes.put(family, &disk_key, &[]),
                 None => changes.delete(family, &disk_key),
             }
         }
-        self.summary.write(&self.dirty, db, &mut changes)?;
-        if !self.discarded.is_empty() {
-            let mut discarded = records::read_discarded_indexes(&self.base.view)?;
-            self.discarded
-                .iter()
-                .for_each(|index| discarded.record(*index));
-            changes.put_record(meta::DISCARDED, &discarded)?;
+    }
+
+    /// Emits the events of each entry, in order.
+    pub fn publish_events(&self, events: &Registry) {
+        for commit in &self.commits {
+            let changes = commit.changes.iter().map(|change| &change.change);
+            events.publish(commit.index, changes);
         }
-        if let Some(membership) = &self.membership {
-            rows::put_membership(&mut changes, db, membership)?;
-        }
-        let applied = LogPosition {
-            index: self.applied,
-            term: self.term,
-        };
-        changes.put_record(meta::APPLIED, &applied)?;
-        Ok(changes.commit()?)
     }
 }
 
-impl Store {
-    /// Applies committed entries in order, skipping those already applied. Only the applier may
-    /// call this.
-    ///
-    /// An error means that the database could not be read or written. The same entries may then be
-    /// retried, even after leadership is lost.
-    pub fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
-        let _applier = self.inner.applier.lock();
-        let result = metrics::timed(&metrics::APPLIES, || self.apply_entries(entries));
-        if result.is_err() {
-            self.inner.pipeline.lock().uncommit();
-        }
-        result
-    }
-
-    fn apply_entries(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
-        let mut batch = ApplyBatch::new(self.inner.state.load_full());
-        for entry in entries {
-            if entry.index <= batch.applied {
-                continue;
-            }
-            let mut is_hash_marker = false;
-            match entry.payload {
-                Payload::Membership(membership) => batch.membership = Some(membership),
-                Payload::Request(data) if !data.is_empty() => {
-                    self.apply_request(&mut batch, entry.index, entry.term, data)?;
+/// Computes the changes between two states. Each table lists updates, then creates, then removals.
+/// Returns `None` if they exceed a subscriber's queue limit.
+pub(super) fn changes_between(
+    old: &State,
+    new: &State,
+) -> Result<Option<Vec<Arc<Change>>>, StoreError> {
+    let mut all_changes = Vec::new();
+    for table in Table::ALL {
+        let (mut updated, mut created, mut removed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut unreadable = None;
+        let summary = diff_table(table, &old.view, &new.view, &mut |_, difference| {
+            let (changes, action, object, old) = match difference {
+                Difference::Changed { old, new } => (&mut updated, Action::Update, new, Some(old)),
+                Difference::Added(object) => (&mut created, Action::Create, object, None),
+                Difference::Removed(object) => (&mut removed, Action::Remove, object, None),
+                Difference::Unreadable { reason, .. } => {
+                    unreadable = Some(reason);
+                    return ControlFlow::Break(());
                 }
-                // Every empty entry is a hash marker, except the first entry of a raft term.
-                Payload::Empty | Payload::Request(_) => is_hash_marker = entry.term == batch.term,
+            };
+            changes.push(Arc::new(Change {
+                action,
+                object,
+                old,
+            }));
+            let count = all_changes.len() + updated.len() + created.len() + removed.len();
+            if count > QUEUE_CHANGES_MAX {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
-            batch.applied = entry.index;
-            batch.term = entry.term;
-            if is_hash_marker {
-                self.write_and_publish(batch)?;
-                if let Some(marker_states) = &*self.inner.marker_states.lock() {
-                    // Skip this marker if the previous one is still queued.
-                    let _ = marker_states.try_send(MarkerState(self.inner.state.load_full()));
-                }
-                batch = ApplyBatch::new(self.inner.state.load_full());
-            }
+        })?;
+        if let Some(reason) = unreadable {
+            return Err(StoreError::corrupt(reason));
         }
-        self.write_and_publish(batch)
+        if summary.is_none() {
+            return Ok(None);
+        }
+        all_changes.extend(updated.into_iter().chain(created).chain(removed));
     }
-
-    /// Applies changes without a log, for a store that has no proposer.
-    pub(super) fn apply_directly(&self, changes: Vec<TxChange>) -> Result<(), StoreError> {
-        let _applier = self.inner.applier.lock();
-        let mut batch = ApplyBatch::new(self.inner.state.load_full());
-        batch.applied += 1;
-        batch.add_entry(batch.applied, changes.into());
-        self.write_and_publish(batch)
-    }
-
-    fn apply_request(
-        &self,
-        batch: &mut ApplyBatch,
-        index: u64,
-        term: u64,
-        data: Bytes,
-    ) -> Result<(), StoreError> {
-        let id = proposal::id_of(&data).unwrap_or_default();
-        let prepared = self.inner.pipeline.lock().commit(id, term);
-        if let Some(changes) = prepared {
-            batch.add_entry(index, changes);
-            batch.has_local_proposals = true;
-            return Ok(());
-        }
-        let request = match proposal::decode(data) {
-            Ok(request) => request,
-            Err(error) => {
-                Store::discard(batch, index, &error);
-                return Ok(());
-            }
-        };
-        // Another leader's entry invalidates the pending transactions, which did not see it.
-        if self.inner.pipeline.lock().has_uncommitted() {
-            self.fail_pending(ProposeError::LostLeadership, None);
-        }
-        match batch.replay(index, request) {
-            Ok(()) => {}
-            Err(ReplayError::Store(error @ StoreError::Disk(..))) => return Err(error),
-            Err(error) => Store::discard(batch, index, &error),
-        }
-        Ok(())
-    }
-
-    /// Records an entry that every manager discards.
-    fn discard(batch: &mut ApplyBatch, index: u64, error: &dyn std::error::Error) {
-        batch.discarded.push(index);
-        tracing::error!(index, %error, "discarded invalid committed entry");
-    }
-
-    /// Writes a batch, publishes its state and events, and wakes the waiting callers.
-    fn write_and_publish(&self, batch: ApplyBatch) -> Result<(), StoreError> {
-        let db = batch.base.view.db().clone();
-        let net_changes = batch.net_changes();
-        batch.write(&net_changes, &db)?;
-        if let Some(membership) = &batch.membership {
-            *self.inner.membership.write() = membership.clone();
-        }
-        for (index, change) in net_changes.rows {
-            let object = change.stored().map(|object| (object, change.payload.len()));
-            batch.base.cache.apply_change(&change.row, object, index);
-        }
-        self.inner.state.store(Arc::new(State {
-            view: db.view(),
-            applied: batch.applied,
-            applied_term: batch.term,
-            summary: batch.summary,
-            cache: batch.base.cache.clone(),
-        }));
-        for commit in &batch.commits {
-            let changes = commit.changes.iter().map(|change| &change.change);
-            self.inner.events.publish(commit.index, changes);
-        }
-        if batch.has_local_proposals {
-            let replies = self.inner.pipeline.lock().remove_applied();
-            self.inner.capacity.notify_one();
-            WakeList::wake(replies);
-        }
-        Ok(())
-    }
-
-    /// Returns the membership at the applied index.
-    pub fn membership(&self) -> Membership {
-        self.inner.membership.read().clone()
-    }
-
-    /// Returns the indexes of the latest committed entries that were discarded as invalid.
-    pub(crate) fn discarded_indexes(&self) -> Result<Vec<u64>, StoreError> {
-        Ok(records::read_discarded_indexes(&self.db().view())?.0)
-    }
+    Ok(Some(all_changes))
 }

@@ -11,22 +11,21 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::pipeline::{Outcome, TxStart};
+use super::pipeline::{Origin, Outcome, TxStart};
 use super::proposal::{MAX_REQUEST_BYTES, REQUEST_ID_BYTES};
-use super::tx::{Savepoint, Tx};
+use super::tx::Tx;
 use super::{Store, Writer};
-use crate::storage::metrics;
-use crate::storage::{ProposeError, StoreError};
+use crate::storage::{ProposeError, StoreError, metrics};
 
 /// Number of changes at which the open part is proposed.
 pub const BATCH_CHANGES_MAX: usize = 200;
 /// Encoded size at which the open part is proposed.
-pub const BATCH_BYTES_MAX: usize = MAX_REQUEST_BYTES / 4 * 3;
+const BATCH_BYTES_MAX: usize = MAX_REQUEST_BYTES / 4 * 3;
 /// Maximum number of parts in flight when the next call begins.
 const PARTS_IN_FLIGHT_MAX: usize = 1;
 
-/// Maximum time for which [`Batch::update_each`] blocks other writers. Enough for dozens of
-/// changes, yet small compared with a commit.
+/// Maximum time for which [`Batch::update_each`] holds the store's writer lock. Enough for dozens
+/// of changes, yet small compared with a commit.
 const LOCK_HOLD_MAX: Duration = Duration::from_micros(500);
 
 /// A long series of small changes, split into log entries. An entry ends with the call that reaches
@@ -40,9 +39,10 @@ pub struct Batch {
 
 /// State shared between a batch and other writers, which may propose its open part.
 #[derive(Default)]
-pub(crate) struct BatchStatus {
+struct BatchStatus {
     /// Proposed parts that the batch has not yet moved to its `in_flight` queue.
     proposed: VecDeque<Outcome>,
+    /// The first failure of a part, which fails the whole batch.
     error: Option<StoreError>,
     /// True if the batch was dropped, so its open part must be discarded.
     dropped: bool,
@@ -56,7 +56,7 @@ pub(crate) struct OpenPart {
 }
 
 impl Batch {
-    pub(crate) fn new(store: Store) -> Batch {
+    pub(super) fn new(store: Store) -> Batch {
         Batch {
             store,
             status: Arc::default(),
@@ -129,7 +129,9 @@ impl Batch {
         E: From<StoreError>,
     {
         let store = &self.store;
-        store.flush_open_part(writer, Some(&self.status));
+        if !writer.open.as_ref().is_some_and(|open| self.owns(open)) {
+            store.propose_open_part(writer);
+        }
         self.check_error()?;
         let (mut tx, mut tx_start) = match writer.open.take() {
             Some(open) => (open.tx, open.tx_start),
@@ -144,10 +146,14 @@ impl Batch {
         let result = match result {
             Ok(value) if tx.request_bytes() > MAX_REQUEST_BYTES => {
                 let bytes = tx.request_bytes();
-                match self.split(&mut tx, &savepoint, tx_start) {
+                // Move the changes of this call to a new part, unless they alone are too large.
+                let call_fits = bytes - savepoint.bytes + REQUEST_ID_BYTES <= MAX_REQUEST_BYTES;
+                match call_fits.then(|| tx.split_off(&savepoint)).flatten() {
                     Some(rest) => {
-                        store.propose_part(self.new_part(tx, tx_start));
-                        (tx, tx_start) = rest;
+                        self.new_part(tx, tx_start).propose(store);
+                        tx = rest;
+                        // `split_off` gave the new part the next object version.
+                        tx_start.object_version = tx_start.object_version.map(|old| old + 1);
                         Ok(value)
                     }
                     None => Err(E::from(ProposeError::TooLarge(bytes).into())),
@@ -161,9 +167,13 @@ impl Batch {
         let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
         writer.open = Some(self.new_part(tx, tx_start));
         if full {
-            store.flush_open_part(writer, None);
+            store.propose_open_part(writer);
         }
         result
+    }
+
+    fn owns(&self, part: &OpenPart) -> bool {
+        Arc::ptr_eq(&part.owner, &self.status)
     }
 
     fn new_part(&self, tx: Tx, tx_start: TxStart) -> OpenPart {
@@ -174,32 +184,10 @@ impl Batch {
         }
     }
 
-    /// Moves the changes of the last `update` call out of an oversized transaction into a new one.
-    /// Returns `None` if they alone are too large or touch an object that an earlier call changed.
-    fn split(
-        &self,
-        tx: &mut Tx,
-        savepoint: &Savepoint,
-        tx_start: TxStart,
-    ) -> Option<(Tx, TxStart)> {
-        let call_bytes = tx.request_bytes() - savepoint.bytes + REQUEST_ID_BYTES;
-        if call_bytes > MAX_REQUEST_BYTES {
-            return None;
-        }
-        let rest = tx.split_off(savepoint)?;
-        let tx_start = TxStart {
-            object_version: tx_start
-                .object_version
-                .map(|object_version| object_version + 1),
-            ..tx_start
-        };
-        Some((rest, tx_start))
-    }
-
     /// Commits the open part and waits for all parts. Dropping the batch discards the open part.
     pub async fn commit(mut self) -> Result<(), StoreError> {
         let store = self.store.clone();
-        let flush = |writer: &mut Writer| store.flush_open_part(writer, None);
+        let flush = |writer: &mut Writer| store.propose_open_part(writer);
         store.with_writer(flush).await?;
         self.wait_in_flight(0).await?;
         metrics::observe(&metrics::BATCHES, self.started_at.elapsed());
@@ -210,10 +198,9 @@ impl Batch {
     async fn wait_in_flight(&mut self, limit: usize) -> Result<(), StoreError> {
         self.in_flight.append(&mut self.status.lock().proposed);
         self.check_error()?;
-        while self.in_flight.len() > limit {
-            let Some(oldest) = self.in_flight.front_mut() else {
-                break;
-            };
+        while self.in_flight.len() > limit
+            && let Some(oldest) = self.in_flight.front_mut()
+        {
             let outcome = oldest.wait().await;
             self.in_flight.pop_front();
             if let Err(error) = outcome {
@@ -226,46 +213,28 @@ impl Batch {
     }
 
     fn check_error(&self) -> Result<(), StoreError> {
-        match &self.status.lock().error {
-            Some(error) => Err(error.clone()),
-            None => Ok(()),
-        }
+        self.status.lock().error.clone().map_or(Ok(()), Err)
     }
 }
 
 impl Drop for Batch {
     fn drop(&mut self) {
         self.status.lock().dropped = true;
-        // If another writer holds the lock, it has handled the open part or will discard it.
-        if let Some(mut writer) = self.store.inner.writer.try_lock()
-            && let Some(open) = &writer.open
-            && Arc::ptr_eq(&open.owner, &self.status)
-        {
-            writer.open = None;
+        // If the lock is busy, another writer discards the open part when it sees `dropped`.
+        if let Some(mut writer) = self.store.inner.writer.try_lock() {
+            writer.open.take_if(|open| self.owns(open));
         }
     }
 }
 
-impl Store {
-    /// Proposes the open batch part unless it belongs to `except`. The outcome goes to its batch.
-    /// The caller holds the writer lock.
-    pub(super) fn flush_open_part(
-        &self,
-        writer: &mut Writer,
-        except: Option<&Arc<Mutex<BatchStatus>>>,
-    ) {
-        let is_exempt = |open: &OpenPart| except.is_some_and(|own| Arc::ptr_eq(own, &open.owner));
-        if let Some(open) = writer.open.take_if(|open| !is_exempt(open)) {
-            self.propose_part(open);
-        }
-    }
-
-    fn propose_part(&self, open: OpenPart) {
-        let mut status = open.owner.lock();
+impl OpenPart {
+    /// Proposes the part and reports the outcome to its batch. The caller holds the writer lock.
+    pub(super) fn propose(self, store: &Store) {
+        let mut status = self.owner.lock();
         if status.dropped || status.error.is_some() {
             return;
         }
-        match self.submit(open.tx, open.tx_start, true) {
+        match store.submit(self.tx, self.tx_start, Origin::Batch) {
             Ok(outcome) => status.proposed.push_back(outcome),
             Err(error) => status.error = Some(error),
         }

@@ -9,7 +9,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::storage::tables::keys::Key;
-use crate::storage::tables::object::{AnyObject, Table};
+use crate::storage::tables::{AnyObject, Table};
 
 /// Number of shards for tasks; other objects get as many. Sharding reduces lock contention.
 const SHARDS: usize = 16;
@@ -22,6 +22,7 @@ struct Entry {
     object: AnyObject,
     /// The index of the log entry that wrote the object.
     index: u64,
+    /// The estimated memory use.
     bytes: usize,
 }
 
@@ -30,6 +31,14 @@ struct Shard {
     bytes: usize,
     /// The index of the newest log entry that changed an object of this shard.
     last_change_index: u64,
+}
+
+impl Shard {
+    fn remove(&mut self, row: &[u8]) {
+        if let Some(old) = self.entries.pop(row) {
+            self.bytes -= old.bytes;
+        }
+    }
 }
 
 /// An LRU cache of the latest version of each object, with a byte budget.
@@ -67,10 +76,8 @@ impl ObjectCache {
     }
 
     fn shard(&self, row: &[u8]) -> &Mutex<Shard> {
-        let first_shard = match row.first() {
-            Some(&table) if table == Table::Task as u8 => 0,
-            _ => SHARDS,
-        };
+        let is_task = row.starts_with(&[Table::Task as u8]);
+        let first_shard = if is_task { 0 } else { SHARDS };
         let offset = self.hasher.hash_one(row) as usize % SHARDS;
         &self.shards[first_shard + offset]
     }
@@ -108,7 +115,7 @@ impl ObjectCache {
             Some((object, payload_bytes)) => {
                 self.insert(&mut shard, row.clone(), object, payload_bytes, index);
             }
-            None => evict(&mut shard, row),
+            None => shard.remove(row),
         }
     }
 
@@ -121,7 +128,7 @@ impl ObjectCache {
         index: u64,
     ) {
         if payload_bytes > PAYLOAD_BYTES_MAX {
-            evict(shard, &row);
+            shard.remove(&row);
             return;
         }
         let bytes = entry_bytes(object, payload_bytes);
@@ -155,12 +162,6 @@ fn entry_bytes(object: &AnyObject, payload_bytes: usize) -> usize {
     ENTRY_OVERHEAD_BYTES + object.inline_bytes() + 2 * payload_bytes
 }
 
-fn evict(shard: &mut Shard, row: &[u8]) {
-    if let Some(old) = shard.entries.pop(row) {
-        shard.bytes -= old.bytes;
-    }
-}
-
 /// 64-bit words per Bloom filter block. Blocks are allocated lazily to keep an idle manager small.
 const BLOCK_WORDS: usize = 512;
 /// Number of blocks, 1 MiB in total: 1% false positives at 500,000 objects.
@@ -187,6 +188,7 @@ impl IdBloomFilter {
     /// Returns the block, word and bit mask for a row key.
     fn locate(row: &[u8]) -> (usize, usize, u64) {
         let hash = twox_hash::XxHash3_64::oneshot(row);
+        // Each 6 bits of the hash's low half select a bit, and the high half selects the word.
         let bits = (0..BITS_PER_KEY).fold(0, |bits, bit| bits | 1u64 << ((hash >> (6 * bit)) & 63));
         let word = (hash >> 32) as usize;
         (word / BLOCK_WORDS % FILTER_BLOCKS, word % BLOCK_WORDS, bits)

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use crate::runtime::blocking;
 use crate::storage::StoreError;
 use crate::storage::store::Store;
-use crate::storage::store::proposal::{self, HistoryError, Proposer};
-use crate::storage::tables::object::AnyObject;
-use crate::storage::watch::events::{Change, EventBatch, Interest, RecvError, Subscription};
+use crate::storage::store::proposal::{self, HistoryError};
+use crate::storage::tables::AnyObject;
+use crate::storage::watch::{Change, EventBatch, Interest, RecvError, Subscription};
 
 /// Entries per read. Even at maximum size they fit the log's 64 MiB read limit.
 const CHUNK_ENTRIES: u64 = 32;
@@ -56,22 +56,20 @@ struct Live {
     subscription: Subscription,
 }
 
-impl Store {
-    /// Subscribes to matching changes after index `version`. Fails if that index is compacted or
-    /// not yet committed.
-    pub(crate) async fn watch_from(
-        &self,
+impl ResumedWatch {
+    /// Implements [`Store::watch_from`].
+    pub(super) async fn start(
+        store: &Store,
         version: u64,
         interests: &[Interest],
     ) -> Result<ResumedWatch, ResumeError> {
-        let proposer = self.history_source()?;
+        let proposer = store.proposer().ok_or(HistoryError::NoVersioning)?;
         let position = proposer.position().ok_or(HistoryError::NoVersion)?;
-        let applied = self.applied();
-        if version > position.commit.max(applied) {
+        if version > position.commit.max(store.applied()) {
             return Err(HistoryError::OutOfBounds.into());
         }
         let mut watch = ResumedWatch {
-            store: self.clone(),
+            store: store.clone(),
             interests: interests.to_vec(),
             replayed: VecDeque::new(),
             last_read: version,
@@ -83,13 +81,6 @@ impl Store {
         Ok(watch)
     }
 
-    fn history_source(&self) -> Result<Arc<dyn Proposer>, HistoryError> {
-        let proposer = self.inner.proposer.read().clone();
-        proposer.ok_or(HistoryError::NoVersioning)
-    }
-}
-
-impl ResumedWatch {
     /// Waits for the next batch. An error ends the subscription.
     pub async fn recv(&mut self) -> Result<EventBatch, ResumeError> {
         loop {
@@ -111,13 +102,15 @@ impl ResumedWatch {
         self.replayed.is_empty() && matches!(&self.live, Some(live) if self.last_read >= live.start)
     }
 
+    /// Starts the live subscription once few entries remain to be replayed.
     fn subscribe_if_near(&mut self) {
         let lag = self.store.applied().saturating_sub(self.last_read);
         if self.live.is_none() && lag <= SUBSCRIBE_LAG_MAX {
             let (start, mut subscription) = self
                 .store
                 .view_and_watch(&self.interests, |tx| tx.applied());
-            // The version may be one that is committed but not applied here yet.
+            // `last_read` exceeds `start` if the watch began at a version that is committed, but
+            // not yet applied on this manager.
             subscription.skip_through(start.max(self.last_read));
             self.live = Some(Live {
                 start,
@@ -153,16 +146,16 @@ fn read_batches(
     to: u64,
     interests: &[Interest],
 ) -> Result<Vec<EventBatch>, ResumeError> {
-    let requests = store.history_source()?.changes_between(from, to)?;
+    let proposer = store.proposer().ok_or(HistoryError::NoVersioning)?;
+    let requests = proposer.changes_between(from, to)?;
     let discarded = store.discarded_indexes()?;
     let mut batches = Vec::new();
     for (index, data) in requests {
         if discarded.contains(&index) {
             continue;
         }
-        let changes = decode_changes(index, data)?;
-        let matching = |change: &Arc<Change>| change.matches(interests);
-        let changes: Vec<_> = changes.into_iter().filter(matching).collect();
+        let mut changes = decode_changes(index, data)?;
+        changes.retain(|change| change.matches(interests));
         if !changes.is_empty() {
             batches.push(EventBatch { index, changes });
         }

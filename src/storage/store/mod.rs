@@ -4,6 +4,9 @@
 //! and a view holds a reference to one. Writers are serialized only while their closure runs and
 //! the proposal is queued. The next transaction runs on top of the uncommitted ones (see
 //! `pipeline.rs`), so many transactions share one raft log fsync.
+//!
+//! A *hash marker* is an empty raft entry at which all managers hash their objects, to compare
+//! them (see `inspect::state_hash`).
 
 pub(crate) mod apply;
 pub(super) mod batch;
@@ -15,35 +18,41 @@ pub mod proposal;
 pub(super) mod read;
 pub(crate) mod summary;
 mod tx;
+mod view;
 
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use prost::bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 
 use super::crypto::seal::DekRing;
 use super::db::{Db, DbError};
-use super::tables::upgrade::upgrade;
-use super::tables::{By, rows};
-use crate::api::types::{Task, TaskState};
-
+use super::log::LogPosition;
 use super::membership::Membership;
-use super::tables::digest::TaskCounts;
-use super::tables::object::{StoreObject, Table};
-use super::watch::events::{Interest, Registry, Subscription};
+use super::tables::upgrade::upgrade;
+use super::tables::{Table, records, rows};
+use super::watch::{Interest, Registry, Subscription};
 use super::{ProposeError, StoreError, metrics};
-use overlay::Overlay;
-use pipeline::{Outcome, Pipeline};
-use proposal::{Proposal, Proposer};
-use read::{Reader, State};
+use crate::api::time;
+use apply::{ApplyBatch, CommittedEntry, Payload};
+use history::{ResumeError, ResumedWatch};
+use overlay::TxChange;
+use pipeline::{Origin, Outcome, Pipeline, Submission, TxStart, not_proposed};
+use proposal::{MAX_REQUEST_BYTES, Proposal, Proposer};
+use read::State;
+use tx::{Mode, ReplayError, Stamp};
 
 pub(crate) use batch::Batch;
 pub(crate) use tx::Tx;
+pub use view::ReadTx;
+
+/// Maximum time that an async task blocks its thread on the writer lock.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// The store's memory limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,197 +75,46 @@ pub struct Store {
     pub(super) inner: Arc<Inner>,
 }
 
-/// The state at a marker: an empty raft entry at which all managers hash their objects.
-pub struct MarkerState(pub(super) Arc<State>);
-
-/// The state shared by all clones of a [`Store`].
+/// The state shared by all clones of a [`Store`]. Lock order: `writer`, `applier`, `pipeline`.
 pub(super) struct Inner {
     /// The newest applied state. Readers take it without a lock.
-    pub state: ArcSwap<State>,
-    pub pipeline: Mutex<Pipeline>,
+    state: ArcSwap<State>,
     /// Held while a closure runs and its proposal is queued, but never while awaiting a commit.
-    pub writer: Mutex<Writer>,
+    writer: Mutex<Writer>,
+    /// Held while the database's rows are written or `state` is replaced.
+    applier: Mutex<()>,
+    /// Never held across a closure, a proposal or I/O.
+    pipeline: Mutex<Pipeline>,
     /// Wakes the writer that is waiting for pipeline capacity.
-    pub capacity: Notify,
-    /// Held by the writer that waits on `capacity`, so that others queue behind it.
-    pub queue: tokio::sync::Mutex<()>,
+    capacity_freed: Notify,
+    /// Held by the writer that waits on `capacity_freed`, so that others queue behind it.
+    capacity_queue: tokio::sync::Mutex<()>,
     /// Budget of the cache of decoded objects.
-    pub cache_bytes: usize,
-    pub proposer: RwLock<Option<Arc<dyn Proposer>>>,
-    pub events: Arc<Registry>,
-    /// Receives the state at each marker; see `MarkerState`.
-    pub marker_states: Mutex<Option<mpsc::Sender<MarkerState>>>,
-    /// Held while entries are applied.
-    pub applier: Mutex<()>,
-    pub membership: RwLock<Membership>,
+    cache_bytes: usize,
+    proposer: RwLock<Option<Arc<dyn Proposer>>>,
+    events: Arc<Registry>,
+    /// Receives the state at each hash marker.
+    marker_states: Mutex<Option<mpsc::Sender<Arc<State>>>>,
+    membership: RwLock<Membership>,
     /// The counter from which request IDs are derived. A random start keeps requests of different
     /// runs and members apart.
-    pub next_request: AtomicU64,
-    pub closed: AtomicBool,
+    next_request: AtomicU64,
+    closed: AtomicBool,
 }
 
 /// The state guarded by the writer lock.
 #[derive(Default)]
-pub(super) struct Writer {
+struct Writer {
     /// The part of a batch that is not proposed yet.
     open: Option<batch::OpenPart>,
 }
 
 /// The result of running a transaction closure.
 enum TxResult<R, E> {
-    /// Its changes are proposed.
+    /// Its changes are proposed. The outcome is their own.
     Proposed(R, Outcome),
-    /// It failed or changed nothing, but may have read uncommitted changes.
+    /// It failed or changed nothing. The outcome is that of the uncommitted changes it could read.
     Unchanged(Result<R, E>, Outcome),
-}
-
-/// A consistent, immutable view.
-#[derive(Clone)]
-pub struct ReadTx {
-    state: Arc<State>,
-    /// Always empty, because a view shows only applied changes.
-    overlay: Overlay,
-}
-
-impl ReadTx {
-    fn new(state: Arc<State>) -> ReadTx {
-        ReadTx {
-            state,
-            overlay: Overlay::default(),
-        }
-    }
-
-    fn reader(&self) -> Reader<'_> {
-        Reader {
-            state: &self.state,
-            overlays: [&self.overlay; 2],
-        }
-    }
-
-    pub fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
-        metrics::time_occasionally(&metrics::LOOKUPS, || self.reader().get_as(id))
-    }
-
-    /// Returns the matching objects in index order, without duplicates.
-    pub fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
-        self.reader().find(&by)
-    }
-
-    /// Streams the results of [`ReadTx::find`] to `f` without collecting them in memory.
-    pub fn each<T: StoreObject>(
-        &self,
-        by: By,
-        mut f: impl FnMut(&Arc<T>),
-    ) -> Result<(), StoreError> {
-        self.reader().each(T::TABLE, &by, |object| {
-            if let Some(object) = T::from_any(&object) {
-                f(object);
-            }
-            Ok(ControlFlow::Continue(()))
-        })
-    }
-
-    /// Streams like [`ReadTx::each`] until `f` fails.
-    pub(crate) fn try_each<T: StoreObject, E: From<StoreError>>(
-        &self,
-        by: By,
-        mut f: impl FnMut(Arc<T>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut result = Ok(());
-        self.reader().each(T::TABLE, &by, |any| {
-            let object = T::from_any(&any).cloned();
-            // Lets `f` take an uncached object without copying it.
-            drop(any);
-            result = object.map_or(Ok(()), &mut f);
-            Ok(if result.is_ok() {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            })
-        })?;
-        result
-    }
-
-    /// Counts the tasks last reported running on a node that is down. The result is cached.
-    pub(crate) fn running_on_down_nodes(&self) -> Result<&summary::RunningOnDownNodes, StoreError> {
-        let cached = &self.state.summary.running_on_down_nodes;
-        if let Some(counts) = cached.get() {
-            return Ok(counts);
-        }
-        let mut counts = summary::RunningOnDownNodes::new();
-        for node_id in self.down_node_ids()? {
-            self.each::<Task>(By::NodeId(node_id.clone()), |task| {
-                let iteration = task.job_iteration.map(|version| version.index);
-                let count = counts
-                    .entry((task.service_id.clone(), iteration))
-                    .or_default();
-                *count += u64::from(task.status().state == TaskState::Running as i32);
-            })?;
-        }
-        Ok(cached.get_or_init(|| counts))
-    }
-
-    /// Returns the sorted IDs of the nodes that are down. The result is cached.
-    fn down_node_ids(&self) -> Result<&[String], StoreError> {
-        let cached = &self.state.summary.down_node_ids;
-        if let Some(ids) = cached.get() {
-            return Ok(ids);
-        }
-        let mut ids = Vec::new();
-        self.reader().each(Table::Node, &By::All, |node| {
-            if summary::is_down_node(&node) {
-                ids.push(node.id().to_owned());
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(cached.get_or_init(|| ids))
-    }
-
-    /// Counts the matching objects. Constant time for [`By::All`].
-    pub fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError> {
-        self.reader().count(T::TABLE, &by)
-    }
-
-    /// Calls `f`, in ID order, with each task whose desired and observed states satisfy `matches`.
-    /// Reads only the services that have such tasks.
-    pub(crate) fn each_task_in_states(
-        &self,
-        matches: impl Fn(i32, i32) -> bool,
-        mut f: impl FnMut(&Arc<Task>),
-    ) -> Result<(), StoreError> {
-        self.reader().each_task_in_states(&matches, &mut |task| {
-            f(task);
-            Ok(ControlFlow::Continue(()))
-        })
-    }
-
-    /// Returns a service's task counts by state.
-    pub(crate) fn task_counts_of_service(&self, service_id: &str) -> TaskCounts {
-        self.state.summary.task_counts_of_service(service_id)
-    }
-
-    /// Returns the service IDs that tasks refer to, including those of removed services.
-    pub(crate) fn task_service_ids(&self) -> impl Iterator<Item = &str> {
-        self.state
-            .summary
-            .task_counts_by_service()
-            .map(|(id, _)| id)
-    }
-
-    /// Returns the node IDs that tasks refer to, including those of removed nodes. Reads no tasks.
-    pub(crate) fn task_node_ids(&self) -> Result<Vec<String>, StoreError> {
-        rows::task_node_ids(&self.state.view)
-    }
-
-    /// Returns the cluster's task counts by state.
-    pub fn task_totals(&self) -> &TaskCounts {
-        self.state.summary.task_totals()
-    }
-
-    /// Returns the applied index of this view.
-    pub fn applied(&self) -> u64 {
-        self.state.applied
-    }
 }
 
 impl Store {
@@ -265,7 +123,8 @@ impl Store {
         Store::open_with(db, &StoreOptions::default())
     }
 
-    /// Opens a store and upgrades an old layout. Loads names and counts, but no objects.
+    /// Opens a store and upgrades an old layout (database format). Loads names and counts, but no
+    /// objects.
     pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         upgrade(&db)?;
         Store::load(db, options)
@@ -280,8 +139,8 @@ impl Store {
                 state: ArcSwap::from_pointee(state),
                 pipeline: Mutex::new(Pipeline::new()),
                 writer: Mutex::default(),
-                capacity: Notify::new(),
-                queue: tokio::sync::Mutex::default(),
+                capacity_freed: Notify::new(),
+                capacity_queue: tokio::sync::Mutex::default(),
                 cache_bytes: options.object_cache_bytes,
                 proposer: RwLock::new(None),
                 events: Arc::default(),
@@ -331,17 +190,306 @@ impl Store {
         writer: &mut Writer,
         f: impl FnOnce(&mut Tx) -> Result<R, E>,
     ) -> Result<TxResult<R, E>, StoreError> {
-        self.flush_open_part(writer, None);
+        self.propose_open_part(writer);
         let (mut tx, tx_start) = self.begin();
         match f(&mut tx) {
             Ok(value) if !tx.changes().is_empty() => {
-                Ok(TxResult::Proposed(value, self.submit(tx, tx_start, false)?))
+                let outcome = self.submit(tx, tx_start, Origin::Update)?;
+                Ok(TxResult::Proposed(value, outcome))
             }
-            result => Ok(TxResult::Unchanged(
-                result,
-                self.outcome_of_pending(tx_start)?,
-            )),
+            result => {
+                let outcome = self.inner.pipeline.lock().outcome_of_pending(tx_start)?;
+                Ok(TxResult::Unchanged(result, outcome))
+            }
         }
+    }
+
+    /// Waits for pipeline capacity, then calls `f` under the writer lock.
+    async fn with_writer<T>(&self, f: impl FnOnce(&mut Writer) -> T) -> Result<T, StoreError> {
+        loop {
+            self.wait_for_capacity().await?;
+            // The lock is usually held for microseconds, so blocking is cheaper than yielding.
+            if let Some(mut writer) = self.inner.writer.try_lock_for(LOCK_WAIT_MAX) {
+                fail::fail_point!("store::writing");
+                return Ok(metrics::timed(&metrics::LOCK_HOLDS, || f(&mut writer)));
+            }
+            tokio::time::sleep(LOCK_WAIT_MAX).await;
+        }
+    }
+
+    /// Waits until the writer lock is free, which shows that no transaction is stuck.
+    pub(crate) async fn wait_for_writer_unlocked(&self) {
+        while self.inner.writer.try_lock_for(LOCK_WAIT_MAX).is_none() {
+            tokio::time::sleep(LOCK_WAIT_MAX * 10).await;
+        }
+    }
+
+    async fn wait_for_capacity(&self) -> Result<(), StoreError> {
+        // Only one caller waits for the notification; the rest queue on the mutex.
+        let mut queue_guard = None;
+        loop {
+            let capacity_freed = self.inner.capacity_freed.notified();
+            if self.inner.closed.load(Ordering::Acquire) {
+                return Err(StoreError::Closed);
+            }
+            if self.inner.pipeline.lock().has_capacity() {
+                return Ok(());
+            }
+            match queue_guard {
+                None => queue_guard = Some(self.inner.capacity_queue.lock().await),
+                Some(_) => capacity_freed.await,
+            }
+        }
+    }
+
+    /// Proposes the unproposed part of a batch, if there is one.
+    fn propose_open_part(&self, writer: &mut Writer) {
+        if let Some(part) = writer.open.take() {
+            part.propose(self);
+        }
+    }
+
+    /// Starts a transaction on top of the pending ones. The caller holds the writer lock.
+    fn begin(&self) -> (Tx, TxStart) {
+        let position = self.proposer().and_then(|proposer| proposer.position());
+        let mut pipeline = self.inner.pipeline.lock();
+        // Load the state under the lock, so that every change is in either it or the overlay.
+        let state = self.inner.state.load_full();
+        let (overlay, tx_start) = pipeline.begin(position, state.applied.index);
+        drop(pipeline);
+        let now = time::now();
+        let stamp = tx_start
+            .object_version
+            .map(|version| Stamp { version, now });
+        (Tx::new(state, overlay, Mode::Propose(stamp)), tx_start)
+    }
+
+    /// Proposes a transaction. The caller holds the writer lock and guarantees that nothing else
+    /// was proposed since [`Store::begin`].
+    fn submit(&self, tx: Tx, tx_start: TxStart, origin: Origin) -> Result<Outcome, StoreError> {
+        if tx.changes().is_empty() {
+            return Ok(Outcome::completed());
+        }
+        let Some(proposer) = self.proposer() else {
+            self.apply_directly(tx.into_changes())?;
+            return Ok(Outcome::completed());
+        };
+        let bytes = tx.request_bytes();
+        if bytes > MAX_REQUEST_BYTES {
+            return Err(ProposeError::TooLarge(bytes).into());
+        }
+        let object_version = tx_start.object_version.ok_or(ProposeError::Stopped)?;
+        let Some(term) = tx_start.term else {
+            return Err(self.inner.pipeline.lock().rejection().into());
+        };
+
+        // The top bit gives every ID the same encoded length, which `bytes` assumes.
+        let request_id = self.inner.next_request.fetch_add(1, Ordering::Relaxed) | 1 << 63;
+        let data = tx.encode(request_id);
+        let changes = tx.into_changes().into();
+        let submission = Submission {
+            request_id,
+            term,
+            object_version,
+            bytes,
+            changes,
+            origin,
+        };
+        // Push before proposing, because the entry may be applied before `propose` returns.
+        let outcome = self.inner.pipeline.lock().push(submission, tx_start)?;
+        let proposal = Proposal {
+            request_id,
+            data,
+            term,
+        };
+        if let Err(error) = proposer.propose(proposal) {
+            self.inner.pipeline.lock().withdraw(request_id);
+            return Err(not_proposed(error).into());
+        }
+        Ok(outcome)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn pending_tx_count(&self) -> usize {
+        self.inner.pipeline.lock().pending_tx_count()
+    }
+
+    /// Returns the number of read-only or failed transactions that wait for a pending one.
+    #[cfg(test)]
+    pub(crate) fn dependent_tx_count(&self) -> usize {
+        self.inner.pipeline.lock().dependent_tx_count()
+    }
+
+    /// Starts accepting transactions in `term`. Called by the apply thread, in log order.
+    pub(crate) fn begin_term(&self, term: u64) {
+        self.fail_pending(ProposeError::LostLeadership, Some(term));
+    }
+
+    /// Stops accepting transactions and fails the pending ones with `reason`; they may still
+    /// commit. Called by the apply thread, in log order.
+    pub(crate) fn end_term(&self, reason: ProposeError) {
+        self.fail_pending(reason, None);
+    }
+
+    fn fail_pending(&self, reason: ProposeError, term: Option<u64>) {
+        let waiters = self.inner.pipeline.lock().fail_uncommitted(reason, term);
+        self.inner.capacity_freed.notify_one();
+        waiters.wake();
+    }
+
+    /// Applies committed entries in order, skipping those already applied. Only the apply thread
+    /// may call this.
+    ///
+    /// An error means that the database could not be read or written. The same entries may then be
+    /// retried, even after leadership is lost.
+    pub fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
+        let _applier = self.lock_applier();
+        let result = metrics::timed(&metrics::APPLIES, || self.apply_entries(entries));
+        if result.is_err() {
+            self.inner.pipeline.lock().uncommit();
+        }
+        result
+    }
+
+    fn apply_entries(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
+        let mut batch = ApplyBatch::new(self.inner.state.load_full());
+        for entry in entries {
+            let (index, term) = (entry.index, entry.term);
+            if index <= batch.applied.index {
+                continue;
+            }
+            let mut is_hash_marker = false;
+            match entry.payload {
+                Payload::Membership(membership) => batch.membership = Some(membership),
+                Payload::Request(data) if !data.is_empty() => {
+                    self.apply_request(&mut batch, index, term, data)?;
+                }
+                // Every empty entry is a hash marker, except the first entry of a raft term.
+                Payload::Empty | Payload::Request(_) => is_hash_marker = term == batch.applied.term,
+            }
+            batch.applied = LogPosition { index, term };
+            if is_hash_marker {
+                self.write_and_publish(batch)?;
+                if let Some(marker_states) = &*self.inner.marker_states.lock() {
+                    // Skip this marker if the previous one is still queued.
+                    let _ = marker_states.try_send(self.inner.state.load_full());
+                }
+                batch = ApplyBatch::new(self.inner.state.load_full());
+            }
+        }
+        self.write_and_publish(batch)
+    }
+
+    /// Applies changes without a log, for a store that has no proposer.
+    fn apply_directly(&self, changes: Vec<TxChange>) -> Result<(), StoreError> {
+        let _applier = self.lock_applier();
+        let mut batch = ApplyBatch::new(self.inner.state.load_full());
+        batch.applied.index += 1;
+        batch.add_entry(batch.applied.index, changes.into());
+        self.write_and_publish(batch)
+    }
+
+    fn apply_request(
+        &self,
+        batch: &mut ApplyBatch,
+        index: u64,
+        term: u64,
+        data: Bytes,
+    ) -> Result<(), StoreError> {
+        let id = proposal::id_of(&data).unwrap_or_default();
+        let prepared = self.inner.pipeline.lock().commit(id, term);
+        if let Some(changes) = prepared {
+            batch.add_entry(index, changes);
+            batch.has_local_proposals = true;
+            return Ok(());
+        }
+        let request = match proposal::decode(data) {
+            Ok(request) => request,
+            Err(error) => {
+                batch.discard(index, &error);
+                return Ok(());
+            }
+        };
+        // Another leader's entry invalidates the pending transactions, which did not see it.
+        if self.inner.pipeline.lock().has_uncommitted() {
+            self.end_term(ProposeError::LostLeadership);
+        }
+        match batch.replay(index, request) {
+            Ok(()) => {}
+            Err(ReplayError::Store(error @ StoreError::Disk(..))) => return Err(error),
+            Err(error) => batch.discard(index, &error),
+        }
+        Ok(())
+    }
+
+    /// Writes a batch, publishes its state and events, and wakes the waiting callers.
+    fn write_and_publish(&self, mut batch: ApplyBatch) -> Result<(), StoreError> {
+        let state = batch.write()?;
+        if let Some(membership) = batch.membership.take() {
+            *self.inner.membership.write() = membership;
+        }
+        self.inner.state.store(Arc::new(state));
+        batch.publish_events(&self.inner.events);
+        if batch.has_local_proposals {
+            let waiters = self.inner.pipeline.lock().remove_applied();
+            self.inner.capacity_freed.notify_one();
+            waiters.wake();
+        }
+        Ok(())
+    }
+
+    /// Keeps entries from being applied until the guard is dropped.
+    pub(super) fn lock_applier(&self) -> MutexGuard<'_, ()> {
+        self.inner.applier.lock()
+    }
+
+    /// Switches to the database of an installed snapshot and returns its membership. The caller
+    /// holds [`Store::lock_applier`].
+    ///
+    /// Existing views keep the old database, which is removed when the last one is dropped.
+    /// Subscribers receive the difference as one event batch, or are told to resynchronize if it
+    /// exceeds their queue limit.
+    pub(super) fn replace_database(&self, db: &Arc<Db>) -> Result<Membership, StoreError> {
+        let old = self.inner.state.load_full();
+        let new = Arc::new(State::load(db, self.inner.cache_bytes)?);
+        let membership = rows::read_membership(&new.view)?;
+        // Only followers install snapshots, so any pending transaction has lost its leader.
+        self.end_term(ProposeError::LostLeadership);
+        *self.inner.membership.write() = membership.clone();
+        self.inner.state.store(new.clone());
+        let (events, index) = (&self.inner.events, new.applied.index);
+        match apply::changes_between(&old, &new) {
+            Ok(Some(changes)) => events.publish(index, changes.iter()),
+            Ok(None) => events.force_resync(index),
+            Err(error) => {
+                tracing::warn!(%error, "cannot diff snapshot against previous state");
+                events.force_resync(index);
+            }
+        }
+        old.view.db().remove_when_closed();
+        Ok(membership)
+    }
+
+    /// Moves later views to a new RocksDB snapshot, so that compaction can drop overwritten rows.
+    pub(super) fn refresh_view(&self) {
+        let _applier = self.lock_applier();
+        let state = self.inner.state.load_full();
+        self.inner.state.store(Arc::new(State {
+            view: state.view.db().view(),
+            applied: state.applied,
+            summary: state.summary.clone(),
+            cache: state.cache.clone(),
+        }));
+    }
+
+    /// Returns the membership at the applied index.
+    pub fn membership(&self) -> Membership {
+        self.inner.membership.read().clone()
+    }
+
+    /// Returns the indexes of the latest committed entries that were discarded as invalid.
+    pub(crate) fn discarded_indexes(&self) -> Result<Vec<u64>, StoreError> {
+        Ok(records::read_discarded_indexes(&self.db().view())?.0)
     }
 
     /// Starts a batch; see [`Batch`].
@@ -352,6 +500,16 @@ impl Store {
     /// Subscribes to future changes that match any of `interests`.
     pub fn watch(&self, interests: &[Interest]) -> Subscription {
         self.inner.events.subscribe(interests)
+    }
+
+    /// Subscribes to matching changes after index `version`. Fails if that index is compacted or
+    /// not yet committed.
+    pub(crate) async fn watch_from(
+        &self,
+        version: u64,
+        interests: &[Interest],
+    ) -> Result<ResumedWatch, ResumeError> {
+        ResumedWatch::start(self, version, interests).await
     }
 
     /// Runs `f` on a view and subscribes to exactly the changes that follow it.
@@ -377,7 +535,8 @@ impl Store {
         self.inner.state.load().cache.usage()
     }
 
-    /// Returns the number of objects read so far, a cost that does not depend on the machine.
+    /// Returns the number of objects read so far. Tests use it as a cost that is the same on every
+    /// machine.
     #[cfg(test)]
     pub(crate) fn object_reads(&self) -> u64 {
         let state = self.inner.state.load();
@@ -391,7 +550,7 @@ impl Store {
 
     /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
-        self.inner.state.load().applied
+        self.inner.state.load().applied.index
     }
 
     /// Upgrades the layout of a store that was opened with [`Store::load`]. Blocks.
@@ -416,7 +575,7 @@ impl Store {
         db.checkpoint(target)
     }
 
-    /// Deletes a snapshot's `INSTALLING` record. Call it once the raft log is durably reset.
+    /// Records that a snapshot install is complete. Call it once the raft log is durably reset.
     pub fn finish_install(&self) -> Result<(), StoreError> {
         Ok(self.db().finish_install()?)
     }
@@ -437,6 +596,10 @@ impl Store {
         *self.inner.proposer.write() = Some(proposer);
     }
 
+    fn proposer(&self) -> Option<Arc<dyn Proposer>> {
+        self.inner.proposer.read().clone()
+    }
+
     /// Ends all subscriptions, fails pending transactions and rejects new ones.
     pub fn close(&self) {
         self.inner.closed.store(true, Ordering::Release);
@@ -445,11 +608,10 @@ impl Store {
         *self.inner.marker_states.lock() = None;
     }
 
-    /// Proposes a marker entry at which every member hashes its state. Leader only.
+    /// Proposes a hash marker. Fails unless this manager is the leader.
     pub(crate) fn propose_hash_marker(&self) -> Result<(), ProposeError> {
-        let proposer = self.inner.proposer.read().clone();
-        let proposer = proposer.ok_or(ProposeError::Stopped)?;
-        let term = self.inner.pipeline.lock().term;
+        let proposer = self.proposer().ok_or(ProposeError::Stopped)?;
+        let term = self.inner.pipeline.lock().term();
         proposer.propose(Proposal {
             request_id: 0,
             data: Vec::new(),
@@ -457,9 +619,9 @@ impl Store {
         })
     }
 
-    /// Subscribes to the state at each marker, replacing any previous subscriber. A marker is
+    /// Subscribes to the state at each hash marker, replacing any previous subscriber. A marker is
     /// skipped if the previous state has not been received yet.
-    pub(crate) fn marker_states(&self) -> mpsc::Receiver<MarkerState> {
+    pub(super) fn marker_states(&self) -> mpsc::Receiver<Arc<State>> {
         let (sender, receiver) = mpsc::channel(1);
         *self.inner.marker_states.lock() = Some(sender);
         receiver

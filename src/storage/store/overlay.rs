@@ -10,9 +10,9 @@ use std::sync::Arc;
 use foldhash::fast::RandomState;
 use prost::bytes::Bytes;
 
-use crate::storage::tables::keys::{self, Id, IndexKey, Key};
-use crate::storage::tables::object::{Action, AnyObject, Table};
-use crate::storage::watch::events::Change;
+use crate::storage::tables::keys::{Id, IndexKey, Key};
+use crate::storage::tables::{Action, AnyObject, Table};
+use crate::storage::watch::Change;
 
 /// A row in the overlay. `stored` is `None` for a tombstone.
 #[derive(Debug, Clone)]
@@ -25,6 +25,7 @@ pub struct RowState {
 /// An index entry in the overlay. `owner` is the indexed object's ID; `None` is a tombstone.
 #[derive(Debug, Clone)]
 pub struct IndexState {
+    /// As in [`RowState`].
     pub sequence: u64,
     pub owner: Option<Id>,
 }
@@ -33,6 +34,7 @@ pub struct IndexState {
 #[derive(Debug, Clone)]
 pub struct TxChange {
     pub change: Arc<Change>,
+    /// The key of the object's row.
     pub row: Key,
     /// The encoded object, exactly as in the request.
     pub payload: Bytes,
@@ -76,7 +78,7 @@ impl Overlay {
         }
     }
 
-    pub(crate) fn apply_all(&mut self, changes: &[TxChange], sequence: u64) {
+    pub fn apply_all(&mut self, changes: &[TxChange], sequence: u64) {
         for change in changes {
             self.apply(change, sequence);
         }
@@ -85,11 +87,8 @@ impl Overlay {
     /// Removes the entries that were last written by transaction `sequence`.
     pub fn prune(&mut self, changes: &[TxChange], sequence: u64) {
         for change in changes {
-            if self
-                .rows
-                .get(&change.row)
-                .is_some_and(|row| row.sequence == sequence)
-            {
+            let row = self.rows.get(&change.row);
+            if row.is_some_and(|row| row.sequence == sequence) {
                 self.rows.remove(&change.row);
             }
             for (key, _) in &change.index {
@@ -102,28 +101,16 @@ impl Overlay {
     }
 
     /// Iterates over the rows whose key starts with `prefix`, in no particular order.
-    pub(crate) fn rows_with_prefix(
-        &self,
-        prefix: &[u8],
-    ) -> impl Iterator<Item = (&Key, &RowState)> {
+    pub fn rows_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &RowState)> {
         self.rows
             .iter()
             .filter(move |(key, _)| key.starts_with(prefix))
     }
 
-    pub(crate) fn index_with_prefix(
-        &self,
-        prefix: &[u8],
-    ) -> impl Iterator<Item = (&Key, &IndexState)> {
-        self.index
-            .range::<[u8], _>(borrow_range(&keys::prefix_range(prefix)))
+    /// Iterates over the index entries whose plain key starts with `prefix`, in order.
+    pub fn index_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &IndexState)> {
+        let start = (Bound::Included(prefix), Bound::Unbounded);
+        let entries = self.index.range::<[u8], _>(start);
+        entries.take_while(move |(key, _)| key.starts_with(prefix))
     }
-}
-
-/// Borrows a key range for use with an ordered map.
-pub fn borrow_range(bounds: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    (
-        bounds.0.as_ref().map(Vec::as_slice),
-        bounds.1.as_ref().map(Vec::as_slice),
-    )
 }

@@ -2,50 +2,42 @@
 //!
 //! A transaction sees the changes of all pending ones without waiting for their commit. This is
 //! sound because the log preserves proposal order and all pending transactions fail together when
-//! leadership ends ([`Store::end_term`]). Any that commit anyway are applied exactly once through
-//! the normal replay path. A read-only or failed transaction also waits for the pending ones, since
-//! its result may depend on changes that never commit.
+//! leadership ends. Any that commit anyway are applied exactly once, like the entries of another
+//! leader. A read-only or failed transaction also waits for the pending ones, since its result may
+//! depend on changes that never commit.
 //!
-//! Lock order: `writer`, `applier`, `pipeline`. `pipeline` is never held across a closure, a
-//! proposal or I/O. The pipeline owns pending transactions, so a waiting or cancelled caller holds
-//! no locks.
+//! The pipeline owns the pending transactions, so a waiting or cancelled caller holds no locks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::oneshot;
 
 use super::overlay::{Overlay, TxChange};
-use super::proposal::{self, MAX_REQUEST_BYTES, Proposal};
-use super::tx::{Mode, Stamp, Tx};
-use super::{Store, Writer};
-use crate::api::time;
-use crate::storage::metrics;
-use crate::storage::{ProposeError, StoreError};
+use super::proposal::Position;
+use crate::storage::{ProposeError, StoreError, metrics};
 
 /// Maximum number of pending transactions. Reached only when the disk stalls.
-pub const PENDING_MAX: usize = 4096;
+const PENDING_MAX: usize = 4096;
 /// Maximum encoded size of pending transactions. Bounds memory during a disk stall and leaves
 /// capacity in the raft thread's queue for one more maximum-size request.
-pub const PENDING_BYTES_MAX: usize = 14 << 20;
-/// Maximum time that an async task blocks its thread on the writer lock.
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
+const PENDING_BYTES_MAX: usize = 14 << 20;
 
 /// The pending transactions and their combined changes.
-pub(crate) struct Pipeline {
+pub(super) struct Pipeline {
     /// The current raft term, while this member is the leader and has applied its whole log.
-    pub term: Option<u64>,
-    /// Incremented by each `fail_pending`. Comparing `term` is not enough: writes can resume in the
-    /// same raft term, for example after a full disk, without the pending transactions.
+    term: Option<u64>,
+    /// Incremented by each `fail_uncommitted`. Comparing `term` is not enough: writes can resume in
+    /// the same raft term, for example after a full disk, without the pending transactions.
     generation: u64,
     /// The reason why the store last stopped accepting transactions.
     end_reason: ProposeError,
     /// The changes of all pending transactions, and of those in `applied`.
     overlay: Arc<Overlay>,
-    /// Applied transactions still in the overlay. They are pruned when the next transaction begins,
-    /// because pruning while a clone is in use would force a copy.
+    /// The sequence numbers and changes of applied transactions that are still in the overlay. They
+    /// are pruned when the next transaction begins, because pruning while a transaction holds the
+    /// overlay would force a copy.
     applied: Vec<(u64, Arc<[TxChange]>)>,
     /// In log order.
     pending: VecDeque<PendingTx>,
@@ -55,69 +47,88 @@ pub(crate) struct Pipeline {
     next_sequence: u64,
 }
 
-/// One pending transaction.
+/// A transaction that is about to be proposed.
+pub(super) struct Submission {
+    pub request_id: u64,
+    pub term: u64,
+    /// The version of the objects that it writes.
+    pub object_version: u64,
+    /// The encoded size of the request.
+    pub bytes: usize,
+    pub changes: Arc<[TxChange]>,
+    pub origin: Origin,
+}
+
+/// The interface through which a transaction was written.
+#[derive(Clone, Copy)]
+pub(super) enum Origin {
+    /// `Store::update`, whose caller is waiting for the outcome.
+    Update,
+    /// A `Batch`, which may poll for the outcome only much later.
+    Batch,
+}
+
+/// A transaction that is proposed but not yet applied.
 struct PendingTx {
+    tx: Submission,
     /// The sequence number that identifies its overlay entries.
     sequence: u64,
-    object_version: u64,
-    request_id: u64,
-    term: u64,
-    bytes: usize,
     started_at: Instant,
-    changes: Arc<[TxChange]>,
     reply: oneshot::Sender<Reply>,
-    /// True if a `Batch` proposed it. A batch may poll for the reply only much later.
-    is_batch_part: bool,
     /// Read-only or failed transactions whose result depends on this one.
     dependents: Vec<oneshot::Sender<Reply>>,
 }
 
-/// The leadership state and object version with which a transaction began.
+/// The state of the pipeline when a transaction began, and the version for its objects.
 #[derive(Clone, Copy)]
 pub(super) struct TxStart {
+    /// `None` if the store was not accepting transactions.
     pub term: Option<u64>,
-    pub generation: u64,
+    generation: u64,
+    /// `None` if the store was not connected to a running raft member.
     pub object_version: Option<u64>,
 }
 
 /// A transaction's outcome, with further callers to wake when it is dropped.
-pub(crate) struct Reply {
+struct Reply {
     outcome: Result<(), ProposeError>,
-    _wake: WakeList,
+    _others: WakeList,
 }
 
 impl From<Result<(), ProposeError>> for Reply {
     fn from(outcome: Result<(), ProposeError>) -> Reply {
-        let _wake = WakeList::default();
-        Reply { outcome, _wake }
+        let _others = WakeList::default();
+        Reply { outcome, _others }
     }
 }
 
-/// Callers whose transactions are applied. Dropping the list wakes them.
-///
-/// The applier (the apply thread) wakes only the first caller, which wakes the rest. A wakeup from
-/// a runtime worker uses its local queue, while one from another thread takes a lock and often a
-/// system call.
+/// The callers and batches that wait for transactions which have been applied.
 #[derive(Default)]
-pub(super) struct WakeList(Vec<oneshot::Sender<Reply>>);
+pub(super) struct AppliedWaiters {
+    callers: WakeList,
+    batches: WakeList,
+}
 
-impl WakeList {
-    /// Wakes all callers. Batch parts are woken directly, because a batch may not poll until much
-    /// later and must not delay others.
-    pub fn wake([mut waiting, parts]: [Vec<oneshot::Sender<Reply>>; 2]) {
-        drop(WakeList(parts));
-        let others = waiting.split_off(waiting.len().min(1));
-        let Some(first) = waiting.pop() else {
-            return;
-        };
-        let reply = Reply {
-            outcome: Ok(()),
-            _wake: WakeList(others),
-        };
-        // If the receiver is gone, dropping the reply wakes the rest.
-        let _ = first.send(reply);
+impl AppliedWaiters {
+    /// Reports success to all waiters.
+    ///
+    /// The apply thread wakes only the first caller, which wakes the rest. A wakeup from a runtime
+    /// worker uses its local queue, while one from another thread takes a lock and often a system
+    /// call. Batches are woken directly, because they may not poll soon and must not delay others.
+    pub fn wake(mut self) {
+        drop(self.batches);
+        if !self.callers.0.is_empty() {
+            let first = self.callers.0.remove(0);
+            let (outcome, _others) = (Ok(()), self.callers);
+            // If the receiver is gone, dropping the reply wakes the rest.
+            let _ = first.send(Reply { outcome, _others });
+        }
     }
 }
+
+/// The reply channels of applied transactions. Dropping the list reports success to each.
+#[derive(Default)]
+struct WakeList(Vec<oneshot::Sender<Reply>>);
 
 impl Drop for WakeList {
     fn drop(&mut self) {
@@ -128,12 +139,24 @@ impl Drop for WakeList {
     }
 }
 
+/// The callers that wait for transactions which have failed, and the reason.
+pub(super) struct FailedWaiters(Vec<oneshot::Sender<Reply>>, ProposeError);
+
+impl FailedWaiters {
+    pub fn wake(self) {
+        for reply in self.0 {
+            // The caller may have been cancelled.
+            let _ = reply.send(Err(self.1.clone()).into());
+        }
+    }
+}
+
 /// The future outcome of a submitted transaction; `None` if there is nothing to wait for.
 #[must_use]
 pub(super) struct Outcome(Option<oneshot::Receiver<Reply>>);
 
 impl Outcome {
-    fn completed() -> Outcome {
+    pub fn completed() -> Outcome {
         Outcome(None)
     }
 
@@ -144,7 +167,7 @@ impl Outcome {
         };
         let outcome = match reply.await {
             Ok(reply) => reply.outcome,
-            // The applier has stopped, which terminates the process.
+            // The apply thread has stopped, which terminates the process.
             Err(_) => Err(ProposeError::Stopped),
         };
         self.0 = None;
@@ -161,7 +184,7 @@ impl Outcome {
 }
 
 /// Turns `LostLeadership` (outcome unknown) into `NotLeader`, for a transaction never proposed.
-fn not_proposed(error: ProposeError) -> ProposeError {
+pub fn not_proposed(error: ProposeError) -> ProposeError {
     match error {
         ProposeError::LostLeadership => ProposeError::NotLeader,
         error => error,
@@ -170,7 +193,7 @@ fn not_proposed(error: ProposeError) -> ProposeError {
 
 impl Pipeline {
     /// Returns the error with which new transactions are rejected.
-    fn rejection(&self) -> ProposeError {
+    pub fn rejection(&self) -> ProposeError {
         not_proposed(self.end_reason.clone())
     }
 
@@ -188,29 +211,85 @@ impl Pipeline {
         }
     }
 
-    fn has_capacity(&self) -> bool {
+    pub fn term(&self) -> Option<u64> {
+        self.term
+    }
+
+    #[cfg(test)]
+    pub fn pending_tx_count(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub fn has_capacity(&self) -> bool {
         self.pending.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
     }
 
-    /// Appends a transaction and returns its sequence number.
-    fn push(&mut self, mut pending: PendingTx) -> u64 {
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
-        pending.sequence = sequence;
-        Arc::make_mut(&mut self.overlay).apply_all(&pending.changes, sequence);
-        self.pending_bytes += pending.bytes;
-        self.pending.push_back(pending);
-        sequence
+    /// Begins a transaction on the published state with index `applied`. Returns the changes that
+    /// are not yet in that state.
+    pub fn begin(&mut self, position: Option<Position>, applied: u64) -> (Arc<Overlay>, TxStart) {
+        // Objects are versioned with the index preceding the entry's expected index. The version
+        // must exceed that of every pending transaction, and the log may also have grown by other
+        // entries.
+        let object_version = position.map(|position| match self.pending.back() {
+            Some(newest) => position.last.max(newest.tx.object_version + 1),
+            None => position.last.max(applied),
+        });
+        let tx_start = TxStart {
+            term: self.term,
+            generation: self.generation,
+            object_version,
+        };
+        for (sequence, changes) in self.applied.drain(..) {
+            Arc::make_mut(&mut self.overlay).prune(&changes, sequence);
+        }
+        (self.overlay.clone(), tx_start)
     }
 
-    /// Removes the newest transaction if it has this sequence number and is uncommitted.
-    fn withdraw(&mut self, sequence: u64) {
-        if self.pending.len() > self.committed
-            && let Some(newest) = self
-                .pending
-                .pop_back_if(|newest| newest.sequence == sequence)
+    /// Fails if the pending transactions that were visible at `tx_start` have failed since.
+    fn check_generation(&self, tx_start: TxStart) -> Result<(), ProposeError> {
+        if self.generation != tx_start.generation {
+            return Err(self.rejection());
+        }
+        Ok(())
+    }
+
+    /// Appends a transaction that began at `tx_start`.
+    pub fn push(&mut self, tx: Submission, tx_start: TxStart) -> Result<Outcome, ProposeError> {
+        self.check_generation(tx_start)?;
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        Arc::make_mut(&mut self.overlay).apply_all(&tx.changes, sequence);
+        self.pending_bytes += tx.bytes;
+        let (reply, outcome) = oneshot::channel();
+        self.pending.push_back(PendingTx {
+            tx,
+            sequence,
+            started_at: Instant::now(),
+            reply,
+            dependents: Vec::new(),
+        });
+        Ok(Outcome(Some(outcome)))
+    }
+
+    /// Returns the outcome of the pending transactions, for a transaction that began at `tx_start`
+    /// and wrote nothing. No transaction may have been pushed since then.
+    pub fn outcome_of_pending(&mut self, tx_start: TxStart) -> Result<Outcome, ProposeError> {
+        self.check_generation(tx_start)?;
+        let Some(newest) = self.pending.back_mut() else {
+            return Ok(Outcome::completed());
+        };
+        let (dependent, outcome) = oneshot::channel();
+        newest.dependents.push(dependent);
+        Ok(Outcome(Some(outcome)))
+    }
+
+    /// Removes the newest transaction if it has this request ID and is uncommitted.
+    pub fn withdraw(&mut self, request_id: u64) {
+        let has_id = |newest: &mut PendingTx| newest.tx.request_id == request_id;
+        if self.has_uncommitted()
+            && let Some(newest) = self.pending.pop_back_if(has_id)
         {
-            self.pending_bytes -= newest.bytes;
+            self.pending_bytes -= newest.tx.bytes;
             self.rebuild_overlay();
         }
     }
@@ -226,14 +305,14 @@ impl Pipeline {
         self.overlay = Arc::default();
         self.applied.clear();
         for pending in &self.pending {
-            Arc::make_mut(&mut self.overlay).apply_all(&pending.changes, pending.sequence);
+            Arc::make_mut(&mut self.overlay).apply_all(&pending.tx.changes, pending.sequence);
         }
     }
 
     /// Marks the oldest uncommitted transaction committed and returns its changes, if it has this
     /// request ID and term.
     pub fn commit(&mut self, request_id: u64, term: u64) -> Option<Arc<[TxChange]>> {
-        let next = self.pending.get(self.committed)?;
+        let next = &self.pending.get(self.committed)?.tx;
         if next.request_id != request_id || next.term != term {
             return None;
         }
@@ -250,241 +329,45 @@ impl Pipeline {
         self.committed = 0;
     }
 
-    /// Removes the applied transactions. Returns the senders for waiting callers and for batch
-    /// parts.
-    pub fn remove_applied(&mut self) -> [Vec<oneshot::Sender<Reply>>; 2] {
-        let mut waiting = Vec::with_capacity(self.committed);
-        let mut parts = Vec::new();
+    /// Removes the committed transactions, which must have been applied.
+    pub fn remove_applied(&mut self) -> AppliedWaiters {
+        let mut waiters = AppliedWaiters::default();
         for pending in self.pending.drain(..self.committed) {
             metrics::observe(&metrics::PROPOSALS, pending.started_at.elapsed());
-            self.pending_bytes -= pending.bytes;
-            self.applied
-                .push((pending.sequence, pending.changes.clone()));
-            if pending.is_batch_part {
-                parts.push(pending.reply)
-            } else {
-                waiting.push(pending.reply)
+            self.pending_bytes -= pending.tx.bytes;
+            self.applied.push((pending.sequence, pending.tx.changes));
+            match pending.tx.origin {
+                Origin::Update => waiters.callers.0.push(pending.reply),
+                Origin::Batch => waiters.batches.0.push(pending.reply),
             }
-            waiting.extend(pending.dependents);
+            waiters.callers.0.extend(pending.dependents);
         }
         self.committed = 0;
         if self.pending.is_empty() {
             self.rebuild_overlay();
         }
-        [waiting, parts]
+        waiters
     }
 
-    /// Returns the changes that are not yet in the published state.
-    fn overlay(&mut self) -> Arc<Overlay> {
-        for (sequence, changes) in self.applied.drain(..) {
-            Arc::make_mut(&mut self.overlay).prune(&changes, sequence);
+    /// Fails the uncommitted transactions with `reason`. Afterwards, transactions are accepted in
+    /// `term`, or not at all if it is `None`.
+    pub fn fail_uncommitted(&mut self, reason: ProposeError, term: Option<u64>) -> FailedWaiters {
+        // Keep the previous reason when a term resumes, for example after a full disk. A caller
+        // that was wrongly told it lost leadership would wait forever for the term to end.
+        if term.is_none() || self.term.is_some() {
+            self.end_reason = reason.clone();
         }
-        self.overlay.clone()
-    }
-
-    /// Removes the uncommitted transactions and returns their senders.
-    fn abandon(&mut self) -> Vec<oneshot::Sender<Reply>> {
-        let failed: Vec<PendingTx> = self.pending.drain(self.committed..).collect();
-        if !failed.is_empty() {
+        self.term = term;
+        self.generation += 1;
+        let mut replies = Vec::new();
+        for pending in self.pending.drain(self.committed..) {
+            self.pending_bytes -= pending.tx.bytes;
+            replies.push(pending.reply);
+            replies.extend(pending.dependents);
+        }
+        if !replies.is_empty() {
             self.rebuild_overlay();
         }
-        let abandoned = failed.into_iter().flat_map(|pending| {
-            self.pending_bytes -= pending.bytes;
-            std::iter::once(pending.reply).chain(pending.dependents)
-        });
-        abandoned.collect()
+        FailedWaiters(replies, reason)
     }
-}
-
-impl Store {
-    /// Waits for pipeline capacity, then calls `f` under the writer lock.
-    pub(super) async fn with_writer<T>(
-        &self,
-        f: impl FnOnce(&mut Writer) -> T,
-    ) -> Result<T, StoreError> {
-        loop {
-            self.wait_for_capacity().await?;
-            // The lock is usually held for microseconds, so blocking is cheaper than yielding.
-            if let Some(mut writer) = self.inner.writer.try_lock_for(LOCK_WAIT_MAX) {
-                fail::fail_point!("store::writing");
-                return Ok(metrics::timed(&metrics::LOCK_HOLDS, || f(&mut writer)));
-            }
-            tokio::time::sleep(LOCK_WAIT_MAX).await;
-        }
-    }
-
-    pub(crate) async fn wait_for_writer_unlocked(&self) {
-        while self.inner.writer.try_lock_for(LOCK_WAIT_MAX).is_none() {
-            tokio::time::sleep(LOCK_WAIT_MAX * 10).await;
-        }
-    }
-
-    async fn wait_for_capacity(&self) -> Result<(), StoreError> {
-        // Only one caller waits for the notification; the rest queue on the mutex.
-        let mut queue_guard = None;
-        loop {
-            let capacity = self.inner.capacity.notified();
-            if self.inner.closed.load(Ordering::Acquire) {
-                return Err(StoreError::Closed);
-            }
-            if self.inner.pipeline.lock().has_capacity() {
-                return Ok(());
-            }
-            match queue_guard {
-                None => queue_guard = Some(self.inner.queue.lock().await),
-                Some(_) => capacity.await,
-            }
-        }
-    }
-
-    /// Starts a transaction on top of the pending ones. The caller holds the writer lock.
-    pub(super) fn begin(&self) -> (Tx, TxStart) {
-        let proposer = self.inner.proposer.read().clone();
-        let position = proposer.as_ref().and_then(|proposer| proposer.position());
-        let mut pipeline = self.inner.pipeline.lock();
-        // Load the state under the lock, so that every change is in either it or the overlay.
-        let state = self.inner.state.load_full();
-        // Objects are versioned with the index preceding the entry's expected index. The version
-        // must exceed that of every pending transaction, and the log may also have grown by other
-        // entries.
-        let object_version = position.map(|position| match pipeline.pending.back() {
-            Some(newest) => position.last.max(newest.object_version + 1),
-            None => position.last.max(state.applied),
-        });
-        let tx_start = TxStart {
-            term: pipeline.term,
-            generation: pipeline.generation,
-            object_version,
-        };
-        let overlay = pipeline.overlay();
-        drop(pipeline);
-        let now = time::now();
-        let stamp = object_version.map(|version| Stamp { version, now });
-        (Tx::new(state, overlay, Mode::Propose(stamp)), tx_start)
-    }
-
-    /// Proposes a transaction. The caller holds the writer lock and guarantees that nothing else
-    /// was proposed since [`Store::begin`].
-    pub(super) fn submit(
-        &self,
-        tx: Tx,
-        tx_start: TxStart,
-        is_batch_part: bool,
-    ) -> Result<Outcome, StoreError> {
-        if tx.changes().is_empty() {
-            return Ok(Outcome::completed());
-        }
-        let Some(proposer) = self.inner.proposer.read().clone() else {
-            self.apply_directly(tx.into_changes())?;
-            return Ok(Outcome::completed());
-        };
-        let bytes = tx.request_bytes();
-        if bytes > MAX_REQUEST_BYTES {
-            return Err(ProposeError::TooLarge(bytes).into());
-        }
-        let Some(object_version) = tx_start.object_version else {
-            return Err(ProposeError::Stopped.into());
-        };
-        let Some(term) = tx_start.term else {
-            return Err(self.inner.pipeline.lock().rejection().into());
-        };
-
-        // The top bit gives every ID the same encoded length, which `bytes` assumes.
-        let request_id = self.inner.next_request.fetch_add(1, Ordering::Relaxed) | 1 << 63;
-        let changes = tx.into_changes();
-        let data = encode(request_id, bytes, &changes);
-        let (reply, outcome) = oneshot::channel();
-        let sequence = {
-            let mut pipeline = self.inner.pipeline.lock();
-            if pipeline.generation != tx_start.generation {
-                return Err(pipeline.rejection().into());
-            }
-            pipeline.push(PendingTx {
-                sequence: 0,
-                object_version,
-                request_id,
-                term,
-                bytes,
-                started_at: Instant::now(),
-                changes: changes.into(),
-                reply,
-                is_batch_part,
-                dependents: Vec::new(),
-            })
-        };
-        let proposal = Proposal {
-            request_id,
-            data,
-            term,
-        };
-        // The transaction was pushed first, because the entry may be applied before this call
-        // returns.
-        if let Err(error) = proposer.propose(proposal) {
-            self.inner.pipeline.lock().withdraw(sequence);
-            return Err(not_proposed(error).into());
-        }
-        Ok(Outcome(Some(outcome)))
-    }
-
-    /// Returns the outcome of the pending transactions that a read-only transaction could see. The
-    /// caller has held the writer lock since [`Store::begin`].
-    pub(super) fn outcome_of_pending(&self, tx_start: TxStart) -> Result<Outcome, StoreError> {
-        let mut pipeline = self.inner.pipeline.lock();
-        if pipeline.generation != tx_start.generation {
-            return Err(pipeline.rejection().into());
-        }
-        let Some(newest) = pipeline.pending.back_mut() else {
-            return Ok(Outcome::completed());
-        };
-        let (dependent, outcome) = oneshot::channel();
-        newest.dependents.push(dependent);
-        Ok(Outcome(Some(outcome)))
-    }
-
-    /// Returns the number of pending transactions and the start time of the oldest.
-    pub fn pending(&self) -> (usize, Option<Instant>) {
-        let pipeline = self.inner.pipeline.lock();
-        let oldest = pipeline.pending.front().map(|pending| pending.started_at);
-        (pipeline.pending.len(), oldest)
-    }
-
-    /// Starts accepting transactions in `term`. Called by the applier, in log order.
-    pub(crate) fn begin_term(&self, term: u64) {
-        self.fail_pending(ProposeError::LostLeadership, Some(term));
-    }
-
-    /// Stops accepting transactions and fails the pending ones with `reason`; they may still
-    /// commit. Called by the applier, in log order.
-    pub(crate) fn end_term(&self, reason: ProposeError) {
-        self.fail_pending(reason, None);
-    }
-
-    /// Fails all uncommitted transactions and sets the term.
-    pub(crate) fn fail_pending(&self, reason: ProposeError, term: Option<u64>) {
-        let failed = {
-            let mut pipeline = self.inner.pipeline.lock();
-            // Keep the previous reason when a term resumes, for example after a full disk. A caller
-            // that was wrongly told it lost leadership would wait forever for the term to end.
-            if term.is_none() || pipeline.term.is_some() {
-                pipeline.end_reason = reason.clone();
-            }
-            pipeline.term = term;
-            pipeline.generation += 1;
-            pipeline.abandon()
-        };
-        self.inner.capacity.notify_one();
-        for reply in failed {
-            // The caller may have been cancelled.
-            let _ = reply.send(Err(reason.clone()).into());
-        }
-    }
-}
-
-fn encode(request_id: u64, bytes: usize, changes: &[TxChange]) -> Vec<u8> {
-    let actions = changes
-        .iter()
-        .map(|change| (change.change.action, change.table(), &change.payload));
-    let data = proposal::encode(request_id, bytes, actions);
-    debug_assert_eq!(data.len(), bytes);
-    data
 }

@@ -17,7 +17,7 @@ use prost::encoding::{
 use crate::api::types::StoreActionKind;
 use crate::storage::ProposeError;
 pub(crate) use crate::storage::error::MAX_REQUEST_BYTES;
-use crate::storage::tables::object::{Action, Table};
+use crate::storage::tables::{Action, Table};
 
 /// An encoded transaction to append to the log.
 #[derive(Debug)]
@@ -121,12 +121,6 @@ fn target_field(table: Table) -> u32 {
     }
 }
 
-fn target_table(field: u32) -> Option<Table> {
-    Table::ALL
-        .into_iter()
-        .find(|table| target_field(*table) == field)
-}
-
 fn kind_of(action: Action) -> StoreActionKind {
     match action {
         Action::Create => StoreActionKind::StoreActionCreate,
@@ -135,21 +129,22 @@ fn kind_of(action: Action) -> StoreActionKind {
     }
 }
 
+/// Returns the encoded size of a `StoreAction` whose object takes `payload_bytes`.
 fn action_bytes(table: Table, payload_bytes: usize) -> usize {
-    key_len(FIELD_KIND)
-        + 1
-        + key_len(target_field(table))
-        + encoded_len_varint(payload_bytes as u64)
-        + payload_bytes
+    // The value of the kind takes one byte.
+    key_len(FIELD_KIND) + 1 + delimited_field_bytes(target_field(table), payload_bytes)
+}
+
+fn delimited_field_bytes(field: u32, content_bytes: usize) -> usize {
+    key_len(field) + encoded_len_varint(content_bytes as u64) + content_bytes
 }
 
 /// Returns the encoded size of one change: a `StoreAction` with its field key and length prefix.
 pub(crate) fn change_bytes(table: Table, payload_bytes: usize) -> usize {
-    let action = action_bytes(table, payload_bytes);
-    key_len(FIELD_ACTION) + encoded_len_varint(action as u64) + action
+    delimited_field_bytes(FIELD_ACTION, action_bytes(table, payload_bytes))
 }
 
-/// Encodes a request of known size.
+/// Encodes a request. `encoded_len` only sizes the buffer; an `id` of 0 is left out.
 pub fn encode<'a>(
     id: u64,
     encoded_len: usize,
@@ -200,14 +195,12 @@ fn decode_action(mut data: Bytes) -> Result<RawAction, RequestError> {
     let mut action = RawAction::default();
     while data.has_remaining() {
         let (field, wire_type) = decode_key(&mut data)?;
-        match (field, wire_type, target_table(field)) {
+        let is_target = |table: &Table| target_field(*table) == field;
+        match (field, wire_type, Table::ALL.into_iter().find(is_target)) {
             (FIELD_KIND, WireType::Varint, _) => {
-                action.action = match decode_varint(&mut data)? {
-                    1 => Some(Action::Create),
-                    2 => Some(Action::Update),
-                    3 => Some(Action::Remove),
-                    _ => None,
-                }
+                let kind = decode_varint(&mut data)?;
+                let mut actions = [Action::Create, Action::Update, Action::Remove].into_iter();
+                action.action = actions.find(|action| kind_of(*action) as u64 == kind);
             }
             // As in any protobuf oneof, the last target wins.
             (_, WireType::LengthDelimited, Some(table)) => {

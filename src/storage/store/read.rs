@@ -1,19 +1,19 @@
 //! Selector evaluation for views and transactions. Results are ordered by index key, then by ID.
-//! `T I value` is an index key's table, index and value; see [`keys`], also for "plain" keys.
+//!
+//! A *plain* index key is one whose strings are not hashed. `T I value` is such a key without its
+//! object ID: the table byte, the index byte and the indexed value. See [`keys`].
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::cache::ObjectCache;
 use super::overlay::{IndexState, Overlay, RowState};
 use super::summary::Summary;
 use crate::api::naming::lower;
-use crate::api::types::Task;
 use crate::storage::db::{Db, View};
+use crate::storage::log::LogPosition;
 use crate::storage::tables::keys::{self, Id, Index, Key, LookupKeyBuilder};
-use crate::storage::tables::object::{AnyObject, StoreObject, Table};
-use crate::storage::tables::{self, NameRule, check_selector, rows};
+use crate::storage::tables::{self, AnyObject, StoreObject, Table, check_selector, rows};
 use crate::storage::{By, StoreError};
 
 /// Number of rows fetched per multi-get during an index lookup.
@@ -26,14 +26,14 @@ const CACHE_FILL_ROWS_MAX: usize = 2_000;
 /// The approximate number of rows that a scan reads in the time of one lookup by ID.
 const SCAN_ROWS_PER_LOOKUP: u64 = 4;
 
-type TaskVisitor<'a> = dyn FnMut(&Arc<Task>) -> Result<ControlFlow<()>, StoreError> + 'a;
+/// A callback for each object of a query. An error ends the query.
+type Visitor<'a, E> = &'a mut dyn FnMut(AnyObject) -> Result<(), E>;
 
 /// An immutable snapshot of the store at one applied index.
 pub struct State {
     pub view: View,
-    /// Index and term of the last applied entry.
-    pub applied: u64,
-    pub applied_term: u64,
+    /// The last applied entry.
+    pub applied: LogPosition,
     pub summary: Summary,
     pub cache: Arc<ObjectCache>,
 }
@@ -42,18 +42,16 @@ impl State {
     /// Loads the current state of a database: names and counts, but no objects.
     pub fn load(db: &Arc<Db>, cache_bytes: usize) -> Result<State, StoreError> {
         let view = db.view();
-        let applied = db.applied()?;
         Ok(State {
+            applied: db.applied()?,
             summary: Summary::load(&view)?,
             view,
-            applied: applied.index,
-            applied_term: applied.term,
             cache: Arc::new(ObjectCache::new(cache_bytes)),
         })
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<AnyObject>, StoreError> {
-        if let Some(object) = self.cache.get(key, self.applied) {
+        if let Some(object) = self.cache.get(key, self.applied.index) {
             return Ok(Some(object));
         }
         match self.view.get(rows::family_of_row(key), key)? {
@@ -77,7 +75,7 @@ impl State {
         if fill_cache {
             let bytes = row.payload.len();
             self.cache
-                .fill(key, &object, bytes, row.index, self.applied);
+                .fill(key, &object, bytes, row.index, self.applied.index);
         }
         Ok(object)
     }
@@ -86,7 +84,8 @@ impl State {
 /// A state combined with unapplied changes.
 pub struct Reader<'a> {
     pub state: &'a State,
-    /// Oldest first. Later overlays shadow earlier ones.
+    /// The changes of the pending transactions, then the reading transaction's own, which take
+    /// precedence.
     pub overlays: [&'a Overlay; 2],
 }
 
@@ -109,46 +108,56 @@ impl Reader<'_> {
     }
 
     pub fn get_as<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
-        Ok(self
-            .get(T::TABLE, id)?
-            .as_ref()
-            .and_then(T::from_any)
-            .cloned())
+        let object = self.get(T::TABLE, id)?;
+        Ok(object.as_ref().and_then(T::from_any).cloned())
     }
 
     pub fn find<T: StoreObject>(&self, by: &By) -> Result<Vec<Arc<T>>, StoreError> {
         let mut results = Vec::new();
-        self.each(T::TABLE, by, |object| {
-            results.extend(T::from_any(&object).cloned());
-            Ok(ControlFlow::Continue(()))
-        })?;
+        self.each(by, |object| results.push(object))?;
         Ok(results)
     }
 
     /// Calls `f` with every matching object, in order.
-    pub fn each(
+    pub fn each<T: StoreObject>(
         &self,
-        table: Table,
         by: &By,
-        mut f: impl FnMut(AnyObject) -> Result<ControlFlow<()>, StoreError>,
+        mut f: impl FnMut(Arc<T>),
     ) -> Result<(), StoreError> {
+        self.try_each(by, |object| {
+            f(object);
+            Ok(())
+        })
+    }
+
+    /// Calls `f` with every matching object, in order, until it fails.
+    pub fn try_each<T: StoreObject, E: From<StoreError>>(
+        &self,
+        by: &By,
+        mut f: impl FnMut(Arc<T>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let table = T::TABLE;
         check_selector(table, by)?;
+        let visit = &mut |any: AnyObject| {
+            let object = T::from_any(&any).cloned();
+            // Leaves `f` with the only reference to an uncached object, so it need not copy it.
+            drop(any);
+            object.map_or(Ok(()), &mut f)
+        };
         match by {
-            By::All => self.each_row(table, "", f),
-            By::IdPrefix(prefix) => self.each_row(table, prefix, f),
-            _ if tables::is_unindexed(table, by) => {
-                self.filter_tasks(by, &mut |task| f(AnyObject::Task(task.clone())))
-            }
-            _ => self.each_with_id(table, &self.ids(table, by)?, f),
+            By::All => self.each_row(table, "", visit),
+            By::IdPrefix(prefix) => self.each_row(table, prefix, visit),
+            _ if tables::is_unindexed(table, by) => self.filter_tasks(by, visit),
+            _ => self.each_with_id(table, &self.ids(table, by)?, visit),
         }
     }
 
-    fn each_with_id(
+    fn each_with_id<E: From<StoreError>>(
         &self,
         table: Table,
         ids: &[Id],
-        mut f: impl FnMut(AnyObject) -> Result<ControlFlow<()>, StoreError>,
-    ) -> Result<(), StoreError> {
+        f: Visitor<'_, E>,
+    ) -> Result<(), E> {
         let fill_cache = ids.len() <= CACHE_FILL_ROWS_MAX;
         let chunk_rows = match table {
             // Each of these can take a megabyte.
@@ -156,34 +165,27 @@ impl Reader<'_> {
             _ => MULTI_GET_ROWS,
         };
         for ids in ids.chunks(chunk_rows) {
+            let objects = self.multi_get(table, ids, fill_cache)?;
             // Skip dangling index entries; `swarm-db check` reports them as corruption.
-            for object in self
-                .multi_get(table, ids, fill_cache)?
-                .into_iter()
-                .flatten()
-            {
-                if f(object)?.is_break() {
-                    return Ok(());
-                }
-            }
+            objects.into_iter().flatten().try_for_each(&mut *f)?;
         }
         Ok(())
     }
 
     /// Evaluates a task selector that has no index, in ID order.
-    fn filter_tasks(&self, by: &By, f: &mut TaskVisitor<'_>) -> Result<(), StoreError> {
-        let visit = |object| match object {
-            AnyObject::Task(task) if tables::task_matches(&task, by) => f(&task),
-            _ => Ok(ControlFlow::Continue(())),
+    fn filter_tasks<E: From<StoreError>>(&self, by: &By, f: Visitor<'_, E>) -> Result<(), E> {
+        let visit = &mut |object: AnyObject| match &object {
+            AnyObject::Task(task) if tables::task_matches(task, by) => f(object),
+            _ => Ok(()),
         };
-        match by {
+        match *by {
             By::DesiredState(state) => {
-                self.each_task_in_states(&|desired, _| desired == *state as i32, f)
+                self.each_task_in_states(&|desired, _| desired == state as i32, visit)
             }
             By::TaskState(state) => {
-                self.each_task_in_states(&|_, observed| observed == *state as i32, f)
+                self.each_task_in_states(&|_, observed| observed == state as i32, visit)
             }
-            By::Name(name) => {
+            By::Name(ref name) => {
                 let candidates = self.ids(Table::Task, &By::NamePrefix(name.clone()))?;
                 self.each_with_id(Table::Task, &candidates, visit)
             }
@@ -193,14 +195,14 @@ impl Reader<'_> {
 
     /// Calls `f`, in ID order, with each task whose desired and observed states satisfy `matches`.
     /// The per-service counts determine which services to read.
-    pub fn each_task_in_states(
+    pub fn each_task_in_states<E: From<StoreError>>(
         &self,
         matches: &dyn Fn(i32, i32) -> bool,
-        f: &mut TaskVisitor<'_>,
-    ) -> Result<(), StoreError> {
-        let visit = |object| match object {
-            AnyObject::Task(task) if matches(task.desired_state, task.status().state) => f(&task),
-            _ => Ok(ControlFlow::Continue(())),
+        f: Visitor<'_, E>,
+    ) -> Result<(), E> {
+        let visit = &mut |object: AnyObject| match &object {
+            AnyObject::Task(task) if matches(task.desired_state, task.status().state) => f(object),
+            _ => Ok(()),
         };
         let summary = &self.state.summary;
         let services: Vec<_> = summary
@@ -248,7 +250,7 @@ impl Reader<'_> {
             let key = keys::row(table, id);
             if let Some(row) = self.overlay_row(&key) {
                 results[position].clone_from(&row.stored);
-            } else if let Some(object) = self.state.cache.get(&key, self.state.applied) {
+            } else if let Some(object) = self.state.cache.get(&key, self.state.applied.index) {
                 results[position] = Some(object);
             } else {
                 cache_misses.push((key, position));
@@ -310,15 +312,19 @@ impl Reader<'_> {
                 }
                 Ok(dedup_ids(ids))
             }
-            By::Name(_) if table.name_rule() == NameRule::Unique => {
+            By::Name(_) if table.has_unique_names() => {
                 Ok(self.unique_owner(&prefix()?)?.into_iter().collect())
             }
-            By::NamePrefix(name) if table == Table::Task => {
-                Ok(self.ids_with_prefix(&prefix()?, self.derived_names(&lower(name))?))
+            By::NamePrefix(name) => {
+                let mut entries = self.entries_with_prefix(&prefix()?);
+                if table == Table::Task {
+                    entries.append(&mut self.derived_names(&lower(name))?);
+                }
+                Ok(entries.into_values().collect())
             }
-            By::NamePrefix(_) => Ok(self.ids_with_prefix(&prefix()?, BTreeMap::new())),
             By::CustomPrefix { .. } => {
-                Ok(dedup_ids(self.ids_with_prefix(&prefix()?, BTreeMap::new())))
+                let entries = self.entries_with_prefix(&prefix()?);
+                Ok(dedup_ids(entries.into_values().collect()))
             }
             By::ServiceId(_) => {
                 let mut ids = self.ids_with_value(prefix()?, keys::SLOT_BYTES)?;
@@ -331,24 +337,25 @@ impl Reader<'_> {
 
     fn unindexed_ids(&self, by: &By) -> Result<Vec<Id>, StoreError> {
         let mut ids = Vec::new();
-        self.filter_tasks(by, &mut |task| {
-            ids.push(task.id.as_str().into());
-            Ok(ControlFlow::Continue(()))
+        self.filter_tasks::<StoreError>(by, &mut |task| {
+            ids.push(task.id().into());
+            Ok(())
         })?;
         Ok(ids)
     }
 
-    /// Returns the IDs under a plain `T I value`, ignoring `skip` bytes before each ID.
-    fn ids_with_value(&self, value: Vec<u8>, skip: usize) -> Result<Vec<Id>, StoreError> {
+    /// Returns the IDs in the index keys that start with a plain `T I value`. In each key, the ID
+    /// starts `skip_bytes` after that prefix.
+    fn ids_with_value(&self, value: Vec<u8>, skip_bytes: usize) -> Result<Vec<Id>, StoreError> {
+        let id_of =
+            |suffix: &[u8]| rows::id_of(suffix.get(skip_bytes..).unwrap_or_default()).map(Id::from);
         let stored = rows::index_suffixes(&self.state.view, &value)?;
+        let stored = stored.iter().map(Vec::as_slice);
         let mut changed = self.overlay_index(&value).peekable();
         if changed.peek().is_none() {
-            return stored
-                .iter()
-                .map(|suffix| suffix_id(suffix, skip))
-                .collect();
+            return stored.map(id_of).collect();
         }
-        let mut suffixes: BTreeSet<&[u8]> = stored.iter().map(Vec::as_slice).collect();
+        let mut suffixes: BTreeSet<&[u8]> = stored.collect();
         for (key, entry) in changed {
             let suffix = &key[value.len()..];
             match entry.owner {
@@ -356,15 +363,11 @@ impl Reader<'_> {
                 None => suffixes.remove(suffix),
             };
         }
-        suffixes
-            .iter()
-            .map(|suffix| suffix_id(suffix, skip))
-            .collect()
+        suffixes.into_iter().map(id_of).collect()
     }
 
-    /// Returns the IDs under the plain index keys that start with `prefix`, merged in key order
-    /// with `derived`, the result of `derived_names`.
-    fn ids_with_prefix(&self, prefix: &[u8], mut derived: BTreeMap<Key, Id>) -> Vec<Id> {
+    /// Returns the name and custom index entries whose plain key starts with `prefix`.
+    fn entries_with_prefix(&self, prefix: &[u8]) -> BTreeMap<Key, Id> {
         let mut entries = BTreeMap::new();
         for (key, owner) in self.state.summary.entries_with_prefix(prefix) {
             entries.insert(key.clone(), owner.clone());
@@ -375,19 +378,13 @@ impl Reader<'_> {
                 None => entries.remove(key),
             };
         }
-        entries.append(&mut derived);
-        entries.into_values().collect()
+        entries
     }
 
     /// Iterates over the overlay index entries under `prefix`, older overlay first.
-    fn overlay_index<'s>(
-        &'s self,
-        prefix: &[u8],
-    ) -> impl Iterator<Item = (&'s Key, &'s IndexState)> {
-        let [older, newer] = self.overlays;
-        older
-            .index_with_prefix(prefix)
-            .chain(newer.index_with_prefix(prefix))
+    fn overlay_index(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &IndexState)> {
+        let overlays = self.overlays.iter();
+        overlays.flat_map(move |overlay| overlay.index_with_prefix(prefix))
     }
 
     /// Computes the name entries of the tasks whose derived name (such as `service.slot.id`) starts
@@ -396,13 +393,13 @@ impl Reader<'_> {
         let mut entries = BTreeMap::new();
         let services = self.state.summary.services_for_name_prefix(prefix);
         let ids = self.candidate_tasks(services.iter().map(|id| &**id))?;
-        self.each_with_id(Table::Task, &ids, |task| {
+        self.each_with_id::<StoreError>(Table::Task, &ids, &mut |task| {
             let name = lower(&task.name().unwrap_or_default());
             if name.starts_with(prefix) {
                 let key = LookupKeyBuilder::new(Table::Task, Index::Name).text(&name);
                 entries.insert(key.with_id(task.id()), task.id().into());
             }
-            Ok(ControlFlow::Continue(()))
+            Ok(())
         })?;
         Ok(entries)
     }
@@ -410,37 +407,39 @@ impl Reader<'_> {
     /// Returns the IDs in a table that start with `id_prefix`, in order.
     fn row_ids(&self, table: Table, id_prefix: &str) -> Result<Vec<Id>, StoreError> {
         let mut ids = Vec::new();
-        self.merge_rows(table, id_prefix, |key, _| {
+        self.merge_rows::<StoreError>(table, id_prefix, |key, _| {
             ids.push(Id::from(rows::id_of(&key[1..])?));
-            Ok(ControlFlow::Continue(()))
+            Ok(())
         })?;
         Ok(ids)
     }
 
     /// Calls `f` with every object of a table whose ID starts with `id_prefix`, in ID order.
-    fn each_row(
+    fn each_row<E: From<StoreError>>(
         &self,
         table: Table,
         id_prefix: &str,
-        mut f: impl FnMut(AnyObject) -> Result<ControlFlow<()>, StoreError>,
-    ) -> Result<(), StoreError> {
+        f: Visitor<'_, E>,
+    ) -> Result<(), E> {
         let fill_cache = scan_fills_cache(table);
         self.merge_rows(table, id_prefix, |key, row| match row {
             MergedRow::Changed(object) => f(object.clone()),
-            MergedRow::Stored(sealed) => match self.state.cache.get(key, self.state.applied) {
-                Some(object) => f(object),
-                None => f(self.state.decode_row(key, sealed, fill_cache)?),
-            },
+            MergedRow::Stored(sealed) => {
+                match self.state.cache.get(key, self.state.applied.index) {
+                    Some(object) => f(object),
+                    None => f(self.state.decode_row(key, sealed, fill_cache)?),
+                }
+            }
         })
     }
 
     /// Merges stored rows with overlay rows, in key order.
-    fn merge_rows(
+    fn merge_rows<E: From<StoreError>>(
         &self,
         table: Table,
         id_prefix: &str,
-        mut f: impl FnMut(&[u8], MergedRow<'_>) -> Result<ControlFlow<()>, StoreError>,
-    ) -> Result<(), StoreError> {
+        mut f: impl FnMut(&[u8], MergedRow<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
         let prefix = keys::row(table, id_prefix);
         // Collecting is cheap, because overlays hold only the pending changes.
         let mut changed = BTreeMap::new();
@@ -448,33 +447,26 @@ impl Reader<'_> {
             changed.extend(overlay.rows_with_prefix(&prefix));
         }
         let mut changed = changed.into_iter().peekable();
-        let mut stored =
-            self.state
-                .view
-                .scan_prefix(rows::family_of(table), &prefix, scan_fills_cache(table));
-        while let Some((key, sealed)) = stored.next_row()? {
-            let mut shadowed = false;
-            while let Some((changed_key, row)) = changed.next_if(|(other, _)| other.as_ref() <= key)
-            {
-                shadowed = changed_key.as_ref() == key;
-                if let Some(stored) = &row.stored
-                    && f(changed_key, MergedRow::Changed(stored))?.is_break()
-                {
-                    return Ok(());
+        let (view, family) = (&self.state.view, rows::family_of(table));
+        let mut stored = view.scan_prefix(family, &prefix, scan_fills_cache(table));
+        loop {
+            let next_stored = stored.next_row().map_err(StoreError::from)?;
+            // Visit the changed rows up to the next stored key, or all of them if there is none.
+            let is_next = |key: &[u8]| next_stored.is_none_or(|(stored_key, _)| key <= stored_key);
+            let mut last_changed_key = None;
+            while let Some((key, row)) = changed.next_if(|(key, _)| is_next(key)) {
+                last_changed_key = Some(&**key);
+                if let Some(object) = &row.stored {
+                    f(key, MergedRow::Changed(object))?;
                 }
             }
-            if !shadowed && f(key, MergedRow::Stored(sealed))?.is_break() {
-                return Ok(());
+            match next_stored {
+                None => return Ok(()),
+                // The overlay replaces or deletes this row.
+                Some((key, _)) if last_changed_key == Some(key) => {}
+                Some((key, sealed)) => f(key, MergedRow::Stored(sealed))?,
             }
         }
-        for (key, row) in changed {
-            if let Some(stored) = &row.stored
-                && f(key, MergedRow::Changed(stored))?.is_break()
-            {
-                break;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -485,16 +477,15 @@ fn scan_fills_cache(table: Table) -> bool {
 
 /// A row produced by [`Reader::merge_rows`].
 enum MergedRow<'a> {
+    /// An object from an overlay.
     Changed(&'a AnyObject),
+    /// A sealed row from the database.
     Stored(&'a [u8]),
 }
 
+/// Removes repeated IDs and keeps the order of first occurrence.
 fn dedup_ids(mut ids: Vec<Id>) -> Vec<Id> {
-    let mut seen = HashSet::new();
-    ids.retain(|id| seen.insert(id.clone()));
+    let mut unique = HashSet::new();
+    ids.retain(|id| unique.insert(id.clone()));
     ids
-}
-
-fn suffix_id(suffix: &[u8], skip: usize) -> Result<Id, StoreError> {
-    rows::id_of(suffix.get(skip..).unwrap_or_default()).map(Id::from)
 }

@@ -17,18 +17,14 @@ use imbl::{OrdMap, OrdSet};
 use prost_types::Timestamp;
 
 use super::cache::IdBloomFilter;
-use super::overlay::{TxChange, borrow_range};
-use crate::api::naming::lower;
-use crate::api::types::{Task, TaskState, node_status};
+use super::overlay::TxChange;
+use crate::api::types::{Node, Task, TaskState, node_status};
 use crate::storage::StoreError;
-use crate::storage::db::{Changes, Db, View, meta};
-use crate::storage::tables::digest::{
-    SERVICE_NAME_BYTES_MAX, SERVICE_NAMES_MAX, ServiceTasks, TableCounts, TaskCounts,
-};
-use crate::storage::tables::keys::{self, Id, Index, Key, prefix_range};
-use crate::storage::tables::object::{Action, AnyObject, Table};
-use crate::storage::tables::{self, NameRule, records};
-use crate::storage::watch::events::Change;
+use crate::storage::db::{Changes, View, meta};
+use crate::storage::tables::counts::{ServiceTasks, TableCounts, TaskCounts};
+use crate::storage::tables::keys::{self, Id, Index, Key};
+use crate::storage::tables::{self, Action, AnyObject, StoreObject, Table, records};
+use crate::storage::watch::Change;
 
 /// Numbers of tasks last reported running on a down node, by service ID and job iteration.
 pub(crate) type RunningOnDownNodes = BTreeMap<(String, Option<u64>), u64>;
@@ -36,9 +32,9 @@ pub(crate) type RunningOnDownNodes = BTreeMap<(String, Option<u64>), u64>;
 /// The names and counts at one applied index.
 #[derive(Clone, Default)]
 pub(crate) struct Summary {
-    /// Plain (unhashed) name and custom index keys, with their objects' IDs. Excludes derived task
+    /// The name keys (see [`is_name_key`]) of all objects, with their IDs. Excludes derived task
     /// names.
-    prefixes: OrdMap<Key, Id>,
+    names: OrdMap<Key, Id>,
     /// (lower-cased service name, service ID) for tasks with derived names. May contain stale
     /// entries.
     service_names: OrdSet<(Id, Id)>,
@@ -59,10 +55,11 @@ pub(crate) struct Summary {
 /// The summary records that must be rewritten along with the applied changes.
 #[derive(Default)]
 pub(crate) struct DirtyRecords {
+    /// The services whose task summary has changed.
     services: BTreeSet<Id>,
-    /// Name record keys and their new contents.
+    /// Name record keys and their new contents. An empty list deletes the record.
     names: BTreeMap<Vec<u8>, Vec<Key>>,
-    counts: bool,
+    counts_changed: bool,
 }
 
 impl Summary {
@@ -73,7 +70,7 @@ impl Summary {
 
     /// Returns false if the row is definitely absent.
     pub(crate) fn may_contain(&self, table: Table, row: &[u8]) -> bool {
-        table.name_rule() != NameRule::Unique || self.id_filter.may_contain(row)
+        !table.has_unique_names() || self.id_filter.may_contain(row)
     }
 
     /// Returns the cluster's task counts by state.
@@ -97,18 +94,19 @@ impl Summary {
 
     /// Applies a change and marks the affected records dirty.
     pub fn apply(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
-        let count = &mut self.counts.0[change.table() as usize - 1];
-        match change.change.action {
+        let (table, action) = (change.table(), change.change.action);
+        let count = self.counts.of_mut(table);
+        match action {
             Action::Create => *count += 1,
             Action::Remove => *count = count.saturating_sub(1),
             Action::Update => {}
         }
-        dirty.counts |= change.change.action != Action::Update;
-        if change.change.action == Action::Create && change.table().name_rule() == NameRule::Unique
-        {
+        dirty.counts_changed |= action != Action::Update;
+        if action == Action::Create && table.has_unique_names() {
             self.id_filter.add(&change.row);
         }
-        if change.change.versions().any(is_down_node) {
+        let mut node_versions = change.change.versions().filter_map(Node::from_any);
+        if node_versions.any(|node| is_down(node)) {
             self.down_node_ids = Arc::default();
             self.running_on_down_nodes = Arc::default();
         }
@@ -117,7 +115,7 @@ impl Summary {
             self.running_on_down_nodes = Arc::default();
         }
         self.apply_names(change, dirty);
-        if change.table() == Table::Task {
+        if table == Table::Task {
             self.apply_task(&change.change, dirty);
         }
     }
@@ -137,16 +135,16 @@ impl Summary {
         let object = &change.change.object;
         let mut changed = false;
         for (key, owner) in &change.index {
-            match owner {
-                Some(owner) if is_prefix_key(&key.plain) => {
-                    self.prefixes.insert(key.plain.clone(), owner.clone());
-                    changed = true;
-                }
-                None if is_prefix_key(&key.plain) => {
-                    changed |= self.prefixes.remove(&key.plain).is_some();
-                }
-                _ => {}
+            if !is_name_key(&key.plain) {
+                continue;
             }
+            changed |= match owner {
+                Some(owner) => {
+                    self.names.insert(key.plain.clone(), owner.clone());
+                    true
+                }
+                None => self.names.remove(&key.plain).is_some(),
+            };
         }
         // The record's key includes the creation time, so a new creation time moves the record.
         let old = change.change.old.as_ref();
@@ -160,9 +158,9 @@ impl Summary {
                 // A create lists all of the object's index entries.
                 Action::Create => {
                     let keys = change.index.iter().map(|(key, _)| &key.plain);
-                    keys.filter(|key| is_prefix_key(key)).cloned().collect()
+                    keys.filter(|key| is_name_key(key)).cloned().collect()
                 }
-                Action::Update => prefix_keys(object),
+                Action::Update => name_keys(object),
             };
             dirty.names.insert(records::names_key(object), keys);
         }
@@ -189,7 +187,7 @@ impl Summary {
             (Some(old), Some(new)) if old.service_id == new.service_id => {
                 self.edit_service(&new.service_id, dirty, |tasks| {
                     tasks.counts.remove(old);
-                    add_task(tasks, new);
+                    tasks.add(new);
                 });
             }
             (old, new) => {
@@ -197,12 +195,13 @@ impl Summary {
                     self.edit_service(&old.service_id, dirty, |tasks| tasks.counts.remove(old));
                 }
                 if let Some(new) = new {
-                    self.edit_service(&new.service_id, dirty, |tasks| add_task(tasks, new));
+                    self.edit_service(&new.service_id, dirty, |tasks| tasks.add(new));
                 }
             }
         }
     }
 
+    /// Edits the summary of a service's tasks, and removes it if no task is left.
     fn edit_service(
         &mut self,
         service_id: &str,
@@ -229,6 +228,7 @@ impl Summary {
         dirty.services.insert(id);
     }
 
+    /// Adds a service's names to `service_names` and `names_overflowed`.
     fn index_names(&mut self, id: &Id, tasks: &ServiceTasks) {
         for name in &tasks.names {
             self.service_names
@@ -241,36 +241,29 @@ impl Summary {
 
     /// Returns the ID of the object that has a unique name, given as a plain index key.
     pub fn name_owner(&self, value: &[u8]) -> Option<&Id> {
-        self.prefixes.get(value)
+        self.names.get(value)
     }
 
     /// Iterates over the name and custom index entries whose plain key starts with `prefix`.
     pub fn entries_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
-        self.prefixes
-            .range::<_, [u8]>(borrow_range(&prefix_range(prefix)))
+        let start = (Bound::Included(prefix), Bound::Unbounded);
+        let entries = self.names.range::<_, [u8]>(start);
+        entries.take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// Returns the services whose tasks may have a derived name starting with the lower-case
     /// `prefix`.
     pub(crate) fn services_for_name_prefix(&self, prefix: &str) -> Vec<Id> {
         let mut service_ids: Vec<Id> = self.names_overflowed.iter().cloned().collect();
+        let starting_at = |name: &str| self.service_names.range((Id::from(name), Id::from(""))..);
         // Either the service's name starts with the prefix ...
-        let from = |name: &str| Bound::Included((Id::from(name), Id::from("")));
-        let candidates = self.service_names.range((from(prefix), Bound::Unbounded));
-        service_ids.extend(
-            candidates
-                .take_while(|(name, _)| name.starts_with(prefix))
-                .map(|(_, service)| service.clone()),
-        );
+        let entries = starting_at(prefix).take_while(|(name, _)| name.starts_with(prefix));
+        service_ids.extend(entries.map(|(_, id)| id.clone()));
         // ... or the prefix starts with the service's name and a dot.
         for (dot, _) in prefix.match_indices('.') {
             let name = &prefix[..dot];
-            let candidates = self.service_names.range((from(name), Bound::Unbounded));
-            service_ids.extend(
-                candidates
-                    .take_while(|(other, _)| other.as_ref() == name)
-                    .map(|(_, service)| service.clone()),
-            );
+            let entries = starting_at(name).take_while(|(other, _)| other.as_ref() == name);
+            service_ids.extend(entries.map(|(_, id)| id.clone()));
         }
         service_ids.sort_unstable();
         service_ids.dedup();
@@ -280,17 +273,17 @@ impl Summary {
     /// Loads the summary from its records.
     pub fn load(view: &View) -> Result<Summary, StoreError> {
         let mut summary = Summary {
-            counts: records::table_counts(view)?,
+            counts: records::read_table_counts(view)?,
             ..Summary::default()
         };
         for table in Table::ALL {
             records::each_name_record(view, table, |id, names| {
-                if table.name_rule() == NameRule::Unique {
+                if table.has_unique_names() {
                     summary.id_filter.add(&keys::row(table, id));
                 }
                 let owner = Id::from(id);
                 for key in names {
-                    summary.prefixes.insert(key, owner.clone());
+                    summary.names.insert(key, owner.clone());
                 }
             })?;
         }
@@ -304,28 +297,23 @@ impl Summary {
     }
 
     /// Writes the dirty records.
-    pub fn write(
-        &self,
-        dirty: &DirtyRecords,
-        db: &Db,
-        changes: &mut Changes<'_>,
-    ) -> Result<(), StoreError> {
+    pub fn write(&self, dirty: &DirtyRecords, changes: &mut Changes<'_>) -> Result<(), StoreError> {
         for (record, keys) in &dirty.names {
-            records::put_names(changes, db, record, keys)?;
+            records::put_names(changes, record, keys)?;
         }
         for service in &dirty.services {
             let tasks = self.service_tasks.get(service).map(Arc::as_ref);
-            records::put_service_tasks(changes, db, service, tasks)?;
+            records::put_service_tasks(changes, service, tasks)?;
         }
-        if dirty.counts {
+        if dirty.counts_changed {
             changes.put_record(meta::COUNTS, &self.counts)?;
         }
         Ok(())
     }
 }
 
-pub(super) fn is_down_node(object: &AnyObject) -> bool {
-    matches!(object, AnyObject::Node(node) if node.status().state() == node_status::State::Down)
+pub(super) fn is_down(node: &Node) -> bool {
+    node.status().state() == node_status::State::Down
 }
 
 fn created_at(object: &AnyObject) -> Option<&Timestamp> {
@@ -334,40 +322,25 @@ fn created_at(object: &AnyObject) -> Option<&Timestamp> {
 
 /// Returns true if a task update does not affect the summary.
 fn same_summary(old: &Task, new: &Task) -> bool {
-    let state = |task: &Task| task.status().state;
     old.desired_state == new.desired_state
-        && state(old) == state(new)
+        && old.status().state == new.status().state
         && old.service_id == new.service_id
         && tables::service_name(old) == tables::service_name(new)
 }
 
-/// Adds a task to its service's summary.
-pub(crate) fn add_task(tasks: &mut ServiceTasks, task: &Task) {
-    tasks.counts.add(task);
-    let Some(name) = tables::service_name(task).map(lower) else {
-        return;
-    };
-    if tasks.names_overflowed || tasks.names.contains(&name) {
-        return;
-    }
-    if tasks.names.len() < SERVICE_NAMES_MAX && name.len() <= SERVICE_NAME_BYTES_MAX {
-        tasks.names.push(name);
-    } else {
-        tasks.names_overflowed = true;
-    }
-}
-
-fn is_prefix_key(plain: &[u8]) -> bool {
+/// Returns true for a *name key*: a plain (unhashed) key of the name index or the custom index.
+/// These are the two indexes that support prefix lookups.
+fn is_name_key(plain: &[u8]) -> bool {
     let index = plain.get(1).copied().and_then(Index::from_repr);
     matches!(index, Some(Index::Name | Index::Custom))
 }
 
-/// Returns the plain keys of an object that prefix lookups must find.
-pub(crate) fn prefix_keys(object: &AnyObject) -> Vec<Key> {
+/// Returns an object's name keys, which are the contents of its name record.
+pub(crate) fn name_keys(object: &AnyObject) -> Vec<Key> {
     // This cannot fail for a stored object, because storing it computed the same keys.
     let keys = object.index_keys().unwrap_or_default();
     keys.iter()
-        .filter(|key| is_prefix_key(key.plain))
+        .filter(|key| is_name_key(key.plain))
         .map(|key| key.plain.into())
         .collect()
 }

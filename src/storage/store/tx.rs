@@ -5,9 +5,7 @@
 //! object versions. When applying a committed entry, it enforces only SwarmKit's state machine
 //! rules, because every manager must accept or discard exactly the same entries.
 
-use std::borrow::Cow;
 use std::collections::HashSet;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
@@ -17,11 +15,10 @@ use super::overlay::{Overlay, TxChange};
 use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
 use crate::api::naming::lower;
-use crate::api::types::Version;
-use crate::storage::tables::NameRule;
+use crate::api::types::{Resource, Version};
 use crate::storage::tables::keys::{self, Id, Index, IndexKey, Key, KeyList, LookupKeyBuilder};
-use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
-use crate::storage::watch::events::Change;
+use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
+use crate::storage::watch::Change;
 use crate::storage::{By, StoreError};
 
 /// The mode of a transaction.
@@ -40,7 +37,8 @@ pub(crate) struct Stamp {
     pub now: Timestamp,
 }
 
-/// The tag of a transaction's own overlay entries. Pending transactions are numbered from 1.
+/// The sequence number of a transaction's own entries in an [`Overlay`]. Pending transactions,
+/// which are proposed but not yet applied, are numbered from 1.
 const OWN_SEQUENCE: u64 = 0;
 
 /// A write transaction. Reads see its own writes and those of all transactions before it.
@@ -58,12 +56,14 @@ pub struct Tx {
 
 /// A point that a transaction can roll back to.
 pub(super) struct Savepoint {
-    pub changes: usize,
+    /// The number of changes made until then.
+    changes: usize,
+    /// The encoded size of the request until then.
     pub bytes: usize,
 }
 
 impl Tx {
-    pub(crate) fn new(state: Arc<State>, pending: Arc<Overlay>, mode: Mode) -> Tx {
+    pub(super) fn new(state: Arc<State>, pending: Arc<Overlay>, mode: Mode) -> Tx {
         Tx {
             state,
             pending,
@@ -89,24 +89,27 @@ impl Tx {
     }
 
     /// Creates an object and returns it with its version and timestamps set.
-    pub fn create<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
-        self.check_create(&ObjectInfo::of(&object))?;
+    pub fn create<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
+        let mut object = Arc::new(object);
+        self.check_create(&T::into_any(object.clone()))?;
         if let Mode::Propose(Some(Stamp { version, now })) = self.mode {
-            // Keep a creation time supplied by the caller.
-            let meta = object.meta_mut().get_or_insert_default();
+            let meta = Arc::make_mut(&mut object)
+                .meta_mut()
+                .get_or_insert_default();
             meta.version = Some(Version { index: version });
+            // Keep a creation time supplied by the caller.
             meta.created_at = meta.created_at.or(Some(now));
             meta.updated_at = Some(now);
         }
         let payload = Bytes::from(object.encode_to_vec());
-        let object = Arc::new(object);
         self.record(Action::Create, T::into_any(object.clone()), payload, None)?;
         Ok(object)
     }
 
     /// Replaces an object whose version equals the stored one; returns it as stored.
-    pub fn update<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
-        let old = self.check_update(&ObjectInfo::of(&object))?;
+    pub fn update<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
+        let mut object = Arc::new(object);
+        let old = self.check_update(&T::into_any(object.clone()))?;
         if let Mode::Propose(Some(Stamp { version, now })) = self.mode {
             let old_meta = old.meta().copied().unwrap_or_default();
             let stored = old_meta.version.unwrap_or_default().index;
@@ -114,13 +117,14 @@ impl Tx {
             if given != stored {
                 return Err(StoreError::SequenceConflict { given, stored });
             }
-            let meta = object.meta_mut().get_or_insert_default();
+            let meta = Arc::make_mut(&mut object)
+                .meta_mut()
+                .get_or_insert_default();
             meta.version = Some(Version { index: version });
             meta.updated_at = Some(now);
             meta.created_at = meta.created_at.or(old_meta.created_at);
         }
         let payload = Bytes::from(object.encode_to_vec());
-        let object = Arc::new(object);
         let stored = T::into_any(object.clone());
         self.record(Action::Update, stored, payload, Some(old))?;
         Ok(object)
@@ -140,11 +144,11 @@ impl Tx {
         let object = AnyObject::decode(table, &payload)?;
         match action {
             Action::Create => {
-                self.check_create(&ObjectInfo::of_any(&object))?;
+                self.check_create(&object)?;
                 self.record(Action::Create, object, payload, None)?;
             }
             Action::Update => {
-                let old = self.check_update(&ObjectInfo::of_any(&object))?;
+                let old = self.check_update(&object)?;
                 self.record(Action::Update, object, payload, Some(old))?;
             }
             Action::Remove => self.remove(table, object.id())?,
@@ -164,101 +168,88 @@ impl Tx {
     }
 
     /// Validates a create. The order of the checks determines which error is returned.
-    fn check_create(&self, info: &ObjectInfo) -> Result<(), StoreError> {
-        self.check_kind(info)?;
-        if info.table.name_rule() == NameRule::Unique
-            && self.name_owner(info.table, &info.lower_name)?.is_some()
-        {
-            return Err(StoreError::NameConflict);
+    fn check_create(&self, object: &AnyObject) -> Result<(), StoreError> {
+        let table = object.table();
+        self.check_kind(object)?;
+        if table.has_unique_names() {
+            let name = object.name().unwrap_or_default();
+            let is_reserved = table == Table::Extension && self.is_built_in_kind(&name);
+            if self.name_owner(table, &name)?.is_some() || is_reserved {
+                return Err(StoreError::NameConflict);
+            }
         }
-        if info.table == Table::Extension && self.is_built_in_kind(info) {
-            return Err(StoreError::NameConflict);
+        if self.reader().exists(table, object.id())? {
+            return Err(StoreError::Exist);
         }
-        if self.reader().exists(info.table, info.id)? {
-            Err(StoreError::Exist)
-        } else {
-            Ok(())
-        }
+        Ok(())
     }
 
     /// Validates an update and returns the stored object. The order of the checks determines which
     /// error is returned.
-    fn check_update(&self, info: &ObjectInfo) -> Result<AnyObject, StoreError> {
-        self.check_kind(info)?;
+    fn check_update(&self, object: &AnyObject) -> Result<AnyObject, StoreError> {
+        let (table, id) = (object.table(), object.id());
+        self.check_kind(object)?;
         // Replay must match SwarmKit, which does not check the name of an updated `Resource`.
-        let must_check_name = match info.table {
+        let must_check_name = match table {
             Table::Extension => return Err(StoreError::Rule("extensions are immutable")),
             Table::Resource => self.is_proposing(),
-            table => table.name_rule() == NameRule::Unique,
+            _ => table.has_unique_names(),
         };
         if must_check_name {
-            let owner = self.name_owner(info.table, &info.lower_name)?;
-            if owner.is_some_and(|owner| &*owner != info.id) {
+            let owner = self.name_owner(table, &object.name().unwrap_or_default())?;
+            if owner.is_some_and(|owner| &*owner != id) {
                 return Err(StoreError::NameConflict);
             }
         }
-        self.reader()
-            .get(info.table, info.id)?
-            .ok_or(StoreError::NotExist)
+        self.reader().get(table, id)?.ok_or(StoreError::NotExist)
     }
 
     /// Checks that a `Resource` object's kind is registered by an extension.
-    fn check_kind(&self, info: &ObjectInfo) -> Result<(), StoreError> {
-        let Some(kind) = &info.kind else {
-            return Ok(());
-        };
-        match self.name_owner(Table::Extension, &lower(kind))? {
-            Some(_) => Ok(()),
-            None => Err(StoreError::NoKind),
+    fn check_kind(&self, object: &AnyObject) -> Result<(), StoreError> {
+        if let Some(kind) = object.kind()
+            && self.name_owner(Table::Extension, kind)?.is_none()
+        {
+            return Err(StoreError::NoKind);
         }
+        Ok(())
     }
 
-    /// Returns true if an extension is named like a table. Ignores case when proposing, but not
+    /// Returns true if an extension's name is that of a table. Ignores case when proposing, but not
     /// during replay, which must match SwarmKit.
-    fn is_built_in_kind(&self, info: &ObjectInfo) -> bool {
-        let name = if self.is_proposing() {
-            &info.lower_name
+    fn is_built_in_kind(&self, name: &str) -> bool {
+        if self.is_proposing() {
+            Table::from_name(&lower(name)).is_some()
         } else {
-            &info.exact_name
-        };
-        Table::from_name(name).is_some()
+            Table::from_name(name).is_some()
+        }
     }
 
     /// Returns true if a `Resource` of the extension's kind exists. Ignores case only if proposing.
     fn extension_in_use(&self, extension: &AnyObject) -> Result<bool, StoreError> {
         let name = extension.name().unwrap_or_default();
-        let exact = By::Kind(name.to_string());
-        if self.reader().count(Table::Resource, &exact)? > 0 {
-            return Ok(true);
+        let exact_kind = By::Kind(name.to_string());
+        let mut is_used = self.reader().count(Table::Resource, &exact_kind)? > 0;
+        if !is_used && self.is_proposing() {
+            let name = lower(&name);
+            self.reader().each(&By::All, |resource: Arc<Resource>| {
+                is_used |= lower(&resource.kind) == name
+            })?;
         }
-        if !self.is_proposing() {
-            return Ok(false);
-        }
-        let name = lower(&name);
-        let mut used = false;
-        self.reader().each(Table::Resource, &By::All, |object| {
-            if let AnyObject::Resource(resource) = &object {
-                used |= lower(&resource.kind) == name;
-            }
-            Ok(if used {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            })
-        })?;
-        Ok(used)
+        Ok(is_used)
     }
 
     fn is_proposing(&self) -> bool {
         matches!(self.mode, Mode::Propose(_))
     }
 
-    fn name_owner(&self, table: Table, lower_name: &str) -> Result<Option<Id>, StoreError> {
-        let value = LookupKeyBuilder::new(table, Index::Name).text(lower_name);
+    /// Returns the ID of the object with this name, ignoring case, in a table with unique names.
+    fn name_owner(&self, table: Table, name: &str) -> Result<Option<Id>, StoreError> {
+        let value = LookupKeyBuilder::new(table, Index::Name).text(&lower(name));
         self.reader().unique_owner(&value.bytes())
     }
 
-    /// Records a validated change.
+    /// Records a validated change. `payload` is the encoded `object`, and `old` is the stored
+    /// version, if there is one.
     fn record(
         &mut self,
         action: Action,
@@ -267,14 +258,12 @@ impl Tx {
         old: Option<AnyObject>,
     ) -> Result<(), StoreError> {
         let table = object.table();
-        let before = old
-            .as_ref()
-            .map_or(Ok(KeyList::default()), AnyObject::index_keys)?;
+        let before = old.as_ref().map(AnyObject::index_keys).transpose()?;
         let after = match action {
             Action::Remove => KeyList::default(),
             _ => object.index_keys()?,
         };
-        let index = index_changes(&object, &before, &after);
+        let index = index_changes(&object, &before.unwrap_or_default(), &after);
         let bytes = proposal::change_bytes(table, payload.len());
         let change = TxChange {
             row: keys::row(table, object.id()).into(),
@@ -317,13 +306,22 @@ impl Tx {
         undone
     }
 
-    pub(crate) fn changes(&self) -> &[TxChange] {
+    pub(super) fn changes(&self) -> &[TxChange] {
         &self.changes
     }
 
     /// Returns the size of the encoded request.
     pub(super) fn request_bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Encodes the changes as a request. `request_id` must have its top bit set.
+    pub(super) fn encode(&self, request_id: u64) -> Vec<u8> {
+        let changes = self.changes.iter();
+        let actions = changes.map(|change| (change.change.action, change.table(), &change.payload));
+        let data = proposal::encode(request_id, self.bytes, actions);
+        debug_assert_eq!(data.len(), self.bytes);
+        data
     }
 
     pub(super) fn into_changes(self) -> Vec<TxChange> {
@@ -362,47 +360,8 @@ pub(super) enum ReplayError {
     Decode(#[from] prost::DecodeError),
 }
 
-/// The fields of an object that validation needs.
-struct ObjectInfo<'a> {
-    table: Table,
-    id: &'a str,
-    lower_name: String,
-    exact_name: String,
-    /// Set only for `Resource` objects.
-    kind: Option<&'a str>,
-}
-
-impl<'a> ObjectInfo<'a> {
-    fn of<T: StoreObject>(object: &'a T) -> ObjectInfo<'a> {
-        ObjectInfo::new(T::TABLE, object.id(), object.kind(), || object.name())
-    }
-
-    fn of_any(object: &'a AnyObject) -> ObjectInfo<'a> {
-        ObjectInfo::new(object.table(), object.id(), object.kind(), || object.name())
-    }
-
-    fn new(
-        table: Table,
-        id: &'a str,
-        kind: Option<&'a str>,
-        name: impl FnOnce() -> Option<Cow<'a, str>>,
-    ) -> ObjectInfo<'a> {
-        // Only unique names are validated; skip the long derived names of tasks.
-        let exact_name = match table.name_rule() {
-            NameRule::Unique => name().unwrap_or_default().into_owned(),
-            NameRule::Shared => String::new(),
-        };
-        ObjectInfo {
-            table,
-            id,
-            lower_name: lower(&exact_name),
-            exact_name,
-            kind,
-        }
-    }
-}
-
-/// Diffs an object's index entries into deletes and puts.
+/// Compares an object's old and new index keys. Returns the entries to put (with the object's ID)
+/// and to delete (with `None`).
 fn index_changes(
     object: &AnyObject,
     before: &KeyList,

@@ -6,11 +6,12 @@ use std::ops::ControlFlow;
 
 use serde::Serialize;
 
+use super::object::AnyObject;
+use super::rows::{self, DecryptedRow};
+use super::table::Table;
 use crate::api::unknown::UnknownFields;
 use crate::storage::StoreError;
 use crate::storage::db::{Rows, View};
-use crate::storage::tables::object::{AnyObject, Table};
-use crate::storage::tables::rows::{self, DecryptedRow};
 
 /// An object that differs between the two databases.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,7 +41,7 @@ pub enum Side {
 
 /// Per-table counts of equal and differing objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct Summary {
+pub struct DiffSummary {
     pub table: &'static str,
     pub same: u64,
     pub added: u64,
@@ -49,7 +50,7 @@ pub struct Summary {
     pub unreadable: u64,
 }
 
-impl Summary {
+impl DiffSummary {
     /// Returns true if all readable objects are equal.
     pub fn is_same(&self) -> bool {
         self.added + self.removed + self.changed == 0
@@ -62,10 +63,10 @@ pub(in crate::storage) fn diff_table(
     first: &View,
     second: &View,
     f: &mut impl FnMut(Table, Difference) -> ControlFlow<()>,
-) -> Result<Option<Summary>, StoreError> {
-    let mut summary = Summary {
+) -> Result<Option<DiffSummary>, StoreError> {
+    let mut summary = DiffSummary {
         table: table.name(),
-        ..Summary::default()
+        ..DiffSummary::default()
     };
     let (mut old_rows, mut new_rows) = (rows::scan(first, table), rows::scan(second, table));
     let mut old = next_row(first, &mut old_rows)?;
@@ -93,6 +94,7 @@ pub(in crate::storage) fn diff_table(
     }
 }
 
+/// A row's key and its decrypted value or read error; `None` if that side has no such row.
 type KeyedRow = Option<(Vec<u8>, Result<DecryptedRow, StoreError>)>;
 
 fn next_row(view: &View, cursor: &mut Rows<'_>) -> Result<KeyedRow, StoreError> {
@@ -101,7 +103,7 @@ fn next_row(view: &View, cursor: &mut Rows<'_>) -> Result<KeyedRow, StoreError> 
 }
 
 /// Compares the two rows of one ID and counts the result in `summary`.
-fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Difference> {
+fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut DiffSummary) -> Vec<Difference> {
     if let (Some((_, Ok(old))), Some((_, Ok(new)))) = (old, new)
         && old.payload == new.payload
     {
@@ -171,7 +173,7 @@ mod tests {
         };
         // Field 99 is unknown. Engines also encode some fields that are not set.
         for (value, changed) in [(1, 1), (0, 0)] {
-            let mut summary = Summary::default();
+            let mut summary = DiffSummary::default();
             compare(&row(&[0x98, 0x06, value]), &row(&[]), &mut summary);
             assert_eq!((summary.changed, summary.same), (changed, 1 - changed));
         }

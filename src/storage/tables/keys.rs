@@ -6,10 +6,15 @@
 //!
 //! Index keys have two forms. The *plain* form is used in memory, by transaction overlays and for
 //! prefix lookups. The *disk* form replaces user-supplied strings with a keyed hash, so that they
-//! cannot be read from the files; it supports only exact lookups. Here and in other modules, `T`
-//! stands for the table byte and `I` for the index byte. `hash16` and `id25` give lengths in bytes.
-//! `-> id` means that the ID is the entry's value, not part of its key. "Resource name" is the name
-//! index of `Resource` objects; "custom" is the user-defined index (`Annotations.indices`).
+//! cannot be read from the files; it supports only exact lookups.
+//!
+//! Notation, here and in other modules:
+//!
+//! * `T` is the table byte and `I` the index byte. `esc` is an escaped, terminated string.
+//! * `hash16` is a hash of 16 bytes, and `id25` a generated ID of 25 bytes.
+//! * `-> id` means that the ID is the entry's value, not part of its key.
+//! * "Resource name" is the name index of `Resource` objects, "custom" is the user-defined index
+//!   (`Annotations.indices`), and a "reference" names a network, secret, config or volume.
 //!
 //! ```text
 //!                   disk form                      plain form, if different
@@ -21,14 +26,12 @@
 //! service and slot  T I esc(service) u64be(slot) id
 //! ```
 
-use std::ops::Bound;
 use std::sync::Arc;
 
+use super::table::Table;
 use crate::api::ids::{ID_LEN, is_valid_id};
 use crate::storage::crypto::seal::{INDEX_HASH_BYTES, IndexHasher};
 use crate::storage::db::ColumnFamily;
-use crate::storage::db::view::prefix_end;
-use crate::storage::tables::object::Table;
 
 /// An encoded key. Reference-counted because overlays are cloned.
 pub type Key = Arc<[u8]>;
@@ -41,6 +44,9 @@ pub const INDEX_HEAD_BYTES: usize = 2;
 
 /// Length of the slot number in a service and slot key.
 pub const SLOT_BYTES: usize = 8;
+
+const TYPICAL_KEY_COUNT: usize = 4;
+const TYPICAL_KEY_BYTES: usize = 64;
 
 const ESCAPE: u8 = 0x00;
 const ESCAPED_ZERO: u8 = 0xff;
@@ -129,6 +135,7 @@ impl Index {
     }
 }
 
+/// Returns the key of an object's row.
 pub fn row(table: Table, id: &str) -> Vec<u8> {
     [&[table as u8], id.as_bytes()].concat()
 }
@@ -172,9 +179,8 @@ impl KeyRef<'_> {
         if self.is_unique() {
             self.plain.starts_with(&[Table::Resource as u8])
         } else {
-            !self
-                .plain
-                .starts_with(&[Table::Task as u8, Index::Name as u8])
+            let task_names = [Table::Task as u8, Index::Name as u8];
+            !self.plain.starts_with(&task_names)
         }
     }
 
@@ -212,14 +218,15 @@ pub struct KeyList {
 }
 
 impl KeyList {
-    pub fn with_capacity(keys: usize) -> KeyList {
+    /// Creates an empty list with room for the keys of a typical object.
+    pub fn preallocated() -> KeyList {
         KeyList {
-            bytes: Vec::with_capacity(keys * 64),
-            spans: Vec::with_capacity(keys),
+            bytes: Vec::with_capacity(TYPICAL_KEY_COUNT * TYPICAL_KEY_BYTES),
+            spans: Vec::with_capacity(TYPICAL_KEY_COUNT),
         }
     }
 
-    /// Adds an entry: `value` writes its value; `id` is left out of keys of unique indexes.
+    /// Adds an entry. `value` appends the indexed value. `id` is `None` for a unique index.
     pub fn add(
         &mut self,
         table: Table,
@@ -259,17 +266,17 @@ pub fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> {
         .get(1)
         .and_then(|number| Index::from_repr(*number))
         .map_or(DiskEncoding::Hashed, Index::disk_encoding);
-    let mut key = Vec::with_capacity(head.len() + 1 + INDEX_HASH_BYTES + 32);
+    let mut key = Vec::with_capacity(TYPICAL_KEY_BYTES);
     key.extend_from_slice(head);
     match encoding {
         DiskEncoding::Clear => key.extend_from_slice(value),
         DiskEncoding::Hashed => key.extend_from_slice(&hasher.hash(head, value)),
-        DiskEncoding::Reference => match unescape(value).filter(|id| is_valid_id(id)) {
-            Some(id) => {
+        DiskEncoding::Reference => match take_text(value) {
+            Some((id, [])) if is_valid_id(&id) => {
                 key.push(REFERENCE_CLEAR);
                 key.extend_from_slice(id.as_bytes());
             }
-            None => {
+            _ => {
                 key.push(REFERENCE_HASHED);
                 key.extend_from_slice(&hasher.hash(head, value));
             }
@@ -291,7 +298,7 @@ pub struct LookupKeyBuilder(Vec<u8>);
 
 impl LookupKeyBuilder {
     pub fn new(table: Table, index: Index) -> LookupKeyBuilder {
-        let mut bytes = Vec::with_capacity(64);
+        let mut bytes = Vec::with_capacity(TYPICAL_KEY_BYTES);
         bytes.extend_from_slice(&[table as u8, index as u8]);
         LookupKeyBuilder(bytes)
     }
@@ -354,38 +361,19 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes exactly one escaped, terminated string.
-pub fn unescape(value: &[u8]) -> Option<String> {
-    let (text, rest) = take_text(value)?;
-    rest.is_empty().then_some(text)
-}
-
-/// Splits an escaped text off the front of `bytes`.
-pub fn take_text(bytes: &[u8]) -> Option<(String, &[u8])> {
+/// Decodes the escaped, terminated string at the start of `bytes`, and returns it with the rest.
+pub fn take_text(mut bytes: &[u8]) -> Option<(String, &[u8])> {
     let mut text = Vec::with_capacity(bytes.len());
-    let mut offset = 0;
     loop {
-        match (*bytes.get(offset)?, bytes.get(offset + 1)) {
-            (ESCAPE, Some(&END)) => {
-                return Some((String::from_utf8(text).ok()?, &bytes[offset + 2..]));
-            }
-            (ESCAPE, Some(&ESCAPED_ZERO)) => {
-                text.push(ESCAPE);
-                offset += 2;
-            }
-            (ESCAPE, _) => return None,
-            (byte, _) => {
-                text.push(byte);
-                offset += 1;
-            }
+        match *bytes.split_off_first()? {
+            ESCAPE => match *bytes.split_off_first()? {
+                END => return Some((String::from_utf8(text).ok()?, bytes)),
+                ESCAPED_ZERO => text.push(ESCAPE),
+                _ => return None,
+            },
+            byte => text.push(byte),
         }
     }
-}
-
-/// Returns the range of keys that start with `prefix`.
-pub fn prefix_range(prefix: &[u8]) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
-    let end = prefix_end(prefix).map_or(Bound::Unbounded, Bound::Excluded);
-    (Bound::Included(prefix.to_vec()), end)
 }
 
 #[cfg(test)]
@@ -393,6 +381,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::storage::db::view::prefix_end;
 
     fn hasher() -> IndexHasher {
         IndexHasher::new(&[7; IndexHasher::KEY_BYTES])

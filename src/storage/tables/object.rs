@@ -1,54 +1,18 @@
 //! The ten stored object kinds.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::Schema;
+use prost::Message as _;
+
+use super::keys::KeyList;
+use super::schemas::{Schema, index_keys};
+use super::table::Table;
 use crate::api::types::{
-    Cluster, Config, Extension, Meta, Network, Node, Resource, Secret, Service, Task, Volume,
+    Annotations, Cluster, Config, Extension, Meta, Network, Node, Resource, Secret, Service, Task,
+    Volume,
 };
-
-/// A table, numbered in SwarmKit's registration order. The number is the first byte of every row
-/// and index key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum_macros::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
-#[repr(u8)]
-pub enum Table {
-    Cluster = 1,
-    Config = 2,
-    Extension = 3,
-    Network = 4,
-    Node = 5,
-    Resource = 6,
-    Secret = 7,
-    Service = 8,
-    Task = 9,
-    Volume = 10,
-}
-
-impl Table {
-    /// All tables in registration order.
-    pub const ALL: [Table; 10] = [
-        Table::Cluster,
-        Table::Config,
-        Table::Extension,
-        Table::Network,
-        Table::Node,
-        Table::Resource,
-        Table::Secret,
-        Table::Service,
-        Table::Task,
-        Table::Volume,
-    ];
-
-    /// Returns the name used by the Watch API and the tools.
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
-
-    pub fn from_name(name: &str) -> Option<Table> {
-        Table::ALL.into_iter().find(|table| table.name() == name)
-    }
-}
+use crate::storage::StoreError;
 
 /// The kind of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -78,6 +42,7 @@ pub trait StoreObject:
     }
 }
 
+/// Defines [`AnyObject`] and implements [`StoreObject`] for the protobuf type of each table.
 macro_rules! store_objects {
     ($($kind:ident),+) => {
         /// A shared, immutable object of any kind.
@@ -85,6 +50,15 @@ macro_rules! store_objects {
         pub enum AnyObject { $($kind(Arc<$kind>)),+ }
 
         impl AnyObject {
+            /// Decodes an object of a table.
+            pub fn decode(table: Table, bytes: &[u8]) -> Result<AnyObject, prost::DecodeError> {
+                Ok(match table {
+                    $(Table::$kind => AnyObject::$kind($kind::decode(bytes)?.into())),+
+                })
+            }
+            pub fn encode(&self) -> Vec<u8> {
+                match self { $(AnyObject::$kind(object) => object.encode_to_vec()),+ }
+            }
             pub fn table(&self) -> Table {
                 match self { $(AnyObject::$kind(_) => Table::$kind),+ }
             }
@@ -93,6 +67,24 @@ macro_rules! store_objects {
             }
             pub fn meta(&self) -> Option<&Meta> {
                 match self { $(AnyObject::$kind(object) => object.meta.as_ref()),+ }
+            }
+            /// Returns the object's name, labels and custom indexes.
+            pub fn annotations(&self) -> Option<&Annotations> {
+                match self { $(AnyObject::$kind(object) => Schema::annotations(&**object)),+ }
+            }
+            /// Returns the name in its original case.
+            pub fn name(&self) -> Option<Cow<'_, str>> {
+                match self { $(AnyObject::$kind(object) => object.name()),+ }
+            }
+            /// Returns the `kind` field of a `Resource`, or `None` for other objects.
+            pub fn kind(&self) -> Option<&str> {
+                match self { $(AnyObject::$kind(object) => object.kind()),+ }
+            }
+            /// Computes all index entries of this object.
+            pub(crate) fn index_keys(&self) -> Result<KeyList, StoreError> {
+                match self {
+                    $(AnyObject::$kind(object) => index_keys(Table::$kind, &object.id, &**object)),+
+                }
             }
             /// Returns the size of the struct, excluding heap allocations.
             pub(crate) fn inline_bytes(&self) -> usize {

@@ -13,14 +13,16 @@
 //! The store reads name records only when it opens a database. Keying them by creation time makes
 //! inserts sequential, which is several times faster than random inserts.
 
+use super::counts::{DiscardedIndexes, ServiceTasks, TableCounts};
 use super::keys::Key;
+use super::object::AnyObject;
 use super::rows::{ADVICE, id_of};
+use super::table::Table;
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::db::{Changes, ColumnFamily, Db, View, meta};
-use crate::storage::tables::digest::{DiscardedIndexes, ServiceTasks, TableCounts};
-use crate::storage::tables::object::{AnyObject, Table};
 
+// The record kinds. Index numbers are lower.
 const NAMES: u8 = 0x81;
 const SERVICE_TASKS: u8 = 0x82;
 
@@ -43,14 +45,14 @@ pub fn is_name_record(key: &[u8]) -> bool {
     key.get(1) == Some(&NAMES)
 }
 
-pub fn is_service_tasks(key: &[u8]) -> bool {
+pub fn is_service_tasks_record(key: &[u8]) -> bool {
     key.get(1) == Some(&SERVICE_TASKS)
 }
 
 /// Returns the key prefixes of the sealed records in `idx`.
-pub fn sealed_prefixes() -> Vec<[u8; 2]> {
+pub fn sealed_prefixes() -> impl Iterator<Item = [u8; 2]> {
     let names = Table::ALL.into_iter().map(|table| [table as u8, NAMES]);
-    names.chain([[Table::Task as u8, SERVICE_TASKS]]).collect()
+    names.chain([[Table::Task as u8, SERVICE_TASKS]])
 }
 
 /// Size of the creation time in a name record's key.
@@ -76,25 +78,17 @@ fn record_error(operation: &str, key: &[u8], error: impl ToString) -> StoreError
     ))
 }
 
-fn put_sealed(
-    changes: &mut Changes<'_>,
-    db: &Db,
-    key: &[u8],
-    bytes: &[u8],
-) -> Result<(), StoreError> {
-    let sealed = db
-        .sealer()
-        .seal(&[b"idx", key], &[], bytes)
-        .map_err(|error| record_error("seal", key, error))?;
+fn put_sealed(changes: &mut Changes<'_>, key: &[u8], bytes: &[u8]) -> Result<(), StoreError> {
+    let sealed = changes.db().sealer().seal(&[b"idx", key], &[], bytes);
+    let sealed = sealed.map_err(|error| record_error("seal", key, error))?;
     changes.put(ColumnFamily::Idx, key, &sealed);
     Ok(())
 }
 
 fn open_sealed(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StoreError> {
     let opened = db.sealer().open(&[b"idx", key], 0, sealed);
-    Ok(opened
-        .map_err(|error| record_error("open", key, error))?
-        .body)
+    let opened = opened.map_err(|error| record_error("open", key, error))?;
+    Ok(opened.body)
 }
 
 /// Returns the key of an object's name record.
@@ -108,17 +102,12 @@ pub fn names_key(object: &AnyObject) -> Vec<u8> {
 }
 
 /// Writes an object's name record, or deletes it if `names` is empty.
-pub fn put_names(
-    changes: &mut Changes<'_>,
-    db: &Db,
-    key: &[u8],
-    names: &[Key],
-) -> Result<(), StoreError> {
+pub fn put_names(changes: &mut Changes<'_>, key: &[u8], names: &[Key]) -> Result<(), StoreError> {
     if names.is_empty() {
         changes.delete(ColumnFamily::Idx, key);
         return Ok(());
     }
-    put_sealed(changes, db, key, &encode_names(names))
+    put_sealed(changes, key, &encode_names(names))
 }
 
 /// Encodes a name record: a format byte, then u32be-length-prefixed keys. This bypasses `codec`
@@ -185,7 +174,6 @@ pub fn open_service_tasks(db: &Db, key: &[u8], sealed: &[u8]) -> Result<ServiceT
 /// Puts or removes the summary of a service's tasks.
 pub fn put_service_tasks(
     changes: &mut Changes<'_>,
-    db: &Db,
     service_id: &str,
     tasks: Option<&ServiceTasks>,
 ) -> Result<(), StoreError> {
@@ -195,7 +183,7 @@ pub fn put_service_tasks(
         return Ok(());
     };
     let bytes = codec::encode(tasks).map_err(|error| record_error("write", &key, error))?;
-    put_sealed(changes, db, &key, &bytes)
+    put_sealed(changes, &key, &bytes)
 }
 
 /// Calls `f` with the ID and the summary of every service that has tasks.
@@ -212,7 +200,7 @@ pub fn each_service_tasks(
 }
 
 /// Reads the object count of each table. All are zero in a new store.
-pub fn table_counts(view: &View) -> Result<TableCounts, StoreError> {
+pub fn read_table_counts(view: &View) -> Result<TableCounts, StoreError> {
     Ok(view.record(meta::COUNTS)?.unwrap_or_default())
 }
 

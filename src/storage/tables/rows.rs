@@ -4,16 +4,20 @@
 //! the raft index at which it was written and the payload length. An entry of a unique index holds
 //! the ID of its object; other index entries have empty values.
 
+use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
+use super::keys;
+use super::object::AnyObject;
+use super::table::Table;
+use crate::api::raftpb::ConfState;
+use crate::api::types::RaftMember;
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::crypto::seal::Sealer;
 use crate::storage::db::view::prefix_end;
 use crate::storage::db::{Changes, ColumnFamily, Db, Rows, View, meta};
 use crate::storage::membership::Membership;
-use crate::storage::tables::keys;
-use crate::storage::tables::object::{AnyObject, Table};
 
 /// Size of a row header: u64be raft index and u32be payload length.
 pub const HEADER_BYTES: usize = 12;
@@ -59,16 +63,12 @@ pub fn family_of(table: Table) -> ColumnFamily {
 
 /// Returns the column family of a row key.
 pub fn family_of_row(key: &[u8]) -> ColumnFamily {
-    match key.first() {
-        Some(&table) if table == Table::Task as u8 => ColumnFamily::Task,
-        _ => ColumnFamily::Obj,
-    }
+    table_of(key).map_or(ColumnFamily::Obj, family_of)
 }
 
 /// Seals and writes a row on behalf of the log entry `index`.
 pub fn put(
     changes: &mut Changes<'_>,
-    db: &Db,
     key: &[u8],
     index: u64,
     payload: &[u8],
@@ -78,12 +78,11 @@ pub fn put(
     header[..8].copy_from_slice(&index.to_be_bytes());
     // Requests are far smaller than 4 GiB, and so is every object in one.
     header[8..].copy_from_slice(&(payload.len() as u32).to_be_bytes());
-    let sealed = db
-        .sealer()
-        .seal(&[family.name().as_bytes(), key], &header, payload)
-        .map_err(|error| {
-            StoreError::inaccessible(format!("cannot seal {}: {error}", describe(key)))
-        })?;
+    let context = [family.name().as_bytes(), key];
+    let sealed = changes.db().sealer().seal(&context, &header, payload);
+    let sealed = sealed.map_err(|error| {
+        StoreError::inaccessible(format!("cannot seal {}: {error}", describe(key)))
+    })?;
     changes.put(family, key, &sealed);
     Ok(())
 }
@@ -92,11 +91,10 @@ pub fn put(
 pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreError> {
     let family = family_of_row(key);
     let corrupt = |reason: String| {
-        // A long-lived view may hold a replaced row whose data key has since been rotated away.
-        if db
-            .get(family, key)
-            .is_ok_and(|latest| latest.as_deref() == Some(sealed))
-        {
+        // Only the latest version of a row proves corruption. A long-lived view may hold an older
+        // version whose data key has since been rotated away.
+        let latest = db.get(family, key);
+        if latest.is_ok_and(|latest| latest.as_deref() == Some(sealed)) {
             db.record_corruption(&format!("{}: {reason}", describe(key)));
         }
         StoreError::corrupt(format!(
@@ -124,6 +122,14 @@ pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreErr
 /// Authenticates, decrypts and decodes a row.
 pub fn open_object(db: &Db, key: &[u8], sealed: &[u8]) -> Result<AnyObject, StoreError> {
     open(db, key, sealed)?.decode(key)
+}
+
+/// Reads an object by ID, bypassing the store's object cache.
+pub fn read_object(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
+    let key = keys::row(table, id);
+    let sealed = view.get(family_of(table), &key)?;
+    let object = sealed.map(|sealed| open_object(view.db(), &key, &sealed));
+    object.transpose()
 }
 
 /// Iterates over the sealed rows of a table, in ID order.
@@ -167,7 +173,8 @@ pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
     Ok(node_ids)
 }
 
-/// Returns the ID of the object that has this value in a unique index.
+/// Returns the ID of the object that has a value in a unique index. `value_prefix` is as in
+/// [`index_suffixes`].
 pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<keys::Id>, StoreError> {
     let key = keys::disk_prefix(value_prefix, view.db().hasher());
     let id = view.get(ColumnFamily::Uniq, &key)?;
@@ -182,15 +189,15 @@ pub fn id_of(bytes: &[u8]) -> Result<&str, StoreError> {
 
 /// Describes a row key for error messages.
 pub fn describe(key: &[u8]) -> String {
-    let table = table_of(key);
     let id = String::from_utf8_lossy(key.get(1..).unwrap_or_default());
-    match table {
+    match table_of(key) {
         Some(table) => format!("the row of {} {id}", table.name()),
         None => format!("the row {key:02x?}"),
     }
 }
 
-/// The membership as a local record. Sealed, because addresses may hold host names.
+/// The stored membership, with protobuf-encoded fields. Sealed, because addresses may hold host
+/// names.
 #[derive(Serialize, Deserialize)]
 struct MembershipRecord {
     conf_state: Vec<u8>,
@@ -209,58 +216,45 @@ const MEMBERSHIP_CONTEXT: [&[u8]; 2] = [b"meta", meta::MEMBERSHIP];
 /// Seals and writes the membership.
 pub fn put_membership(
     changes: &mut Changes<'_>,
-    db: &Db,
     membership: &Membership,
 ) -> Result<(), StoreError> {
     let disk_error =
         |error: String| StoreError::inaccessible(format!("cannot store the membership: {error}"));
     let record = MembershipRecord {
-        conf_state: prost::Message::encode_to_vec(&membership.conf_state),
-        members: membership
-            .members
-            .iter()
-            .map(prost::Message::encode_to_vec)
-            .collect(),
+        conf_state: membership.conf_state.encode_to_vec(),
+        members: Vec::from_iter(membership.members.iter().map(RaftMember::encode_to_vec)),
         removed: membership.removed.clone(),
     };
     let bytes = codec::encode(&record).map_err(|error| disk_error(error.to_string()))?;
-    let sealed = db
-        .sealer()
-        .seal(&MEMBERSHIP_CONTEXT, &[], &bytes)
-        .map_err(|error| disk_error(error.to_string()))?;
+    let sealed = changes.db().sealer().seal(&MEMBERSHIP_CONTEXT, &[], &bytes);
+    let sealed = sealed.map_err(|error| disk_error(error.to_string()))?;
     changes.put(ColumnFamily::Meta, meta::MEMBERSHIP, &sealed);
     Ok(())
 }
 
 /// Reads the membership, which is empty in a new database.
 pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
-    let disk_error = |error: String| {
-        view.db()
-            .record_corruption(&format!("the membership: {error}"));
-        StoreError::corrupt(format!(
-            "cannot read the membership in {}: {error}; {ADVICE}",
-            view.db().path().display()
-        ))
-    };
+    let db = view.db();
     let Some(sealed) = view.get(ColumnFamily::Meta, meta::MEMBERSHIP)? else {
         return Ok(Membership::default());
     };
-    let opened = view
-        .db()
-        .sealer()
-        .open(&MEMBERSHIP_CONTEXT, 0, &sealed)
-        .map_err(|error| disk_error(error.to_string()))?;
-    let record: MembershipRecord =
-        codec::decode(&opened.body).map_err(|error| disk_error(error.to_string()))?;
-    let decode_error = |error: prost::DecodeError| disk_error(error.to_string());
-    let mut membership = Membership {
-        conf_state: prost::Message::decode(record.conf_state.as_slice()).map_err(decode_error)?,
-        members: Vec::with_capacity(record.members.len()),
+    open_membership(db, &sealed).map_err(|error| {
+        db.record_corruption(&format!("the membership: {error}"));
+        let path = db.path().display();
+        StoreError::corrupt(format!(
+            "cannot read the membership in {path}: {error}; {ADVICE}"
+        ))
+    })
+}
+
+fn open_membership(db: &Db, sealed: &[u8]) -> Result<Membership, Box<dyn std::error::Error>> {
+    let opened = db.sealer().open(&MEMBERSHIP_CONTEXT, 0, sealed)?;
+    let record: MembershipRecord = codec::decode(&opened.body)?;
+    let decode_member = |bytes: &Vec<u8>| RaftMember::decode(bytes.as_slice());
+    let members: Result<_, _> = record.members.iter().map(decode_member).collect();
+    Ok(Membership {
+        conf_state: ConfState::decode(record.conf_state.as_slice())?,
+        members: members?,
         removed: record.removed,
-    };
-    for member in &record.members {
-        let member = prost::Message::decode(member.as_slice()).map_err(decode_error)?;
-        membership.members.push(member);
-    }
-    Ok(membership)
+    })
 }

@@ -1,15 +1,81 @@
-//! The [`Schema`] of each table.
+//! The name and the index entries of each kind of object.
 
 use std::borrow::Cow;
 
-use super::object::Table;
-use super::{KeySink, NameRule, Schema};
+use super::keys::{Index, KeyList, put_number, put_slot, put_text};
+use super::table::Table;
 use crate::api::naming::{lower, runtime_name, task_name};
 use crate::api::types::{
     Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume,
 };
-use crate::storage::tables::keys::Index;
-use crate::storage::{By, StoreError};
+use crate::storage::StoreError;
+
+/// The naming and indexing rules of one kind of object.
+pub trait Schema {
+    fn annotations(&self) -> Option<&Annotations>;
+
+    /// Returns the name in its original case, or `None` if the object has none.
+    fn name(&self) -> Option<Cow<'_, str>> {
+        Some(self.annotations().map_or("", |a| a.name.as_str()).into())
+    }
+
+    /// Returns the name to put in the name index, or `None` to leave the object out of it.
+    fn indexed_name(&self) -> Option<Cow<'_, str>> {
+        self.name()
+    }
+
+    /// Returns the `kind` field of a `Resource`, or `None` for other objects.
+    fn kind(&self) -> Option<&str> {
+        None
+    }
+
+    /// Adds the entries of all indexes except `Index::Name` and `Index::Custom`.
+    fn add_extra_index_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+        Ok(())
+    }
+}
+
+/// Computes the index entries of the object with this table and ID.
+pub fn index_keys(table: Table, id: &str, object: &impl Schema) -> Result<KeyList, StoreError> {
+    let mut keys = KeyList::preallocated();
+    if let Some(name) = object.indexed_name() {
+        let id_in_key = (!table.has_unique_names()).then_some(id);
+        keys.add(table, Index::Name, id_in_key, |value| {
+            put_text(value, &lower(&name))
+        });
+    }
+    let mut sink = KeySink { table, id, keys };
+    for entry in object.annotations().iter().flat_map(|a| &a.indices) {
+        sink.add(Index::Custom, |value| {
+            put_text(value, &entry.key);
+            put_text(value, &entry.val);
+        });
+    }
+    object.add_extra_index_keys(&mut sink)?;
+    sink.keys.sort();
+    Ok(sink.keys)
+}
+
+/// A collector for one object's entries in non-unique indexes.
+pub struct KeySink<'a> {
+    table: Table,
+    id: &'a str,
+    keys: KeyList,
+}
+
+impl KeySink<'_> {
+    fn add(&mut self, index: Index, write_value: impl FnOnce(&mut Vec<u8>)) {
+        self.keys.add(self.table, index, Some(self.id), write_value);
+    }
+
+    fn text(&mut self, index: Index, text: &str) {
+        self.add(index, |value| put_text(value, text));
+    }
+
+    fn number(&mut self, index: Index, number: i32) {
+        self.add(index, |value| put_number(value, number));
+    }
+}
 
 impl Schema for Cluster {
     fn annotations(&self) -> Option<&Annotations> {
@@ -35,10 +101,8 @@ impl Schema for Network {
     }
 }
 
-/// Nodes are named by hostname, which may collide and is absent until the node first connects.
+/// Nodes are named by hostname, which is absent until the node first connects.
 impl Schema for Node {
-    const NAMES: NameRule = NameRule::Shared;
-
     fn name(&self) -> Option<Cow<'_, str>> {
         let description = self.description.as_ref()?;
         Some(Cow::Borrowed(&description.hostname))
@@ -51,33 +115,24 @@ impl Schema for Node {
     fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         // Index the current role, not the desired one.
         keys.number(Index::Role, self.role);
-
         keys.number(Index::Membership, self.spec().membership);
         Ok(())
-    }
-
-    fn supports(by: &By) -> bool {
-        matches!(by, By::Role(_) | By::Membership(_))
     }
 }
 
 /// The names of `Resource` objects are unique across all kinds.
 impl Schema for Resource {
-    fn annotations(&self) -> Option<&Annotations> {
-        self.annotations.as_ref()
-    }
-
     fn kind(&self) -> Option<&str> {
         Some(&self.kind)
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        self.annotations.as_ref()
     }
 
     fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.text(Index::Kind, &self.kind);
         Ok(())
-    }
-
-    fn supports(by: &By) -> bool {
-        matches!(by, By::Kind(_))
     }
 }
 
@@ -113,28 +168,17 @@ impl Schema for Service {
         }
         Ok(())
     }
-
-    fn supports(by: &By) -> bool {
-        matches!(
-            by,
-            By::Runtime(_)
-                | By::ReferencedNetwork(_)
-                | By::ReferencedSecret(_)
-                | By::ReferencedConfig(_)
-        )
-    }
 }
 
 /// Tasks outnumber all other objects and change several times each, so every index entry is costly.
 /// Only fields that are set once and that the leader services look up are indexed; see
-/// [`is_unindexed`] for the rest.
+/// `selector::is_unindexed` for the rest.
 impl Schema for Task {
-    const NAMES: NameRule = NameRule::Shared;
-
     fn name(&self) -> Option<Cow<'_, str>> {
         Some(Cow::Owned(task_name(self)))
     }
 
+    /// Only an explicit name is indexed. Most task names are derived; see [`service_name`].
     fn indexed_name(&self) -> Option<Cow<'_, str>> {
         let own_name = self.annotations.as_ref()?.name.as_str();
         (!own_name.is_empty()).then_some(own_name.into())
@@ -145,7 +189,10 @@ impl Schema for Task {
     }
 
     fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
-        keys.service_slot(&self.service_id, self.slot);
+        keys.add(Index::ServiceSlot, |value| {
+            put_text(value, &self.service_id);
+            put_slot(value, self.slot);
+        });
         if !self.node_id.is_empty() {
             keys.text(Index::Node, &self.node_id);
         }
@@ -157,22 +204,6 @@ impl Schema for Task {
         }
         Ok(())
     }
-
-    fn supports(by: &By) -> bool {
-        matches!(
-            by,
-            By::Runtime(_)
-                | By::ReferencedNetwork(_)
-                | By::ReferencedSecret(_)
-                | By::ReferencedConfig(_)
-                | By::ServiceId(_)
-                | By::NodeId(_)
-                | By::Slot { .. }
-                | By::DesiredState(_)
-                | By::TaskState(_)
-                | By::VolumeAttachment(_)
-        )
-    }
 }
 
 /// Returns the service name from which a task's name is derived, or `None` if the task has an
@@ -181,37 +212,6 @@ pub fn service_name(task: &Task) -> Option<&str> {
     match &task.annotations {
         Some(own) if !own.name.is_empty() => None,
         _ => Some(task.service_annotations().name.as_str()),
-    }
-}
-
-/// Returns true if a selector has no on-disk index and is evaluated with [`task_matches`].
-pub fn is_unindexed(table: Table, by: &By) -> bool {
-    table == Table::Task
-        && match by {
-            By::NodeId(id) => id.is_empty(),
-            By::Name(_)
-            | By::Runtime(_)
-            | By::ReferencedSecret(_)
-            | By::ReferencedConfig(_)
-            | By::DesiredState(_)
-            | By::TaskState(_) => true,
-            _ => false,
-        }
-}
-
-/// Returns true if a task matches a selector for which [`is_unindexed`] holds.
-pub fn task_matches(task: &Task, by: &By) -> bool {
-    let container = task.spec().container();
-    let (secrets, configs) = (&container.secrets, &container.configs);
-    match by {
-        By::NodeId(id) => task.node_id == *id,
-        By::Name(name) => lower(&task_name(task)) == lower(name),
-        By::DesiredState(state) => task.desired_state == *state as i32,
-        By::TaskState(state) => task.status().state == *state as i32,
-        By::Runtime(name) => runtime_name(task.spec()) == Some(lower(name)),
-        By::ReferencedSecret(id) => secrets.iter().any(|secret| secret.secret_id == *id),
-        By::ReferencedConfig(id) => configs.iter().any(|config| config.config_id == *id),
-        _ => false,
     }
 }
 
@@ -226,9 +226,5 @@ impl Schema for Volume {
         let driver = driver.ok_or(StoreError::Rule("a volume needs a driver"))?;
         keys.text(Index::Driver, &driver.name);
         Ok(())
-    }
-
-    fn supports(by: &By) -> bool {
-        matches!(by, By::VolumeGroup(_) | By::Driver(_))
     }
 }

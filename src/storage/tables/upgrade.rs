@@ -1,15 +1,15 @@
 //! The upgrade of databases from layout (format version) 2, which swarmd 0.1 wrote.
 //!
 //! Layout 2 has the same rows, but more index entries per task. This release ignores the extra
-//! entries, so a layout 2 database can be inspected as it is. Before the first write, the database
-//! is marked with the current layout, because version 0.1 must not open it once the extra entries
-//! are stale.
+//! entries, so a layout 2 database can be inspected as it is. It does not update them either, so
+//! before the first write it marks the database with the current layout, which 0.1 refuses to open.
+
+use std::sync::{Arc, LazyLock};
 
 use super::keys::{Index, LookupKeyBuilder};
-use super::object::Table;
+use super::table::Table;
 use crate::storage::StoreError;
 use crate::storage::db::{ColumnFamily, Db};
-use std::sync::{Arc, LazyLock};
 
 /// The kind byte of the records in which layout 2 kept a copy of a few task fields.
 const TASK_DIGEST: u8 = 0x80;

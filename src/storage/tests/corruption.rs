@@ -79,6 +79,7 @@ async fn any_modified_byte_is_detected() {
         create(&store, service("a", "name-a")).await;
         row(&store, "a").len()
     };
+    // Test about `scaled(100)` evenly spaced offsets.
     for offset in (0..row_len).step_by((row_len / scaled(100) as usize).max(1)) {
         let store = corrupted_store(|store| {
             let mut sealed = row(store, "a");
@@ -143,6 +144,7 @@ async fn key_rotation_reports_and_skips_corrupt_rows() {
 async fn view_that_outlives_its_data_key_is_not_corruption() {
     let store = corrupted_store(|_| {}).await;
     let old_view = store.view(|tx| tx.clone());
+    // A rotation keeps the previous key in memory, so it takes two to drop the view's key.
     for _ in 0..2 {
         let previous = store.data_keys().current().clone();
         let keys = MemoryKeys(DekRing::new(Dek::generate().unwrap(), vec![previous]));

@@ -28,7 +28,7 @@ fn small_task(number: u64) -> Task {
 
 /// A status change of a small task writes less than 1 KiB each to the database and the raft log.
 #[tokio::test]
-async fn status_change_is_small() {
+async fn status_change_writes_less_than_one_kib() {
     const TASKS: u64 = 50;
     const CHANGES_PER_TASK: u64 = 20;
     let store = TestStore::new();

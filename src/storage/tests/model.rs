@@ -79,6 +79,7 @@ fn transaction(
     tag: &str,
 ) -> Result<bool, StoreError> {
     let mut wrote = false;
+    // Each step draws an action: 0 to 5 write, 6 tries a stale update, 7 reads, 8 and 9 delete.
     for _ in 0..random.random_range(1..4) {
         let id = format!("id{}", random.random_range(0..IDS));
         let name = format!("Name{}", random.random_range(0..NAMES));

@@ -183,7 +183,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     entries.push(entry(local_entry.index + 1, [(REMOVE, corrupt)]));
     assert!(matches!(store.apply(entries), Err(StoreError::Disk(..))));
     // The local transaction is still pending.
-    assert_eq!(store.pending().0, 1);
+    assert_eq!(store.pending_tx_count(), 1);
     store.end_term(ProposeError::DiskFull("full".into()));
     assert!(matches!(
         pending_create.await.unwrap(),
@@ -206,5 +206,5 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
         store.view(|tx| tx.get::<Service>("a")).unwrap(),
         Some(updated)
     );
-    assert_eq!(store.pending().0, 0);
+    assert_eq!(store.pending_tx_count(), 0);
 }

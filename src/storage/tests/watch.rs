@@ -7,7 +7,7 @@ use super::support::*;
 use crate::api::types::*;
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::testutil::TestStore;
-use crate::storage::watch::events::QUEUE_CHANGES_MAX;
+use crate::storage::watch::QUEUE_CHANGES_MAX;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, RecvError, ResumeError, Store, StoreError, Table,
 };

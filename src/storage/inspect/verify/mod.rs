@@ -16,11 +16,12 @@ use std::{fs, io};
 
 use serde::Serialize;
 
-use super::Inspection;
+use super::entries;
 use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::files::total_file_bytes;
 use crate::storage::log::{LogPosition, WatermarkFile, scan};
-use crate::storage::state_dir::StateDirError;
+use crate::storage::recovery::ReadOnlyStores;
+use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::tables::{records, rows};
 use crate::storage::{OpenError, StoreError, recovery};
 use table_file::CorruptRegion;
@@ -42,7 +43,7 @@ pub struct Verification {
     pub notes: Vec<String>,
     /// File offsets already reported, for deduplication.
     #[serde(skip)]
-    reported: HashSet<(PathBuf, u64)>,
+    reported_offsets: HashSet<(PathBuf, u64)>,
 }
 
 /// The amount of data verified in one part of the directory.
@@ -63,10 +64,13 @@ pub enum Part {
     LogEntries,
     WriteAheadLogs,
     Manifest,
+    /// RocksDB's SST files.
     TableFiles,
+    /// Whether RocksDB opens at all.
     Database,
     Rows,
     IndexEntries,
+    /// The records of the `meta` column family, such as the applied index and the membership.
     LocalRecords,
     /// Certificates, keys and the manager list, which the caller checks.
     NodeFiles,
@@ -113,6 +117,16 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
+impl Progress {
+    fn new(part: Part, done_bytes: u64, total_bytes: u64) -> Progress {
+        Progress {
+            part,
+            done_bytes,
+            total_bytes,
+        }
+    }
+}
+
 /// A progress callback.
 pub type ProgressFn<'a> = &'a mut dyn FnMut(Progress);
 
@@ -141,8 +155,13 @@ impl Verification {
     }
 
     fn add_corruption(&mut self, part: Part, file: &Path, corrupt: CorruptRegion) {
-        self.reported.insert((file.to_owned(), corrupt.offset));
+        self.reported_offsets
+            .insert((file.to_owned(), corrupt.offset));
         self.add_fault(part, file, Some(corrupt.offset), corrupt.reason);
+    }
+
+    fn add_note(&mut self, path: &Path, note: &str) {
+        self.notes.push(format!("{}: {note}", path.display()));
     }
 
     fn add_part(&mut self, part: Part, verified: u64, bytes: u64) {
@@ -154,113 +173,95 @@ impl Verification {
     }
 }
 
-impl Inspection {
-    /// Verifies the raft log and the active database. An error means that the directory itself
-    /// cannot be read.
-    pub fn verify(&self, on_progress: ProgressFn<'_>) -> Result<Verification, OpenError> {
-        let mut report = Verification::default();
-        match recovery::missing_log_reason(self.dir()) {
-            Some(reason) => report.notes.push(reason.to_owned()),
-            None => self.verify_log(&mut report, on_progress)?,
-        }
-        let active = recovery::active_database(self.dir())?;
-        if let Some(path) = &active {
-            let live = self
-                .opened_database()
-                .map(|db| db.table_files())
-                .transpose()?;
-            verify_database_files(path, live.as_deref(), &mut report, on_progress)
-                .map_err(|error| StateDirError::read(path, error))?;
-        }
-        match &self.stores.db {
-            Ok(db) => {
-                report.add_part(Part::Database, 1, 0);
-                verify_rows(db, &mut report, on_progress);
-            }
-            Err(error) => {
-                report.add_part(Part::Database, 0, 0);
-                let path = active.unwrap_or_else(|| self.dir().raft_db());
-                report.add_fault(Part::Database, &path, None, error);
-            }
-        }
-        self.note_unused_databases(&mut report);
-        if let Err(error) = &self.stores.status
-            && report.is_clean()
-        {
-            report.add_fault(Part::LogFiles, &self.dir().raft(), None, error);
-        }
-        Ok(report)
+/// Verifies the raft log and the active database. An error means that the directory itself cannot
+/// be read.
+pub(super) fn verify(
+    dir: &StateDir,
+    stores: &ReadOnlyStores,
+    on_progress: ProgressFn<'_>,
+) -> Result<Verification, OpenError> {
+    let mut report = Verification::default();
+    match recovery::missing_log_reason(dir) {
+        Some(reason) => report.notes.push(reason.to_owned()),
+        None => verify_log(dir, stores, &mut report, on_progress)?,
     }
+    let active = recovery::active_database(dir)?;
+    if let Some(path) = &active {
+        let db = stores.db.as_ref().ok();
+        let live = db.map(|db| db.table_files()).transpose()?;
+        verify_database_files(path, live.as_deref(), &mut report, on_progress)
+            .map_err(|error| StateDirError::read(path, error))?;
+    }
+    report.add_part(Part::Database, u64::from(stores.db.is_ok()), 0);
+    match &stores.db {
+        Ok(db) => verify_rows(db, &mut report, on_progress),
+        Err(error) => {
+            let path = active.unwrap_or_else(|| dir.raft_db());
+            report.add_fault(Part::Database, &path, None, error);
+        }
+    }
+    for path in recovery::unused_databases(dir) {
+        let note = "a database that is no longer in use; the next start removes it";
+        report.add_note(&path, note);
+    }
+    if let Err(error) = &stores.status
+        && report.is_clean()
+    {
+        report.add_fault(Part::LogFiles, &dir.raft(), None, error);
+    }
+    Ok(report)
+}
 
-    fn verify_log(
-        &self,
-        report: &mut Verification,
-        on_progress: ProgressFn<'_>,
-    ) -> Result<(), OpenError> {
-        let dir = self.dir().raft_log();
-        let total_bytes = total_file_bytes(&dir, "");
-        let mut progress = |part, done_bytes| {
-            on_progress(Progress {
-                part,
-                done_bytes,
-                total_bytes,
-            });
-        };
-        let findings = scan::verify_all(&dir, |done| progress(Part::LogFiles, done))
-            .map_err(|error| StateDirError::read(&dir, error))?;
-        report.add_part(Part::LogFiles, findings.batches, findings.bytes);
-        for scan::Corruption { location, reason } in findings.corruptions {
-            let offset = Some(location.offset);
-            report.add_fault(Part::LogFiles, &location.file, offset, reason);
-        }
-        for corruption in findings.torn_tails {
-            report.notes.push(format!(
-                "{corruption}; nothing readable follows, so this is a torn write"
-            ));
-        }
-        self.verify_watermark(report);
-        let (mut entries, mut bytes) = (0, 0);
-        let read = self.each_raw_entry(|entry| {
+fn verify_log(
+    state_dir: &StateDir,
+    stores: &ReadOnlyStores,
+    report: &mut Verification,
+    on_progress: ProgressFn<'_>,
+) -> Result<(), OpenError> {
+    let dir = state_dir.raft_log();
+    let total_bytes = total_file_bytes(&dir, "");
+    let mut progress = |part, bytes| on_progress(Progress::new(part, bytes, total_bytes));
+    let findings = scan::verify_all(&dir, |done| progress(Part::LogFiles, done))
+        .map_err(|error| StateDirError::read(&dir, error))?;
+    report.add_part(Part::LogFiles, findings.batches, findings.bytes);
+    for scan::Corruption { location, reason } in findings.corruptions {
+        let offset = Some(location.offset);
+        report.add_fault(Part::LogFiles, &location.file, offset, reason);
+    }
+    for corruption in findings.torn_tails {
+        let note = format!("{corruption}; nothing readable follows, so this is a torn write");
+        report.notes.push(note);
+    }
+    verify_watermark(&state_dir.raft_watermark(), report);
+    let (mut entry_count, mut bytes) = (0, 0);
+    match &stores.log {
+        Ok(log) => entries::each_raw(log, |entry| {
             match entry {
                 Ok(entry) => {
-                    entries += 1;
+                    entry_count += 1;
                     bytes += entry.data.len() as u64;
                     progress(Part::LogEntries, bytes);
                 }
                 Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
             }
             ControlFlow::Continue(())
-        });
-        if let Err(error) = read {
-            report.add_fault(Part::LogEntries, &dir, None, error);
-        }
-        report.add_part(Part::LogEntries, entries, bytes);
-        Ok(())
+        }),
+        Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
     }
+    report.add_part(Part::LogEntries, entry_count, bytes);
+    Ok(())
+}
 
-    fn verify_watermark(&self, report: &mut Verification) {
-        let path = self.dir().raft_watermark();
-        // The watermark file records the durable end of the log in two slots. It is absent until a
-        // member claims the log; after that, the startup check reports a missing file.
-        match WatermarkFile::corrupt_slots(&path) {
-            Ok(0) => {}
-            Ok(1) => report.notes.push(format!(
-                "{}: one slot is corrupt; the other is valid",
-                path.display()
-            )),
-            Ok(_) => report.add_fault(Part::LogFiles, &path, Some(0), "both slots are corrupt"),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => report.add_fault(Part::LogFiles, &path, None, error),
-        }
-    }
-
-    fn note_unused_databases(&self, report: &mut Verification) {
-        for path in self.unused_databases() {
-            report.notes.push(format!(
-                "{}: a database that is no longer in use; the next start removes it",
-                path.display()
-            ));
-        }
+/// Verifies the watermark file, which records the durable end of the log in two slots.
+fn verify_watermark(path: &Path, report: &mut Verification) {
+    match WatermarkFile::corrupt_slots(path) {
+        Ok(0) => {}
+        Ok(1) => report.add_note(path, "one slot is corrupt; the other is valid"),
+        Ok(_) => report.add_fault(Part::LogFiles, path, Some(0), "both slots are corrupt"),
+        // The file is absent until the log has a member identity. After that, the startup check
+        // reports a missing file.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => report.add_fault(Part::LogFiles, path, None, error),
     }
 }
 
@@ -279,10 +280,7 @@ fn verify_database_files(
     let total_bytes = total_file_bytes(path, ".sst");
     for file in files_with_extension(path, "sst")? {
         if !in_use(&file) {
-            report.notes.push(format!(
-                "{}: a table file that is no longer in use",
-                file.display()
-            ));
+            report.add_note(&file, "a table file that is no longer in use");
             continue;
         }
         match table_file::verify(&file) {
@@ -295,11 +293,7 @@ fn verify_database_files(
             Err(error) => report.add_fault(Part::TableFiles, &file, None, error),
         }
         bytes += fs::metadata(&file)?.len();
-        on_progress(Progress {
-            part: Part::TableFiles,
-            done_bytes: bytes,
-            total_bytes,
-        });
+        on_progress(Progress::new(Part::TableFiles, bytes, total_bytes));
     }
     report.add_part(Part::TableFiles, blocks, bytes);
     Ok(())
@@ -320,6 +314,7 @@ fn verify_wals(
             report.add_corruption(Part::WriteAheadLogs, file, corrupt);
         }
         match findings.torn_tail {
+            // Only the newest file can end in a torn write.
             Some(corrupt) if position + 1 < files.len() => {
                 report.add_corruption(Part::WriteAheadLogs, file, corrupt);
             }
@@ -332,11 +327,7 @@ fn verify_wals(
             )),
             None => {}
         }
-        on_progress(Progress {
-            part: Part::WriteAheadLogs,
-            done_bytes: bytes,
-            total_bytes,
-        });
+        on_progress(Progress::new(Part::WriteAheadLogs, bytes, total_bytes));
     }
     report.add_part(Part::WriteAheadLogs, records, bytes);
     Ok(())
@@ -377,19 +368,14 @@ fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
 fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<'_>) {
     let view = db.view();
     let files = db.table_files().unwrap_or_default();
-    for (part, families) in [
-        (Part::Rows, &[ColumnFamily::Obj, ColumnFamily::Task][..]),
-        (
-            Part::IndexEntries,
-            &[ColumnFamily::Uniq, ColumnFamily::Idx][..],
-        ),
-        (Part::LocalRecords, &[ColumnFamily::Meta][..]),
-    ] {
-        let total_bytes = files
-            .iter()
-            .filter(|file| families.contains(&file.family))
-            .map(|file| file.bytes)
-            .sum();
+    let parts: [(Part, &[ColumnFamily]); 3] = [
+        (Part::Rows, &[ColumnFamily::Obj, ColumnFamily::Task]),
+        (Part::IndexEntries, &[ColumnFamily::Uniq, ColumnFamily::Idx]),
+        (Part::LocalRecords, &[ColumnFamily::Meta]),
+    ];
+    for (part, families) in parts {
+        let part_files = files.iter().filter(|file| families.contains(&file.family));
+        let total_bytes = part_files.map(|file| file.bytes).sum();
         let mut verifier = RowVerifier {
             part,
             verified: 0,
@@ -407,9 +393,8 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
         if part == Part::Rows {
             verifier.check_row_count();
         }
-        verifier
-            .report
-            .add_part(part, verifier.verified, verifier.bytes);
+        let (verified, bytes) = (verifier.verified, verifier.bytes);
+        report.add_part(part, verified, bytes);
     }
     if let Err(error) = verify_local_records(&view) {
         report.add_fault(Part::LocalRecords, db.path(), None, error);
@@ -470,7 +455,8 @@ impl RowVerifier<'_> {
             }
             return None;
         };
-        if is_new && !self.report.reported.contains(&(file.clone(), offset)) {
+        let location = (file.clone(), offset);
+        if is_new && !self.report.reported_offsets.contains(&location) {
             self.report.add_fault(self.part, &file, Some(offset), text);
         }
         table_file::key_after_block(&file, offset)
@@ -485,7 +471,7 @@ impl RowVerifier<'_> {
     /// even in other files.
     fn check_row_count(&mut self) {
         // An unreadable count is reported with the local records.
-        let Ok(counts) = records::table_counts(self.view) else {
+        let Ok(counts) = records::read_table_counts(self.view) else {
             return;
         };
         let recorded: u64 = counts.0.iter().sum();
@@ -505,11 +491,8 @@ impl RowVerifier<'_> {
         }
         self.bytes += (key.len() + value.len()) as u64;
         if self.verified.is_multiple_of(PROGRESS_ROWS) {
-            (self.on_progress)(Progress {
-                part: self.part,
-                done_bytes: self.bytes,
-                total_bytes: self.total_bytes.max(self.bytes),
-            });
+            let total_bytes = self.total_bytes.max(self.bytes);
+            (self.on_progress)(Progress::new(self.part, self.bytes, total_bytes));
         }
     }
 }
@@ -524,18 +507,13 @@ fn verify_row(
     match family {
         ColumnFamily::Obj | ColumnFamily::Task => {
             let object = rows::open_object(view.db(), key, value)?;
-            let matches_key = rows::family_of(object.table()) == family
-                && key.get(1..) == Some(object.id().as_bytes());
-            if matches_key {
-                Ok(())
-            } else {
-                Err(StoreError::corrupt(format!(
-                    "{} holds another object, {}; {}",
-                    rows::describe(key),
-                    object.id(),
-                    rows::ADVICE
-                )))
+            let id = object.id();
+            if rows::family_of(object.table()) == family && key.get(1..) == Some(id.as_bytes()) {
+                return Ok(());
             }
+            let row = rows::describe(key);
+            let message = format!("{row} holds another object, {id}; {}", rows::ADVICE);
+            Err(StoreError::corrupt(message))
         }
         ColumnFamily::Uniq => rows::id_of(value).map(drop),
         ColumnFamily::Idx => records::verify(view.db(), key, value),
@@ -547,7 +525,7 @@ fn verify_row(
 fn verify_local_records(view: &View) -> Result<(), StoreError> {
     view.db().applied()?;
     rows::read_membership(view)?;
-    records::table_counts(view)?;
+    records::read_table_counts(view)?;
     records::read_discarded_indexes(view)?;
     view.record::<LogPosition>(meta::INSTALLING)?;
     Ok(())
@@ -562,13 +540,9 @@ fn parse_location(text: &str) -> Option<(PathBuf, u64)> {
 
 /// Lists the files with an extension, sorted by name.
 fn files_with_extension(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(path)? {
-        let file = entry?.path();
-        if file.extension().is_some_and(|actual| actual == extension) {
-            files.push(file);
-        }
-    }
+    let files = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
+    let mut files = files.collect::<io::Result<Vec<_>>>()?;
+    files.retain(|file| file.extension().is_some_and(|actual| actual == extension));
     files.sort();
     Ok(files)
 }

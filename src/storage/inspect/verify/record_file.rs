@@ -15,7 +15,7 @@ const HEADER_BYTES: usize = 7;
 const LOG_NUMBER_BYTES: usize = 4;
 /// Record types: full, first, middle and last.
 const REGULAR_TYPES: std::ops::RangeInclusive<u8> = 1..=4;
-/// The same types in recycled files.
+/// The same types in reused WAL files, whose records also have a log number.
 const RECYCLED_TYPES: std::ops::RangeInclusive<u8> = 5..=8;
 /// The record type that sets the compression of later records.
 const SET_COMPRESSION_TYPE: u8 = 9;
@@ -55,10 +55,8 @@ pub fn verify(path: &Path) -> io::Result<RecordReport> {
 impl RecordReport {
     fn verify_block(&mut self, block: &[u8]) {
         let mut offset = 0;
-        while let Some(rest) = block
-            .get(offset..)
-            .filter(|rest| rest.len() >= HEADER_BYTES)
-        {
+        while offset + HEADER_BYTES <= block.len() {
+            let rest = &block[offset..];
             if let Some(bytes) = intact_record_len(rest) {
                 // A readable record follows the previous error, so that was not a torn tail.
                 if let Some(region) = self.torn_tail.take()
@@ -80,10 +78,7 @@ impl RecordReport {
             });
             let next =
                 (offset + 1..block.len()).find(|next| intact_record_len(&block[*next..]).is_some());
-            match next {
-                Some(next) => offset = next,
-                None => return,
-            }
+            offset = next.unwrap_or(block.len());
         }
     }
 }

@@ -26,6 +26,7 @@ const COMPRESSION_NONE: u8 = 0;
 const COMPRESSION_LZ4: u8 = 4;
 const COMPRESSION_ZSTD: u8 = 7;
 
+/// The start of a corrupt part of a file, and what is wrong there.
 #[derive(Debug, PartialEq, Eq)]
 pub struct CorruptRegion {
     pub offset: u64,
@@ -40,8 +41,8 @@ pub struct BlockReport {
 }
 
 impl BlockReport {
-    /// Returns the value of a read, or records the corruption that it found.
-    fn check<T>(&mut self, read: Result<T, ReadError>) -> io::Result<Option<T>> {
+    /// Returns the value of a read, or records the corruption that it found and returns `None`.
+    fn record<T>(&mut self, read: Result<T, ReadError>) -> io::Result<Option<T>> {
         match read {
             Ok(value) => Ok(Some(value)),
             Err(ReadError::Io(error)) => Err(error),
@@ -60,17 +61,18 @@ enum ReadError {
     Corrupt(u64, &'static str),
 }
 
+/// Verifies the footer and every block of an SST file.
 pub fn verify(path: &Path) -> io::Result<BlockReport> {
     let mut report = BlockReport::default();
-    if let Some(table) = report.check(Table::open(path))?
-        && let Some(mut blocks) = report.check(table.read_metaindex())?
+    if let Some(table) = report.record(SstFile::open(path))?
+        && let Some(mut blocks) = report.record(table.read_metaindex())?
     {
-        let index = report.check(table.read_index())?;
+        let index = report.record(table.read_index())?;
         // Count the metaindex and index blocks themselves.
         report.intact_blocks = 1 + u64::from(index.is_some());
         blocks.extend(index.into_iter().flatten().map(|(_, handle)| handle));
         for handle in blocks {
-            let block = report.check(table.read_block(handle))?;
+            let block = report.record(table.read_block(handle))?;
             report.intact_blocks += u64::from(block.is_some());
         }
     }
@@ -79,7 +81,7 @@ pub fn verify(path: &Path) -> io::Result<BlockReport> {
 
 /// Returns a key that separates the block at `offset` from the next, if the index is readable.
 pub fn key_after_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
-    let entries = Table::open(path).ok()?.read_index().ok()?;
+    let entries = SstFile::open(path).ok()?.read_index().ok()?;
     let (mut key, _) = entries
         .into_iter()
         .find(|(_, handle)| handle.offset == offset)?;
@@ -117,7 +119,7 @@ struct BlockHandle {
 type Index = Vec<(Vec<u8>, BlockHandle)>;
 
 /// An open SST file and the contents of its footer.
-struct Table {
+struct SstFile {
     file: File,
     footer_offset: u64,
     checksum_type: u8,
@@ -125,8 +127,8 @@ struct Table {
     index: BlockHandle,
 }
 
-impl Table {
-    fn open(path: &Path) -> Result<Table, ReadError> {
+impl SstFile {
+    fn open(path: &Path) -> Result<SstFile, ReadError> {
         let file = File::open(path).map_err(ReadError::Io)?;
         let size = file.metadata().map_err(ReadError::Io)?.len();
         let offset = size.checked_sub(FOOTER_BYTES as u64);
@@ -134,11 +136,11 @@ impl Table {
         let mut footer = [0; FOOTER_BYTES];
         file.read_exact_at(&mut footer, offset)
             .map_err(ReadError::Io)?;
-        Table::from_footer(file, offset, &footer)
+        SstFile::from_footer(file, offset, &footer)
             .ok_or(ReadError::Corrupt(offset, "corrupt footer"))
     }
 
-    fn from_footer(file: File, footer_offset: u64, footer: &[u8]) -> Option<Table> {
+    fn from_footer(file: File, footer_offset: u64, footer: &[u8]) -> Option<SstFile> {
         let (body, magic) = footer.split_last_chunk::<8>()?;
         let (body, version) = body.split_last_chunk::<4>()?;
         let (&checksum_type, mut rest) = body.split_first()?;
@@ -147,7 +149,7 @@ impl Table {
             && (1..=5).contains(&u32::from_le_bytes(*version))
             && [CHECKSUM_NONE, CHECKSUM_CRC32C, CHECKSUM_XXH3].contains(&checksum_type)
             && rest.iter().all(|padding| *padding == 0);
-        is_valid.then_some(Table {
+        is_valid.then_some(SstFile {
             file,
             footer_offset,
             checksum_type,
@@ -195,16 +197,17 @@ impl Table {
     }
 }
 
+/// Parses an uncompressed index block.
 fn index_entries(block: &[u8]) -> Option<Index> {
     let mut entries = strip_restart_points(block)?;
     let mut result = Vec::new();
     while !entries.is_empty() {
-        let shared = take_varint(&mut entries)?;
+        let shared_prefix_bytes = take_varint(&mut entries)?;
         let key_bytes = usize::try_from(take_varint(&mut entries)?).ok()?;
         let (key, rest) = entries.split_at_checked(key_bytes)?;
         entries = rest;
         // Every index entry is a restart point, so keys share no prefix.
-        if shared != 0 {
+        if shared_prefix_bytes != 0 {
             return None;
         }
         result.push((key.to_vec(), take_handle(&mut entries)?));
@@ -224,11 +227,12 @@ fn xxh3(body: &[u8]) -> u32 {
     hash ^ u32::from(*compression).wrapping_mul(0x6b90_83d9)
 }
 
+/// Parses a metaindex block into the locations of the blocks that it lists, such as the filter.
 fn metaindex_handles(block: &[u8]) -> Option<Vec<BlockHandle>> {
     let mut entries = strip_restart_points(block)?;
     let mut handles = Vec::new();
     while !entries.is_empty() {
-        let _shared = take_varint(&mut entries)?;
+        let _shared_prefix_bytes = take_varint(&mut entries)?;
         let key_bytes = usize::try_from(take_varint(&mut entries)?).ok()?;
         let value_bytes = usize::try_from(take_varint(&mut entries)?).ok()?;
         let (_key, rest) = entries.split_at_checked(key_bytes)?;
@@ -239,6 +243,7 @@ fn metaindex_handles(block: &[u8]) -> Option<Vec<BlockHandle>> {
     Some(handles)
 }
 
+/// Returns a block's entries, without the trailing array of 4-byte restart offsets and its length.
 fn strip_restart_points(block: &[u8]) -> Option<&[u8]> {
     let (body, restarts) = block.split_last_chunk::<4>()?;
     let restarts = usize::try_from(u32::from_le_bytes(*restarts)).ok()?;

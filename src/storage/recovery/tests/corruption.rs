@@ -145,10 +145,10 @@ fn corrupt_footer_hiding_later_entries_is_rejected() {
     let loss = stores.loss.clone().unwrap();
     // The truncated entries were all applied, so the database still has their effects.
     assert_eq!(loss.entries, None);
-    let kept = loss.copy_dir.unwrap();
+    let preserved_dir = loss.copy_dir.unwrap();
     for (path, content) in before {
         if path.starts_with(temp.path().join("raft/log")) && path.extension().is_some() {
-            let copy = kept.join(path.file_name().unwrap());
+            let copy = preserved_dir.join(path.file_name().unwrap());
             assert_eq!(fs::read(copy).unwrap(), content);
         }
     }
@@ -169,7 +169,7 @@ fn accept_log_loss_requires_single_voter() {
         ..Membership::default()
     };
     let mut changes = stores.db.changes();
-    rows::put_membership(&mut changes, &stores.db, &membership).unwrap();
+    rows::put_membership(&mut changes, &membership).unwrap();
     changes.commit().unwrap();
     let location = scan::locate(stores.log.dir(), 21).unwrap();
     let unapplied = scan::locate(stores.log.dir(), 31).unwrap();
@@ -254,10 +254,10 @@ fn missing_log_file_is_rejected() {
         );
     }
     // Remove the entire log, then the entire database.
-    for gone in ["log", "db"] {
+    for directory in ["log", "db"] {
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
-        fs::remove_dir_all(copy.path().join("raft").join(gone)).unwrap();
+        fs::remove_dir_all(copy.path().join("raft").join(directory)).unwrap();
         let error = open(copy.path(), &options()).err().unwrap();
         assert!(
             matches!(

@@ -15,13 +15,9 @@ use tempfile::TempDir;
 use super::*;
 use crate::api::raftpb::ConfState;
 use crate::storage::Membership;
-use crate::storage::crypto::seal::Dek;
 use crate::storage::db::ColumnFamily;
 use crate::storage::log::{Identity, LogPosition};
-
-fn ring() -> DekRing {
-    DekRing::single(Dek::from_bytes(&[7; 32]).unwrap())
-}
+use crate::storage::testutil::ring;
 
 fn identity() -> Identity {
     Identity {
@@ -68,6 +64,7 @@ fn key(index: u64) -> Vec<u8> {
     format!("row {index:06}").into_bytes()
 }
 
+/// Appends one entry and commits the one before it.
 fn append(stores: &mut RaftStores, index: u64) {
     let state = HardState {
         term: 1,
@@ -464,6 +461,7 @@ fn read_only_open_reports_the_startup_error() {
     let stores = create_member(temp.path(), 30);
     let location = scan::locate(stores.log.dir(), 21).unwrap();
     drop(stores);
+    // Corrupt the length in the batch's header.
     flip_bits(&location.file, location.offset as usize + 3, 1);
     let startup_error = open(temp.path(), &options()).err().unwrap().to_string();
     let before = files_below(temp.path());

@@ -1,4 +1,4 @@
-//! Change events and their delivery to subscribers.
+//! Subscriptions to committed changes.
 //!
 //! Each log entry with changes yields one [`EventBatch`] per interested subscriber, filtered to the
 //! matching changes and delivered in log order. Queues are bounded: a slow subscriber gets
@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
-use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, Waker};
@@ -18,11 +17,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::api::types::Task;
-use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
+use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 
 /// Maximum number of changes queued for one subscriber.
 pub const QUEUE_CHANGES_MAX: usize = 10_000;
-/// Number of queued changes above which a subscriber with backpressure delays bulk writes.
+/// Number of queued changes above which a subscriber delays bulk writes, if it has opted in with
+/// [`Subscription::with_backpressure`].
 const BACKPRESSURE_CHANGES: usize = 2_000;
 /// Maximum delay per log entry, so that a stuck subscriber cannot stop bulk writes.
 const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -42,6 +42,7 @@ impl Change {
     pub fn get<T: StoreObject>(&self) -> Option<&Arc<T>> {
         T::from_any(&self.object)
     }
+
     /// Returns the previous version if it is known and is a `T`.
     pub fn old<T: StoreObject>(&self) -> Option<&Arc<T>> {
         self.old.as_ref().and_then(T::from_any)
@@ -49,15 +50,26 @@ impl Change {
 
     /// Returns true if the change matches any of `interests`.
     pub fn matches(&self, interests: &[Interest]) -> bool {
+        let is_wanted = |key| interests.iter().any(|interest| interest.key() == key);
+        self.interest_keys().any(is_wanted)
+    }
+
+    /// Iterates over the [keys](Interest::key) of all interests that match this change.
+    fn interest_keys(&self) -> impl Iterator<Item = (Scope, &str)> {
         let table = self.object.table();
-        let tasks = || self.versions().filter_map(Task::from_any);
-        interests.iter().any(|interest| match interest {
-            Interest::All => true,
-            Interest::Table(wanted) => *wanted == table,
-            Interest::Object(wanted, id) => *wanted == table && id == self.object.id(),
-            Interest::TaskNode(id) => tasks().any(|task| task.node_id == *id),
-            Interest::TaskService(id) => tasks().any(|task| task.service_id == *id),
-        })
+        let object_keys = [
+            (Scope::All, ""),
+            (Scope::Table(table), ""),
+            (Scope::Object(table), self.object.id()),
+        ];
+        let tasks = self.versions().filter_map(Task::from_any);
+        let task_keys = tasks.flat_map(|task| {
+            [
+                (Scope::TaskNode, task.node_id.as_str()),
+                (Scope::TaskService, task.service_id.as_str()),
+            ]
+        });
+        object_keys.into_iter().chain(task_keys)
     }
 
     /// Iterates over the object and, if it is known, its previous version.
@@ -85,6 +97,29 @@ pub enum Interest {
     TaskNode(String),
     /// Tasks of this service.
     TaskService(String),
+}
+
+/// An [`Interest`] without its ID.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    All,
+    Table(Table),
+    Object(Table),
+    TaskNode,
+    TaskService,
+}
+
+impl Interest {
+    /// Returns the scope and ID under which subscribers are indexed. The ID may be empty.
+    fn key(&self) -> (Scope, &str) {
+        match self {
+            Interest::All => (Scope::All, ""),
+            Interest::Table(table) => (Scope::Table(*table), ""),
+            Interest::Object(table, id) => (Scope::Object(*table), id),
+            Interest::TaskNode(id) => (Scope::TaskNode, id),
+            Interest::TaskService(id) => (Scope::TaskService, id),
+        }
+    }
 }
 
 /// The reason a subscription ended.
@@ -117,6 +152,15 @@ impl Queue {
         self.wake();
     }
 
+    /// Takes the oldest batch. Fails if there is none and the subscription has ended.
+    fn pop(&mut self) -> Result<Option<EventBatch>, RecvError> {
+        let Some(batch) = self.batches.pop_front() else {
+            return self.close_reason.map_or(Ok(None), Err);
+        };
+        self.changes -= batch.changes.len();
+        Ok(Some(batch))
+    }
+
     fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -143,74 +187,34 @@ struct Subscribers {
 
 type SubscriberIds = BTreeSet<u64>;
 
-/// An index of subscribers by interest.
+/// An index of subscribers by [`Interest::key`].
 #[derive(Default)]
-struct ByInterest {
-    all: SubscriberIds,
-    tables: HashMap<Table, SubscriberIds>,
-    objects: HashMap<Table, HashMap<String, SubscriberIds>>,
-    nodes: HashMap<String, SubscriberIds>,
-    services: HashMap<String, SubscriberIds>,
-}
+struct ByInterest(BTreeMap<Scope, HashMap<String, SubscriberIds>>);
 
 impl ByInterest {
     fn add(&mut self, interest: &Interest, subscriber_id: u64) {
-        let ids = match interest {
-            Interest::All => &mut self.all,
-            Interest::Table(table) => self.tables.entry(*table).or_default(),
-            Interest::Object(table, id) => {
-                let objects = self.objects.entry(*table).or_default();
-                objects.entry(id.clone()).or_default()
-            }
-            Interest::TaskNode(id) => self.nodes.entry(id.clone()).or_default(),
-            Interest::TaskService(id) => self.services.entry(id.clone()).or_default(),
-        };
-        ids.insert(subscriber_id);
+        let (scope, id) = interest.key();
+        let by_id = self.0.entry(scope).or_default();
+        by_id.entry(id.into()).or_default().insert(subscriber_id);
     }
 
     fn remove(&mut self, interest: &Interest, subscriber_id: u64) {
-        match interest {
-            Interest::All => {
-                self.all.remove(&subscriber_id);
+        let (scope, id) = interest.key();
+        if let Some(by_id) = self.0.get_mut(&scope)
+            && let Some(subscribers) = by_id.get_mut(id)
+        {
+            subscribers.remove(&subscriber_id);
+            if subscribers.is_empty() {
+                by_id.remove(id);
             }
-            Interest::Table(table) => remove(&mut self.tables, table, subscriber_id),
-            Interest::Object(table, id) => {
-                if let Some(objects) = self.objects.get_mut(table) {
-                    remove(objects, id, subscriber_id);
-                    if objects.is_empty() {
-                        self.objects.remove(table);
-                    }
-                }
-            }
-            Interest::TaskNode(id) => remove(&mut self.nodes, id, subscriber_id),
-            Interest::TaskService(id) => remove(&mut self.services, id, subscriber_id),
         }
     }
 
-    /// Calls `f` with each subscriber that matches a change, possibly more than once.
-    fn for_each_match(&self, change: &Change, mut f: impl FnMut(u64)) {
-        let table = change.object.table();
-        let mut visit =
-            |ids: &SubscriberIds| ids.iter().for_each(|subscriber_id| f(*subscriber_id));
-        visit(&self.all);
-        self.tables.get(&table).map(&mut visit);
-        if let Some(objects) = self.objects.get(&table) {
-            objects.get(change.object.id()).map(&mut visit);
-        }
-        for task in change.versions().filter_map(Task::from_any) {
-            self.nodes.get(&task.node_id).map(&mut visit);
-            self.services.get(&task.service_id).map(&mut visit);
-        }
-    }
-}
-
-/// Removes a subscriber, and also the key if that was its last subscriber.
-fn remove<K: Eq + Hash>(map: &mut HashMap<K, SubscriberIds>, key: &K, subscriber_id: u64) {
-    if let Some(ids) = map.get_mut(key) {
-        ids.remove(&subscriber_id);
-        if ids.is_empty() {
-            map.remove(key);
-        }
+    /// Iterates over the subscribers that match a change, once for each matching interest.
+    fn matching(&self, change: &Change) -> impl Iterator<Item = u64> {
+        let keys = change.interest_keys();
+        let subscribers = keys.filter_map(|(scope, id)| self.0.get(&scope)?.get(id));
+        subscribers.flatten().copied()
     }
 }
 
@@ -246,18 +250,13 @@ impl Registry {
         }
         let mut by_subscriber: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
         for change in changes {
-            subscribers
-                .by_interest
-                .for_each_match(change, |subscriber_id| {
-                    let matching = by_subscriber.entry(subscriber_id).or_default();
-                    // A change may match several interests of one subscriber.
-                    if !matching
-                        .last()
-                        .is_some_and(|last| Arc::ptr_eq(last, change))
-                    {
-                        matching.push(change.clone());
-                    }
-                });
+            for subscriber_id in subscribers.by_interest.matching(change) {
+                let changes = by_subscriber.entry(subscriber_id).or_default();
+                // A change may match several interests of one subscriber.
+                if !changes.last().is_some_and(|last| Arc::ptr_eq(last, change)) {
+                    changes.push(change.clone());
+                }
+            }
         }
         for (subscriber_id, changes) in by_subscriber {
             let Some(queue) = subscribers.queues.get(&subscriber_id).cloned() else {
@@ -324,11 +323,9 @@ impl Subscription {
     /// Makes bulk writes (`Store::batch`) slow down while this subscriber is behind. Only for
     /// subscribers that never wait for a client and are expensive to resynchronize.
     pub(crate) fn with_backpressure(self) -> Subscription {
-        self.registry
-            .subscribers
-            .lock()
-            .with_backpressure
-            .insert(self.subscriber_id);
+        let mut subscribers = self.registry.subscribers.lock();
+        subscribers.with_backpressure.insert(self.subscriber_id);
+        drop(subscribers);
         self
     }
 
@@ -336,21 +333,18 @@ impl Subscription {
     pub async fn recv(&mut self) -> Result<EventBatch, RecvError> {
         poll_fn(|context| {
             let mut queue = self.queue.lock();
-            match pop_batch(&mut queue) {
-                Ok(Some(batch)) => Poll::Ready(Ok(batch)),
-                Err(error) => Poll::Ready(Err(error)),
-                Ok(None) => {
-                    queue.waker = Some(context.waker().clone());
-                    Poll::Pending
-                }
+            let result = queue.pop().transpose();
+            if result.is_none() {
+                queue.waker = Some(context.waker().clone());
             }
+            result.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
 
     /// Returns the next batch if one is queued.
     pub fn try_recv(&mut self) -> Result<Option<EventBatch>, RecvError> {
-        pop_batch(&mut self.queue.lock())
+        self.queue.lock().pop()
     }
 
     /// Discards current and future batches up to and including `index`.
@@ -371,15 +365,5 @@ impl Drop for Subscription {
         for interest in &self.interests {
             subscribers.by_interest.remove(interest, self.subscriber_id);
         }
-    }
-}
-
-fn pop_batch(queue: &mut Queue) -> Result<Option<EventBatch>, RecvError> {
-    match queue.batches.pop_front() {
-        Some(batch) => {
-            queue.changes -= batch.changes.len();
-            Ok(Some(batch))
-        }
-        None => queue.close_reason.map_or(Ok(None), Err),
     }
 }

@@ -1,18 +1,20 @@
-//! Compact summaries of tasks and tables.
+//! Stored counts of tasks and objects, and the list of discarded log entries.
 //!
 //! The counts are written in the same batch as the objects that they describe.
 
 use serde::{Deserialize, Serialize};
 
-use super::object::Table;
+use super::schemas::service_name;
+use super::table::Table;
+use crate::api::naming::lower;
 use crate::api::types::{Task, TaskState};
 use crate::storage::codec::Record;
 
 /// The most entries in `ServiceTasks::names`. Beyond it, every lookup by task name has to read the
 /// service's tasks.
-pub const SERVICE_NAMES_MAX: usize = 32;
+const SERVICE_NAMES_MAX: usize = 32;
 /// A longer name also sets `names_overflowed`. Valid names have at most 63 bytes.
-pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
+const SERVICE_NAME_BYTES_MAX: usize = 1024;
 
 /// Task counts by desired and observed state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,16 +48,11 @@ impl TaskCounts {
     }
 
     pub(crate) fn add(&mut self, task: &Task) {
-        let (desired, observed) = states(task);
-        match self.find(desired, observed) {
-            Ok(position) => self.cells[position].2 += 1,
-            Err(position) => self.cells.insert(position, (desired, observed, 1)),
-        }
+        self.add_count(task.desired_state, task.status().state, 1);
     }
 
     pub(crate) fn remove(&mut self, task: &Task) {
-        let (desired, observed) = states(task);
-        if let Ok(position) = self.find(desired, observed) {
+        if let Ok(position) = self.find(task.desired_state, task.status().state) {
             self.cells[position].2 -= 1;
             if self.cells[position].2 == 0 {
                 self.cells.remove(position);
@@ -65,22 +62,22 @@ impl TaskCounts {
 
     pub(crate) fn add_all(&mut self, other: &TaskCounts) {
         for &(desired, observed, count) in &other.cells {
-            match self.find(desired, observed) {
-                Ok(position) => self.cells[position].2 += count,
-                Err(position) => self.cells.insert(position, (desired, observed, count)),
-            }
+            self.add_count(desired, observed, count);
         }
     }
 
+    fn add_count(&mut self, desired: i32, observed: i32, count: u64) {
+        match self.find(desired, observed) {
+            Ok(position) => self.cells[position].2 += count,
+            Err(position) => self.cells.insert(position, (desired, observed, count)),
+        }
+    }
+
+    /// Returns the position of a pair of states in `cells`, or the position at which to insert it.
     fn find(&self, desired: i32, observed: i32) -> Result<usize, usize> {
         self.cells
             .binary_search_by_key(&(desired, observed), |(d, o, _)| (*d, *o))
     }
-}
-
-fn states(task: &Task) -> (i32, i32) {
-    let observed = task.status().state;
-    (task.desired_state, observed)
 }
 
 /// A summary of one service's tasks. Sealed, because it contains names.
@@ -91,6 +88,24 @@ pub struct ServiceTasks {
     pub names: Vec<String>,
     /// True if `names` overflowed, so the tasks may have any name.
     pub names_overflowed: bool,
+}
+
+impl ServiceTasks {
+    /// Counts a task and records the service name from which its name is derived.
+    pub fn add(&mut self, task: &Task) {
+        self.counts.add(task);
+        let Some(name) = service_name(task).map(lower) else {
+            return;
+        };
+        if self.names_overflowed || self.names.contains(&name) {
+            return;
+        }
+        if self.names.len() < SERVICE_NAMES_MAX && name.len() <= SERVICE_NAME_BYTES_MAX {
+            self.names.push(name);
+        } else {
+            self.names_overflowed = true;
+        }
+    }
 }
 
 impl Record for ServiceTasks {
@@ -114,6 +129,10 @@ impl TableCounts {
     pub fn of(&self, table: Table) -> u64 {
         self.0[table as usize - 1]
     }
+
+    pub fn of_mut(&mut self, table: Table) -> &mut u64 {
+        &mut self.0[table as usize - 1]
+    }
 }
 
 /// The raft indexes of the latest committed entries that the store discarded as invalid.
@@ -130,6 +149,7 @@ impl DiscardedIndexes {
     /// Each index takes at most 9 bytes, so the record stays within its limit.
     const MAX: usize = 1024;
 
+    /// Adds an index, and forgets the oldest one if the list is full.
     pub fn record(&mut self, index: u64) {
         self.0.push(index);
         let excess = self.0.len().saturating_sub(DiscardedIndexes::MAX);

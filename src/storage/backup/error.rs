@@ -1,0 +1,114 @@
+//! Backup errors.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::storage::db::DbError;
+use crate::storage::log::LogError;
+use crate::storage::state_dir::StateDirError;
+use crate::storage::{OpenError, StoreError};
+
+/// A backup or restore error.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("cannot {operation} {path}: {error}")]
+    Io {
+        operation: &'static str,
+        path: PathBuf,
+        error: io::Error,
+    },
+    #[error(
+        "not enough space for a backup in {dir}: {free_mib} MiB are free and {needed_mib} \
+         MiB are needed; free some space or choose another directory"
+    )]
+    NoSpace {
+        dir: String,
+        free_mib: u64,
+        needed_mib: u64,
+    },
+    #[error("{path} is not a complete backup ({reason}); choose another from `swarmctl backup ls`")]
+    Incomplete { path: PathBuf, reason: String },
+    #[error(
+        "the backup {path} is corrupt: {file}: {reason}; choose another from `swarmctl \
+         backup ls`"
+    )]
+    Corrupt {
+        path: PathBuf,
+        file: String,
+        reason: String,
+    },
+    #[error(
+        "the backup {path} has format {found}{written_by}, this release reads format {supported}; \
+         restore it with the release that wrote it or a newer one"
+    )]
+    UnsupportedFormat {
+        path: PathBuf,
+        found: u32,
+        /// " (release 1.2.3)", or empty if unknown.
+        written_by: String,
+        supported: u32,
+    },
+    #[error(
+        "the backup {path} was written by RocksDB {found}, but this release has {supported}; \
+         restore it with a newer release"
+    )]
+    NewerRocksDb {
+        path: PathBuf,
+        found: String,
+        supported: String,
+    },
+    #[error("the backup {path} is sealed; give its passphrase")]
+    NeedsPassphrase { path: PathBuf },
+    #[error("the passphrase does not open the backup {path}")]
+    WrongPassphrase { path: PathBuf },
+    #[error("cannot {0}: the cryptographic library failed")]
+    Crypto(&'static str),
+    #[error("{path} {reason}; the restore target must be empty or absent")]
+    InvalidRestoreTarget { path: PathBuf, reason: String },
+    #[error("the backup directory {path} {reason}; choose another one")]
+    InvalidBackupDir { path: PathBuf, reason: &'static str },
+    #[error("the backup was interrupted; its files were removed")]
+    Cancelled,
+    #[error("the data keys of the backup cannot be used: {0}")]
+    Keys(String),
+    #[error(transparent)]
+    StateDir(#[from] StateDirError),
+    #[error(transparent)]
+    Db(#[from] DbError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+}
+
+impl BackupError {
+    pub(crate) fn io(
+        operation: &'static str,
+        path: &Path,
+    ) -> impl FnOnce(io::Error) -> BackupError {
+        let path = path.to_owned();
+        move |error| BackupError::Io {
+            operation,
+            path,
+            error,
+        }
+    }
+
+    pub(super) fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
+        BackupError::Corrupt {
+            path: backup.to_owned(),
+            file: file.to_owned(),
+            reason: reason.to_string(),
+        }
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        match self {
+            BackupError::NoSpace { .. } => true,
+            BackupError::Io { error, .. } => error.kind() == io::ErrorKind::StorageFull,
+            _ => false,
+        }
+    }
+}

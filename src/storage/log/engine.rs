@@ -1,0 +1,105 @@
+//! Configuration of raft-engine, and removal of its files.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use raft_engine::env::FileSystem;
+use raft_engine::{Config, Engine, ReadableSize, RecoveryMode};
+
+use super::error::{ADVICE_CORRUPT, ADVICE_DISK, LogError};
+use super::scan::{self, Queue};
+use crate::storage::failure::FailureKind;
+use crate::storage::state_dir;
+
+/// Sizes of the log's files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogOptions {
+    /// Size at which a log file is rotated.
+    pub file_bytes: u64,
+    /// Log size above which files with compacted entries are purged.
+    pub purge_bytes: u64,
+}
+
+impl Default for LogOptions {
+    fn default() -> LogOptions {
+        LogOptions {
+            file_bytes: 16 << 20,
+            purge_bytes: 32 << 20,
+        }
+    }
+}
+
+/// Opens raft-engine on `engine_dir`; errors name `dir`. If raft-engine panics on corruption that
+/// [`scan::scan`] missed, returns an error instead.
+pub fn open_engine<F: FileSystem>(
+    dir: &Path,
+    engine_dir: &Path,
+    files: F,
+    options: &LogOptions,
+) -> Result<Engine<F>, LogError> {
+    let open_error = |reason, advice, kind| LogError::Engine {
+        operation: "open",
+        dir: dir.display().to_string(),
+        reason,
+        advice,
+        kind,
+    };
+    let Some(path) = engine_dir.to_str() else {
+        let reason = "its path is not valid UTF-8".to_owned();
+        return Err(open_error(
+            reason,
+            "rename the directory",
+            FailureKind::Inaccessible,
+        ));
+    };
+    let config = Config {
+        dir: path.to_owned(),
+        recovery_mode: RecoveryMode::TolerateTailCorruption,
+        // Entries are sealed and do not compress.
+        batch_compression_threshold: ReadableSize(0),
+        target_file_size: ReadableSize(options.file_bytes),
+        purge_threshold: ReadableSize(options.purge_bytes),
+        recovery_threads: 2,
+        // With recycling, a crash can leave gaps in the file numbers that look like lost files.
+        enable_log_recycle: false,
+        ..Config::default()
+    };
+    let opened = catch_unwind(AssertUnwindSafe(|| {
+        Engine::open_with_file_system(config, Arc::new(files))
+    }));
+    let error = match opened {
+        Ok(Ok(engine)) => return Ok(engine),
+        Ok(Err(error)) => error,
+        Err(_) => {
+            let reason = "raft-engine panicked while reading its files";
+            return Err(LogError::corrupt("open", dir, reason));
+        }
+    };
+    let (reason, advice) = match &error {
+        raft_engine::Error::Io(io) => (io.to_string(), ADVICE_DISK),
+        // raft-engine has no error variant for this.
+        other if other.to_string().contains("Failed to lock file") => {
+            ("it is open already".to_owned(), "wait for it to be closed")
+        }
+        other => (other.to_string(), ADVICE_CORRUPT),
+    };
+    Err(open_error(
+        reason,
+        advice,
+        FailureKind::of_raft_engine(&error),
+    ))
+}
+
+/// Removes all log files but the newest of the append queue. The oldest go first, as in
+/// raft-engine, so the log is valid after a crash at any point.
+pub fn remove_all_but_newest(dir: &Path) -> io::Result<()> {
+    let mut appended = scan::list(dir, Queue::Append)?;
+    appended.pop();
+    for file in appended.into_iter().chain(scan::list(dir, Queue::Rewrite)?) {
+        fs::remove_file(&file.path)?;
+        state_dir::sync_dir(dir).map_err(io::Error::other)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,43 @@
+//! Snapshot errors.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::storage::StoreError;
+use crate::storage::db::DbError;
+use crate::storage::state_dir::StateDirError;
+
+/// An error receiving or installing a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    #[error("cannot {operation} the incoming snapshot {path}: {error}", path = .path.display())]
+    File {
+        operation: &'static str,
+        path: PathBuf,
+        error: io::Error,
+    },
+    #[error("not enough disk space for the incoming snapshot")]
+    Full,
+    #[error("the incoming snapshot is corrupt: {0}")]
+    Corrupt(String),
+    #[error("snapshot install was interrupted; it will resume at the next start")]
+    Interrupted,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Db(#[from] DbError),
+    #[error(transparent)]
+    Dir(#[from] StateDirError),
+}
+
+pub fn corrupt(reason: impl ToString) -> SnapshotError {
+    SnapshotError::Corrupt(reason.to_string())
+}
+
+pub fn file_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotError {
+    move |error| SnapshotError::File {
+        operation,
+        path: path.to_owned(),
+        error,
+    }
+}

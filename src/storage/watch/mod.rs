@@ -1,3 +1,0 @@
-//! Subscriptions to committed changes.
-
-pub mod events;
