@@ -99,7 +99,7 @@ impl Scenario {
         let Limits { down, extra } = self.limits;
         assert!(
             slots_up + down >= REPLICAS && tasks_running <= REPLICAS + extra,
-            "{} {leader_changes:?}, step {step}: {slots_up} slots up, {tasks_running} tasks run\n{}",
+            "{} {leader_changes:?}, step {step}: {slots_up} slots up, {tasks_running} running\n{}",
             self.image,
             world.trace
         );

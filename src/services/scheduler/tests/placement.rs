@@ -111,7 +111,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn placement_matches_model(model_nodes in model_nodes(), tasks in 0usize..25, levels in 0usize..=2) {
+    fn placement_matches_model(
+        model_nodes in model_nodes(),
+        tasks in 0usize..25,
+        levels in 0usize..=2,
+    ) {
         let nodes_with_ids: Vec<(ModelNode, String)> =
             model_nodes.into_iter().zip((0..).map(|number| format!("n{number}"))).collect();
         let mut all_tasks = Vec::new();

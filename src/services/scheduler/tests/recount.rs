@@ -341,7 +341,7 @@ fn reserved_and_total_cpu(store: &FakeStore) -> BTreeMap<String, (i64, i64)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1, max_shrink_iters: 100, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { max_shrink_iters: 100, ..ProptestConfig::with_cases(1) })]
 
     /// Nodes are resized during a long history. Free CPU must equal capacity minus reservations,
     /// and a node without enough of it must receive no further reservations.
@@ -367,7 +367,8 @@ proptest! {
                 let index = state.nodes.find(&id).expect("the scheduler knows the node");
                 let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
                 prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));
-                let reservations_grew = before.get(&id).is_some_and(|(before, _)| *before < reserved);
+                let reservations_grew =
+                    before.get(&id).is_some_and(|(before, _)| *before < reserved);
                 prop_assert!(
                     !reservations_grew || reserved <= capacity,
                     "{} has {} but reserves {}", id, capacity, reserved
