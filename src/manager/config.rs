@@ -56,7 +56,8 @@ pub struct ManagerConfig {
     pub discard_uncommitted: bool,
     /// Whether to quarantine the raft data and join under a new raft ID. A one-shot flag.
     pub rejoin: bool,
-    /// The one-shot flag that acts in this start even if it is recorded as disarmed.
+    /// The one-shot flag that this process has disarmed on disk, so that no later start acts on it.
+    /// It still acts in this start.
     pub claimed_flag: Option<OneShotFlag>,
     /// Whether a sole manager may start although its raft log lost entries. A one-shot flag.
     pub accept_log_loss: bool,

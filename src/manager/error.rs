@@ -69,6 +69,10 @@ pub enum ManagerError {
 }
 
 impl ManagerError {
+    pub(crate) fn key(error: impl ToString) -> ManagerError {
+        ManagerError::Key(error.to_string())
+    }
+
     /// Returns whether opening failed because of the raft data itself. Only then may `--rejoin`
     /// replace data that it could not examine.
     pub(super) fn is_corruption(&self) -> bool {

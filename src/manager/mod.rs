@@ -6,8 +6,8 @@
 
 mod config;
 mod error;
-pub mod expired;
 mod join;
+pub mod offline_renewal;
 mod probe;
 pub mod recovery;
 mod startup;
@@ -22,8 +22,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::identity::UnlockKey;
 use crate::identity::auth::authorize::Authorizer;
 use crate::raft::membership::start_mode::StartError;
+use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, QuorumStatus, RaftError};
 use crate::services::admin::backups::{BackupParts, Backups};
 use crate::services::admin::checkpoints::CheckpointKeeper;
@@ -39,10 +41,10 @@ use crate::services::server::proxy::{LeaderLookup, Proxy};
 use crate::services::server::{self, Listener};
 use crate::storage::backup::checkpoints::Checkpoints;
 use crate::storage::inspect::state_hash::{StateHasher, StateHashes};
-use crate::storage::safety::OneShotFlag;
+use crate::storage::safety::{EpochHistory, OneShotFlag};
 use crate::storage::{OpenError, Store};
 use join::progress::JoinProgress;
-use recovery::monitor::{Finding, Monitor};
+use recovery::monitor::{MembershipLoss, PeerMonitor};
 use startup::{StartedMember, start_member};
 
 pub(crate) use config::ManagerConfig;
@@ -55,7 +57,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The reason why a running manager must stop.
 #[derive(Debug, Clone)]
 enum Failure {
-    Membership(Finding),
+    Membership(MembershipLoss),
     RestartRequired,
     Other(String),
 }
@@ -64,7 +66,7 @@ enum Failure {
 pub struct Manager {
     member: Handle,
     store: Store,
-    rekey: DekRotator,
+    dek_rotator: DekRotator,
     backups: Backups,
     checkpoints: CheckpointKeeper,
     state_hasher: StateHasher,
@@ -87,7 +89,7 @@ impl Manager {
     /// Opens the state, starts the raft member and begins serving.
     pub async fn start(config: ManagerConfig) -> Result<Manager, ManagerError> {
         let started_at = Instant::now();
-        let unlock_key = join::initial_unlock_key(&config).map_err(ManagerError::Key)?;
+        let unlock_key = initial_unlock_key(&config)?;
         let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
         // Bind first, so that a busy port fails the start before the group admits this member.
         let monitoring = Listeners::bind(config.metrics, config.ui).await?;
@@ -107,7 +109,6 @@ impl Manager {
                 return Err(OpenError::from(error).into());
             }
         };
-        let (failure, failure_rx) = watch::channel(None);
         let stop_serving = CancellationToken::new();
         if joined {
             let progress = JoinProgress {
@@ -123,7 +124,7 @@ impl Manager {
 
         // Start the services that run regardless of leadership.
         let liveness = Liveness::start(member.clone(), store.clone(), stop_serving.clone());
-        let rekey = DekRotator::start(
+        let dek_rotator = DekRotator::start(
             config.security.key_file().clone(),
             store.clone(),
             member.clone(),
@@ -138,7 +139,7 @@ impl Manager {
             cluster_id: config.security.current().cluster_id().to_owned(),
             node_id: config.security.current().node_id().to_owned(),
             address: config.advertise.to_string(),
-            keys: config.security.key_file().clone(),
+            key_file: config.security.key_file().clone(),
             store: store.clone(),
             member: member.clone(),
         });
@@ -168,7 +169,7 @@ impl Manager {
             &member,
             &store,
             wiring::LocalServices {
-                rekey: &rekey,
+                dek_rotator: &dek_rotator,
                 backups: &backups,
                 state_hashes: &state_hashes,
                 liveness: &liveness,
@@ -190,6 +191,7 @@ impl Manager {
         );
         let reader = DirectReader::new(services.control(), lookup.clone());
         let proxy = Proxy::new(lookup, config.security.clone());
+        let failure_rx = watch_failures(&config, &member, directory, history, &stop_serving);
         let serve = |listener, routes| {
             tokio::spawn(server::serve(
                 listener,
@@ -230,43 +232,17 @@ impl Manager {
         let autolock = Autolock {
             store: store.clone(),
             security: config.security.clone(),
-            rekey: rekey.clone(),
-            renew: config.renew.clone(),
+            dek_rotator: dek_rotator.clone(),
+            renewal: config.renew.clone(),
         };
         tokio::spawn(autolock.run(stop_serving.clone()));
 
-        // Start the tasks that can fail the manager.
-        let update_address = join::update_address(
-            member.clone(),
-            config.security.clone(),
-            directory.clone(),
-            config.advertise,
-            stop_serving.clone(),
-        );
-        let address_failure = failure.clone();
-        tokio::spawn(async move {
-            if let Err(error) = update_address.await {
-                address_failure.send_replace(Some(Failure::Other(error.to_string())));
-            }
-        });
-        let peer_monitor = Monitor {
-            security: config.security.clone(),
-            member: member.clone(),
-            directory,
-            managers: config.managers.clone(),
-            history,
-        };
-        let monitor_failure = failure.clone();
-        spawn_until(&stop_serving, async move {
-            monitor_failure.send_replace(Some(Failure::Membership(peer_monitor.run().await)));
-        });
-        watch_member(member.clone(), failure, stop_serving.clone());
         Ok(Manager {
             monitoring,
             reclaim: tokio::spawn(reclaim::run(store.clone(), stop_serving.clone())),
             member,
             store,
-            rekey,
+            dek_rotator,
             backups,
             checkpoints,
             state_hasher,
@@ -295,8 +271,8 @@ impl Manager {
     }
 
     /// Returns the data key rotation service.
-    pub fn rekey(&self) -> &DekRotator {
-        &self.rekey
+    pub fn dek_rotator(&self) -> &DekRotator {
+        &self.dek_rotator
     }
 
     /// Waits until a component fails, and returns the reason.
@@ -307,11 +283,13 @@ impl Manager {
             Err(_) => None,
         };
         match failure {
-            Some(Failure::Membership(Finding::NodeRemoved(addr))) => {
+            Some(Failure::Membership(MembershipLoss::NodeRemoved(addr))) => {
                 StartError::NodeRemoved(addr).into()
             }
-            Some(Failure::Membership(Finding::Superseded(addr))) => ManagerError::Superseded(addr),
-            Some(Failure::Membership(Finding::MemberRemoved)) => ManagerError::Removed,
+            Some(Failure::Membership(MembershipLoss::Superseded(addr))) => {
+                ManagerError::Superseded(addr)
+            }
+            Some(Failure::Membership(MembershipLoss::MemberRemoved)) => ManagerError::Removed,
             Some(Failure::RestartRequired) => ManagerError::RestartRequired,
             Some(Failure::Other(reason)) => ManagerError::Ended("the manager", reason),
             None => ManagerError::Ended("the manager", "all tasks exited".to_owned()),
@@ -350,7 +328,7 @@ impl Manager {
         drop(self.reader);
         self.proxy.end_streams();
         self.stop_terms.cancel();
-        self.rekey.stop();
+        self.dek_rotator.stop();
         self.backups.stop().await;
         self.checkpoints.stop().await;
         self.state_hasher.stop().await;
@@ -376,6 +354,19 @@ impl Manager {
     }
 }
 
+/// Returns the unlock key for a new cluster with autolock: the one that already protects the key
+/// file, or else a new one. A new key is applied to the file only after it is committed, or a crash
+/// would leave the file locked with a lost key.
+fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, ManagerError> {
+    if !config.autolock {
+        return Ok(None);
+    }
+    let kek = config.security.key_file().kek();
+    let key = kek.key().and_then(UnlockKey::from_bytes);
+    let key = key.map_or_else(UnlockKey::generate, Ok);
+    key.map(Some).map_err(ManagerError::key)
+}
+
 /// Runs `task` in the background until it returns or `stop` fires.
 fn spawn_until<T: Send + 'static>(
     stop: &CancellationToken,
@@ -384,22 +375,44 @@ fn spawn_until<T: Send + 'static>(
     tokio::spawn(stop.clone().run_until_cancelled_owned(task));
 }
 
-/// Fails the manager if its raft member stops unexpectedly.
-fn watch_member(
-    member: Handle,
-    failure: watch::Sender<Option<Failure>>,
-    stopping: CancellationToken,
-) {
+/// Starts the address update and the peer monitor. The returned channel gets the first failure of
+/// either, or of the raft member.
+fn watch_failures(
+    config: &ManagerConfig,
+    member: &Handle,
+    directory: Arc<PeerDirectory>,
+    history: EpochHistory,
+    stop: &CancellationToken,
+) -> watch::Receiver<Option<Failure>> {
+    let update_address = join::update_address(
+        member.clone(),
+        config.security.clone(),
+        directory.clone(),
+        config.advertise,
+    );
+    let peer_monitor = PeerMonitor {
+        security: config.security.clone(),
+        member: member.clone(),
+        directory,
+        managers: config.managers.clone(),
+        history,
+    };
+    let (sender, receiver) = watch::channel(None);
+    let (member, stop) = (member.clone(), stop.clone());
     tokio::spawn(async move {
-        let exit_status = member.ended().await;
-        if !stopping.is_cancelled() {
-            let reason = match exit_status {
-                Err(RaftError::MemberRemoved) => Failure::Membership(Finding::MemberRemoved),
+        let failure = tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            exit_status = member.ended() => match exit_status {
+                Err(RaftError::MemberRemoved) => Failure::Membership(MembershipLoss::MemberRemoved),
                 Err(RaftError::RestartRequired) => Failure::RestartRequired,
                 Ok(()) => Failure::Other("the raft member ended".to_owned()),
                 Err(error) => Failure::Other(format!("the raft member: {error}")),
-            };
-            failure.send_replace(Some(reason));
-        }
+            },
+            Err(error) = update_address => Failure::Other(error.to_string()),
+            loss = peer_monitor.run() => Failure::Membership(loss),
+        };
+        sender.send_replace(Some(failure));
     });
+    receiver
 }

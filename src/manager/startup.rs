@@ -20,7 +20,8 @@ use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::membership::recovery::members_at;
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, OpaquePeer, RaftData, Request, StartError, StartFacts, StartMode,
+    self, JoinTarget, LocalLog, OpaquePeer, RaftData, RecoveryRequest, StartError, StartFacts,
+    StartMode,
 };
 use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
 use crate::raft::{self, ForcePlan, Handle, ROLLBACK_MARKER, Transport};
@@ -103,7 +104,7 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
         StartMode::Force { detached } => force_new_cluster(config, data?, *detached).await?,
         StartMode::Rejoin(target) => rejoin(config, data, target, &history, request).await?,
     };
-    if request == Request::Rejoin {
+    if request == RecoveryRequest::Rejoin {
         OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
     }
     if mode != StartMode::Bootstrap {
@@ -151,8 +152,11 @@ fn log_ignored_bootstrap_flags(config: &ManagerConfig) {
 
 /// Opens the raft data, and checks that it belongs to this node.
 async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
-    let ring = config.security.key_file().data_keys();
-    let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
+    let ring = config
+        .security
+        .key_file()
+        .data_keys()
+        .map_err(ManagerError::key)?;
     let credentials = config.security.current();
     let dir = config.state_dir.clone();
     let options = RaftStoreOptions {
@@ -192,21 +196,29 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
 fn requested_recovery(
     config: &ManagerConfig,
     data: Option<&mut OpenData>,
-) -> Result<Request, ManagerError> {
-    let just_used = match data {
+) -> Result<RecoveryRequest, ManagerError> {
+    // A flag that has left its marker in the log acted in an earlier start, which then crashed.
+    let already_acted = match data {
         Some(data) => move_used_flag_markers(config, &mut data.log)?,
         None => Vec::new(),
     };
     let (request, flag) = if config.force_new_cluster {
-        (Request::ForceNewCluster, OneShotFlag::ForceNewCluster)
+        (
+            RecoveryRequest::ForceNewCluster,
+            OneShotFlag::ForceNewCluster,
+        )
     } else if config.rejoin {
-        (Request::Rejoin, OneShotFlag::Rejoin)
+        (RecoveryRequest::Rejoin, OneShotFlag::Rejoin)
     } else {
-        return Ok(Request::None);
+        return Ok(RecoveryRequest::None);
     };
-    let is_claimed = config.claimed_flag == Some(flag) && !just_used.contains(&flag);
+    let is_claimed = config.claimed_flag == Some(flag) && !already_acted.contains(&flag);
     let is_armed = is_claimed || !flag.is_disarmed(&config.state_dir)?;
-    Ok(if is_armed { request } else { Request::None })
+    Ok(if is_armed {
+        request
+    } else {
+        RecoveryRequest::None
+    })
 }
 
 /// Moves records of used flags from the log, where they are written atomically with their effect,
@@ -278,18 +290,18 @@ fn describe_data(
 /// time to lose or elect a leader.
 async fn choose_mode(
     config: &ManagerConfig,
-    request: Request,
+    request: RecoveryRequest,
     data: RaftData,
     history: &EpochHistory,
     members: &[RaftMember],
     mut addrs: BTreeSet<String>,
 ) -> Result<StartMode, StartError> {
-    // This process holds the port, so no copy of this manager can be running there.
+    // Skip this manager's own address: this process holds that port, so no other runs there.
     if is_local(config.advertise.ip()) {
         addrs.remove(&config.advertise.to_string());
     }
     let has_moved = matches!(data, RaftData::Intact(log) if log.new_address);
-    let timeout = if request == Request::None && !has_moved {
+    let timeout = if request == RecoveryRequest::None && !has_moved {
         PROBE_TIMEOUT
     } else {
         RECOVERY_PROBE_TIMEOUT
@@ -314,6 +326,7 @@ async fn choose_mode(
             peers: &peers,
         };
         match start_mode::choose(&facts) {
+            // The leader that a peer names may be gone already.
             Err(StartError::ClusterAlive(_)) if elapsed < election_timeout_max => {}
             // A majority without a leader may be about to elect one. Allow for one split vote.
             Ok(StartMode::Force { detached: false })
@@ -397,13 +410,13 @@ async fn rejoin(
     old: Result<OpenData, ManagerError>,
     target: &JoinTarget,
     history: &EpochHistory,
-    request: Request,
+    request: RecoveryRequest,
 ) -> Result<OpenData, ManagerError> {
     let mut id_policy = RaftIdPolicy {
         requested: raft::new_raft_id(),
         previous: history.last_raft_id(),
     };
-    let is_requested = request == Request::Rejoin;
+    let is_requested = request == RecoveryRequest::Rejoin;
     // The old log's epoch and last term, unless it is corrupt or a disk rollback was detected.
     let old_epoch_and_term = old.as_ref().ok().and_then(|OpenData { log, .. }| {
         let is_consistent = log.marker(ROLLBACK_MARKER).ok()?.is_none();

@@ -78,7 +78,7 @@ pub struct Services {
 
 /// The services that run on every manager, regardless of leadership.
 pub struct LocalServices<'a> {
-    pub rekey: &'a DekRotator,
+    pub dek_rotator: &'a DekRotator,
     pub backups: &'a Backups,
     pub state_hashes: &'a StateHashes,
     pub liveness: &'a Liveness,
@@ -113,13 +113,13 @@ impl Services {
             state_dir: config.state_dir.path().to_owned(),
             member: member.clone(),
             store: store.clone(),
-            rekey: local.rekey.clone(),
+            dek_rotator: local.dek_rotator.clone(),
             backups: local.backups.clone(),
             root_key: root_key.clone(),
             consistency: consistency.clone(),
             liveness: local.liveness.clone(),
             diagnostics: local.diagnostics.clone(),
-            lookup: local.lookup.clone(),
+            leader_lookup: local.lookup.clone(),
             allow_engine_managers: config.allow_engine_managers,
         });
         let dispatcher = Dispatcher::new(Settings::default(), managers);

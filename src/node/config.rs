@@ -60,8 +60,8 @@ pub struct NodeConfig {
     pub discard_uncommitted: bool,
     /// Moves the raft data aside and fetches a new copy from the other managers.
     pub rejoin: bool,
-    /// The flag that acts in this start whatever the state directory records; see
-    /// [`claim_flag`](super::daemon::claim_flag).
+    /// The recovery flag that this process has claimed. It acts in this start although the state
+    /// directory records it as disarmed; see [`claim_flag`](super::daemon::claim_flag).
     pub claimed_flag: Option<OneShotFlag>,
     /// Key-encryption settings.
     pub keys: NodeKeys,

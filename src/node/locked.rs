@@ -41,8 +41,9 @@ use crate::storage::files::disk_usage;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
 
-/// The limits on connections to the remote port of a locked manager.
+/// The most connections to the remote port that a locked manager holds at once.
 const REFUSALS_MAX: usize = 64;
+/// How long it waits for such a client to read the refusal and disconnect.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 const LOCKED_MESSAGE: &str =

@@ -26,7 +26,7 @@ use crate::storage::state_dir::{FILE_MODE, StateDir, StateDirError, create_dir, 
 /// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same limit with `--rejoin`, which cannot proceed without that manager anyway.
+/// The timeout with `--rejoin`. It is longer, because a rejoin needs that manager anyway.
 const REJOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A flag that contradicts the node's identity.
@@ -96,8 +96,9 @@ pub fn pending_flag(
 /// Checks the join flags of a node that already has an identity.
 ///
 /// These flags stay in unit files for years, so an unreachable address or an outdated token is
-/// not an error. The identity of a removed node is quarantined, unless a flag other than `--rejoin`
-/// is `pending`.
+/// not an error. If the cluster has removed this node, its identity is quarantined so that it can
+/// join as a new node. That is not done if `pending`, the recovery flag that acts in this start, is
+/// any other than `--rejoin`.
 pub async fn check_join_flags(
     dir: &StateDir,
     security: &SecurityConfig,
@@ -220,8 +221,11 @@ pub(super) fn read_log<T>(
     security: &SecurityConfig,
     read: impl FnOnce(&RaftLog<Overlay>) -> Result<T, LogError>,
 ) -> Result<T, ManagerError> {
-    let ring = security.key_file().deks().ring();
-    let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
+    let ring = security
+        .key_file()
+        .deks()
+        .ring()
+        .map_err(ManagerError::key)?;
     let raft_store = ReadOnlyStores::open(dir, &ring, &RaftStoreOptions::default())?;
     let log = raft_store.log?;
     Ok(read(&log)?)

@@ -27,6 +27,7 @@ use crate::runtime::blocking;
 use crate::storage::quarantine;
 use crate::storage::state_dir::{StateDir, create_dir};
 
+/// A running node: its agent, and its manager while it has that role.
 pub struct Node {
     agent: AgentHandle,
     security: Arc<SecurityConfig>,

@@ -106,9 +106,11 @@ enum StopReason {
 }
 
 impl Supervisor {
-    /// On a worker, quarantines leftover raft data and erases the data key, the epoch history and
-    /// `Superseded` copies. Data is left over if the group never confirmed this member's
-    /// removal; it is kept because the group may lack some of it.
+    /// Gives up the state of a former manager. Does nothing unless the node is a worker.
+    ///
+    /// The data key, the epoch history and the quarantined copies that the group is known to hold
+    /// are erased. Raft data that is still in place is quarantined instead: the group never
+    /// confirmed this member's removal, so it may lack some of that data.
     pub async fn quarantine_raft_data_if_worker(&self) -> Result<(), NodeError> {
         if self.security.current().role() != Role::Worker {
             return Ok(());
@@ -191,7 +193,6 @@ impl Supervisor {
             election_ticks: config.election_ticks,
             availability: config.availability,
             network: config.network.clone(),
-
             can_bootstrap,
             managers,
             join_addr: config
@@ -336,8 +337,10 @@ impl Supervisor {
         }
     }
 
-    /// Renews the certificate up to twice. If that yields the worker role, gives up the manager's
-    /// state. Otherwise the node is still (or again) a manager, cannot renew, or is stopping.
+    /// Finds out whether a removal from the raft group was a demotion, by renewing the certificate.
+    /// The leader changes the role just after the removal, so a second renewal follows the first.
+    /// With a worker certificate, the manager's state is given up. Without one, the caller joins
+    /// the group again.
     async fn complete_demotion(&self) -> Result<(), NodeError> {
         for _ in 0..2 {
             let mut renewals = self.renewals.clone();

@@ -24,8 +24,8 @@ use raft_engine::env::FileSystem;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Maximum entries per batch. Small batches let writers proceed while the rest is applied; with
-/// large ones, the writers and the applier take turns instead of running in parallel.
+/// Maximum entries per batch. A client gets its response only when its whole batch is applied, so
+/// small batches let it prepare the next write while the applier works on the rest.
 const BATCH_ENTRIES_MAX: usize = 64;
 /// A batch is not extended once it holds this many bytes.
 const BATCH_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -99,8 +99,8 @@ fn memory_bytes(entries: &[ApplyEntry]) -> u64 {
         .sum()
 }
 
-/// A unit of work for the applier (not a swarm task); see the matching method of [`StateMachine`].
-pub enum Task {
+/// A unit of work for the applier; see the matching method of [`StateMachine`].
+pub enum ApplyTask {
     Entries(Vec<ApplyEntry>),
     BeginTerm(u64),
     EndTerm(ProposeError),
@@ -126,7 +126,7 @@ struct TaskChannel {
 
 #[derive(Default)]
 struct ChannelState {
-    tasks: VecDeque<Task>,
+    tasks: VecDeque<ApplyTask>,
     closed: bool,
 }
 
@@ -137,21 +137,21 @@ impl TaskChannel {
     }
 
     /// Takes the next task, merging or splitting entries into one batch.
-    fn pop(&self) -> Option<Task> {
+    fn pop(&self) -> Option<ApplyTask> {
         let tasks = &mut self.state.lock().tasks;
         let mut task = tasks.pop_front()?;
-        if let Task::Entries(batch) = &mut task {
+        if let ApplyTask::Entries(batch) = &mut task {
             let mut bytes = memory_bytes(batch);
             while batch.len() < BATCH_ENTRIES_MAX
                 && bytes < BATCH_BYTES_MAX
-                && let Some(Task::Entries(more)) = tasks.front_mut()
+                && let Some(ApplyTask::Entries(more)) = tasks.front_mut()
             {
                 bytes += memory_bytes(more);
                 batch.append(more);
                 tasks.pop_front();
             }
             if batch.len() > BATCH_ENTRIES_MAX {
-                tasks.push_front(Task::Entries(batch.split_off(BATCH_ENTRIES_MAX)));
+                tasks.push_front(ApplyTask::Entries(batch.split_off(BATCH_ENTRIES_MAX)));
             }
         }
         Some(task)
@@ -162,8 +162,10 @@ impl TaskChannel {
 pub struct ApplyQueue {
     channel: Arc<TaskChannel>,
     accepts_snapshots: bool,
+    /// The last index sent to the applier, and the total size of the entries sent so far.
     dispatched: u64,
     dispatched_bytes: u64,
+    /// The same two figures as of the applier's last report.
     applied: u64,
     applied_bytes: u64,
 }
@@ -229,23 +231,23 @@ impl ApplyQueue {
         };
         self.dispatched = last.entry.index;
         self.dispatched_bytes += memory_bytes(&entries);
-        self.send(Task::Entries(entries))
+        self.send(ApplyTask::Entries(entries))
     }
 
     /// Queues the installation of a snapshot and returns the receiver of its result.
     pub fn install(&self, index: u64, term: u64) -> Result<Receiver<InstallOutcome>, Fatal> {
         let (reply, result) = crossbeam_channel::bounded(1);
-        self.send(Task::Install { index, term, reply })?;
+        self.send(ApplyTask::Install { index, term, reply })?;
         Ok(result)
     }
 
     /// Queues the last step of an installation. The log must already have been reset to `index`.
     pub fn finish_install(&mut self, index: u64) -> Result<(), Fatal> {
         self.dispatched = index;
-        self.send(Task::FinishInstall)
+        self.send(ApplyTask::FinishInstall)
     }
 
-    pub fn send(&self, task: Task) -> Result<(), Fatal> {
+    pub fn send(&self, task: ApplyTask) -> Result<(), Fatal> {
         let mut state = self.channel.state.lock();
         if state.closed {
             return Err(Fatal::ThreadGone("apply"));
@@ -283,7 +285,7 @@ pub struct Applier<M> {
     inbox: Arc<Inbox>,
     applied: u64,
     /// The task that found the disk full.
-    task_to_retry: Option<Task>,
+    task_to_retry: Option<ApplyTask>,
     /// Whether all tasks but `EndTerm` are skipped, because the store must be reopened or the
     /// member is stopping with a full disk. The next start applies the remaining entries.
     abandoned: bool,
@@ -335,28 +337,28 @@ impl<M: StateMachine> Applier<M> {
             self.inbox
                 .report(|progress| progress.disk_full_error = None);
         }
-        Ok(if matches!(task, Task::Stop) {
+        Ok(if matches!(task, ApplyTask::Stop) {
             ApplyStep::Stopped
         } else {
             ApplyStep::Progressed
         })
     }
 
-    fn run(&mut self, task: &Task) -> Result<(), DiskError> {
+    fn run(&mut self, task: &ApplyTask) -> Result<(), DiskError> {
         match task {
-            Task::EndTerm(error) => self.machine.end_term(error.clone()),
+            ApplyTask::EndTerm(error) => self.machine.end_term(error.clone()),
             _ if self.abandoned => {}
-            Task::BeginTerm(term) => {
+            ApplyTask::BeginTerm(term) => {
                 self.machine.begin_term(*term);
                 self.inbox.report(|progress| progress.terms_started += 1);
             }
-            Task::Entries(entries) => {
+            ApplyTask::Entries(entries) => {
                 self.machine
                     .apply(entries.iter().map(ApplyEntry::to_committed).collect())?;
                 self.applied += entries.len() as u64;
                 self.report_applied(memory_bytes(entries));
             }
-            Task::Install { index, term, reply } => {
+            ApplyTask::Install { index, term, reply } => {
                 let installed = self
                     .machine
                     .install(*index, *term, &|| !self.inbox.is_stopping())?;
@@ -367,8 +369,8 @@ impl<M: StateMachine> Applier<M> {
                 // The report wakes the raft thread, so it must follow the reply.
                 self.report_applied(0);
             }
-            Task::FinishInstall => self.machine.finish_install()?,
-            Task::Sync | Task::Stop => {
+            ApplyTask::FinishInstall => self.machine.finish_install()?,
+            ApplyTask::Sync | ApplyTask::Stop => {
                 self.machine.sync()?;
                 self.inbox.report(|progress| progress.synced = self.applied);
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum entry bytes per append message, as in SwarmKit. A larger entry is sent alone.
-const MESSAGE_BYTES_MAX: u64 = 65_535;
+const APPEND_BYTES_MAX: u64 = 65_535;
 /// Maximum append messages in flight to one voter.
 pub(super) const INFLIGHT_MAX: usize = 256;
 /// Uncommitted bytes at which raft-rs would drop proposals. The raft loop stops taking proposals
@@ -83,7 +83,7 @@ impl Config {
             election_tick: self.election_ticks,
             heartbeat_tick: self.heartbeat_ticks,
             applied,
-            max_size_per_msg: MESSAGE_BYTES_MAX,
+            max_size_per_msg: APPEND_BYTES_MAX,
             max_inflight_msgs: INFLIGHT_MAX,
             check_quorum: true,
             pre_vote: true,
@@ -111,6 +111,7 @@ fn learner_timeout() -> Duration {
     Duration::from_secs(60)
 }
 
+/// Reads a duration in milliseconds from an environment variable.
 #[cfg(feature = "failpoints")]
 fn test_override(variable: &str) -> Option<Duration> {
     std::env::var(variable)

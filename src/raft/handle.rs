@@ -7,8 +7,7 @@ use super::inbox::{ApplyProgress, Inbox, Request};
 use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError};
 use super::membership::learners::CatchUp;
-use super::storage::HistoryPart;
-use super::storage::TermStarts;
+use super::storage::{HistoryPart, TermStarts};
 use super::watchdog::StallDetector;
 use crate::api::admin::CapabilitiesResponse;
 use crate::api::types::RaftMember;
@@ -72,7 +71,8 @@ pub struct MemberView {
     pub reachable: bool,
     /// The highest index that the member is known to store; 0 unless this node leads.
     pub match_index: u64,
-    /// The highest index the member may have acknowledged to any leader; 0 unless this node leads.
+    /// The highest index that the member may have acknowledged to this or an earlier leader. A
+    /// shorter log means that it has lost entries. 0 unless this node leads.
     pub max_acked_index: u64,
     /// The member is known to be a Docker Engine.
     pub engine: bool,
@@ -122,6 +122,7 @@ pub(super) struct Shared {
     leadership: watch::Sender<Leadership>,
     /// The raft term of the announced leadership, or 0. A lock-free copy for the write path.
     leader_term: AtomicU64,
+    /// The commit index and the last log index, which change more often than `status`.
     commit: AtomicU64,
     last: AtomicU64,
     pub status: Mutex<Status>,

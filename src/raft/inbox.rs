@@ -18,12 +18,13 @@ use crate::raft::membership::conf_change::Change;
 use crate::raft::storage::{DiskError, HistoryPart, TermStarts};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
-use crate::storage::tables::object::Action;
+use crate::storage::Action;
 use crate::storage::{Proposal, ProposeError};
 
-/// Higher than the store's own limit, so that writers wait there instead of failing here.
+/// The most queued proposals. The store limits its transactions in flight to fewer, so writers wait
+/// there instead of failing here.
 const PROPOSALS_MAX: usize = 8192;
-/// Also higher than the store's limit.
+/// The most queued proposal bytes; likewise above the store's limit.
 const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// Proposals per batch, limited so that ticks and heartbeats are not starved.
 const BATCH_PROPOSALS_MAX: usize = 1024;
@@ -139,7 +140,7 @@ struct State {
     progress: ApplyProgress,
     has_new_report: bool,
     /// A stop was requested since the last batch.
-    stop: bool,
+    has_new_stop: bool,
     /// A stop was requested at any time.
     stopping: bool,
     closed: bool,
@@ -219,7 +220,7 @@ impl Inbox {
     /// Requests a graceful stop. New proposals are rejected; queued ones are still processed.
     pub fn stop(&self) {
         let mut state = self.state.lock();
-        state.stop = true;
+        state.has_new_stop = true;
         state.stopping = true;
         self.wake_up(state);
     }
@@ -317,7 +318,7 @@ fn is_deletion(data: &[u8]) -> bool {
 
 impl State {
     fn satisfies(&self, wake_on: WakeOn) -> bool {
-        if self.stop || !self.requests.is_empty() {
+        if self.has_new_stop || !self.requests.is_empty() {
             return true;
         }
         (wake_on.messages && !self.messages.is_empty())
@@ -329,10 +330,9 @@ impl State {
         let mut batch = InboxBatch {
             requests: std::mem::take(&mut self.requests).into(),
             progress: self.progress.clone(),
+            stop: std::mem::take(&mut self.has_new_stop),
             ..InboxBatch::default()
         };
-
-        batch.stop = std::mem::take(&mut self.stop);
         self.has_new_report = false;
         if wake_on.messages {
             let count = self.messages.len().min(BATCH_MESSAGES_MAX);

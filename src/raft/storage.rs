@@ -23,9 +23,9 @@ const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// Entry bytes per history read, limited to keep the raft loop responsive.
 const HISTORY_PART_BYTES: u64 = 1024 * 1024;
 /// The marker (a named string stored with the log) that holds `LogStore::lost_position` as
-/// `raft_id:index:term`. A new raft ID voids it.
+/// `raft_id:index:term`. It is ignored if the log now has another raft ID.
 pub(crate) const ROLLBACK_MARKER: &str = "rolled-back";
-/// The log marker that holds `raft_id:` and the [`TermStarts`] as JSON. A new raft ID voids it.
+/// The marker that holds `raft_id:` and the [`TermStarts`] as JSON; likewise tied to the raft ID.
 const TERM_STARTS_MARKER: &str = "term-starts";
 
 /// The lowest known index of a committed entry in each recent term, by term. It outlives
@@ -361,7 +361,7 @@ impl<L: LogStore> LogView<L> {
     fn schedule_repair(&self, index: u64, error: DiskError) -> Result<(), DiskError> {
         match error {
             DiskError::Broken(text) if index <= self.applied => {
-                // Drop the remedy after the semicolon: it applies only to unapplied entries.
+                // The text reads "cause; remedy". The remedy is only for unapplied entries.
                 self.corruption
                     .replace(text.split("; ").next().map(str::to_owned));
                 Ok(())
@@ -395,7 +395,8 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         if low < self.log.first_index() {
             return Err(Error::Store(StorageError::Compacted));
         }
-        // Only reads for peers have an asynchronous context.
+        // raft-rs sets `can_async` only when it reads entries to send to a peer, so this withholds
+        // the entries that it reads to apply.
         if self.withhold_committed && !context.can_async() {
             return Ok(Vec::new());
         }

@@ -4,6 +4,9 @@
 //! During the request, a stub server on the remote port reports the joiner's capabilities and drops
 //! raft messages, which the leader sends again. The joiner also adopts the group's epoch: the ID of
 //! its raft history, which changes with each forced recovery.
+//!
+//! During a migration the leader may be a Docker Engine, which has no learners and makes the joiner
+//! a voter at once. See "Groups with Docker Engines" in `docs/design/membership.md`.
 
 pub(super) mod progress;
 
@@ -18,7 +21,6 @@ use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::config::ManagerConfig;
 use super::probe::collect_within;
 use crate::api::raftpb::{Message, MessageType};
 use crate::api::types::control_client::ControlClient;
@@ -34,7 +36,7 @@ use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::join::{JoinStage, request_kek};
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::{ConnectError, connect_manager};
-use crate::identity::{Kek, SecurityConfig, UnlockKey};
+use crate::identity::{Kek, SecurityConfig};
 use crate::raft::membership::epoch::Epoch;
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::transport::server::{METADATA_NO_RETRY, PeerService};
@@ -145,6 +147,20 @@ fn reason(status: &Status) -> &str {
 }
 
 impl JoinGroupError {
+    /// Converts the error response of the manager at `address`.
+    fn from_response(address: &str, status: Status) -> JoinGroupError {
+        let address = address.to_owned();
+        // Replace the peer's text: it advises a forced recovery of "this manager", which the
+        // operator would take to mean the joiner.
+        if status.message().starts_with(NO_LEADER)
+            || status.message() == RaftError::LostLeadership.to_string()
+        {
+            return JoinGroupError::NoQuorum(address);
+        }
+        let status = Box::new(status);
+        JoinGroupError::Refused { address, status }
+    }
+
     /// Returns whether a retry would fail in the same way.
     pub fn is_permanent(&self) -> bool {
         match self {
@@ -177,10 +193,10 @@ pub struct RaftIdPolicy {
 }
 
 impl RaftIdPolicy {
-    /// Returns whether `offered` is safe. `listed` is the raft ID that the group listed for this
-    /// node before the join request; pass `None` if that ID was issued for the current log.
-    fn accepts(self, offered: u64, listed: Option<u64>) -> bool {
-        offered == self.requested || ![self.previous, listed].contains(&Some(offered))
+    /// Returns whether the `offered` ID is safe. `unsafe_id` is a raft ID that the group lists for
+    /// an earlier log of this node.
+    fn accepts(self, offered: u64, unsafe_id: Option<u64>) -> bool {
+        offered == self.requested || ![self.previous, unsafe_id].contains(&Some(offered))
     }
 }
 
@@ -269,7 +285,6 @@ pub async fn update_address(
     security: Arc<SecurityConfig>,
     directory: Arc<PeerDirectory>,
     advertise: SocketAddr,
-    stop: CancellationToken,
 ) -> Result<(), JoinGroupError> {
     let addr = advertise.to_string();
     let client = JoinClient {
@@ -333,7 +348,6 @@ pub async fn update_address(
         // Start over under a new leader. If this member is now the leader, the peers would forward
         // the request in flight to its old address.
         tokio::select! {
-            () = stop.cancelled() => return Ok(()),
             Ok(()) = leadership.changed() => {}
             result = attempt => result?,
         }
@@ -370,6 +384,14 @@ async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
         }
     }
     Err(last_error)
+}
+
+/// The next step in joining a group that may have Docker Engine managers.
+enum MixedJoin {
+    /// An earlier `Join` has succeeded, although its response was lost.
+    Admitted(Admission),
+    /// Call `Join`. `unsafe_id` is a raft ID that the group lists for an earlier log of this node.
+    Request { unsafe_id: Option<u64> },
 }
 
 /// A client for the `Join` RPC, which adds this node or updates its address.
@@ -414,8 +436,10 @@ impl JoinClient<'_> {
     }
 
     /// Waits for a vote request from a sole Engine that added this node and then lost its quorum.
-    /// That Engine serves no other call, but the request is addressed to the raft ID that it chose.
-    /// A request from any other sender may be meant for an earlier member at this address.
+    ///
+    /// Without a quorum the Engine cannot answer `Join`, but it addresses its vote requests to the
+    /// raft ID that it chose for this node. Requests from other senders are ignored, because they
+    /// may be meant for an earlier member at this address.
     async fn admission_by_vote(&self, mut votes: mpsc::Receiver<Message>) -> Option<Admission> {
         loop {
             let vote = votes.recv().await?;
@@ -435,87 +459,96 @@ impl JoinClient<'_> {
         }
     }
 
-    async fn request(&self, address: &str) -> Result<Admission, JoinGroupError> {
-        let channel = connect_manager(self.security, address).await?;
-        let refused = |status: Status| {
-            let address = address.to_owned();
-            // Replace the peer's text: it advises a forced recovery of "this manager", which the
-            // operator would take to mean the joiner.
-            if status.message().starts_with(NO_LEADER)
-                || status.message() == RaftError::LostLeadership.to_string()
+    /// Checks that this node may join through the manager at `address`. Returns that manager's
+    /// capabilities, or `None` for a Docker Engine.
+    async fn check_manager(
+        &self,
+        address: &str,
+        channel: &Channel,
+    ) -> Result<Option<Capabilities>, JoinGroupError> {
+        let fetch = handshake::fetch_capabilities(channel.clone());
+        let peer = tokio::time::timeout(JOIN_TIMEOUT, fetch)
+            .await
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
+            .map_err(|status| JoinGroupError::from_response(address, status))?;
+        let address = address.to_owned();
+        match &peer {
+            None if !self.allow_engine_managers => Err(JoinGroupError::EngineManager(address)),
+            Some(peer)
+                if peer.instance == handshake::instance_id()
+                    && peer.node_id == self.security.current().node_id() =>
             {
-                return JoinGroupError::NoQuorum(address);
+                Err(JoinGroupError::OwnAddress(address))
             }
-            JoinGroupError::Refused {
-                address,
-                status: Box::new(status),
+            // The stub server of another joiner reports neither an epoch nor entries.
+            Some(peer) if peer.epoch.is_none() && peer.last_index == 0 => {
+                Err(JoinGroupError::AlsoJoining(address))
             }
-        };
-        // SwarmKit's join response has no field for the epoch, so it is fetched separately.
-        let peer =
-            tokio::time::timeout(JOIN_TIMEOUT, handshake::fetch_capabilities(channel.clone()))
-                .await
-                .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
-                .map_err(refused)?;
-        if peer.is_none() && !self.allow_engine_managers {
-            return Err(JoinGroupError::EngineManager(address.to_owned()));
+            Some(peer)
+                if !(self.accepts_epoch)(peer.epoch.as_ref().map_or(0, |epoch| epoch.id)) =>
+            {
+                Err(JoinGroupError::OtherEpoch(address))
+            }
+            _ => Ok(peer),
         }
-        if let Some(peer) = &peer
-            && peer.instance == handshake::instance_id()
-            && peer.node_id == self.security.current().node_id()
-        {
-            return Err(JoinGroupError::OwnAddress(address.to_owned()));
+    }
+
+    /// Prepares to join a group whose leader may be a Docker Engine. Such a leader makes none of
+    /// the checks that `swarmd` does, so the joiner makes them against the member list.
+    async fn check_mixed_group(
+        &self,
+        address: &str,
+        channel: &Channel,
+        via_engine: bool,
+    ) -> Result<MixedJoin, JoinGroupError> {
+        let refused = |status| JoinGroupError::from_response(address, status);
+        let members = list_members(channel.clone()).await.map_err(refused)?;
+        let own_id = own_raft_id(self.security, &members);
+        let is_issued_for_this_log = self.marker(UNLISTED_MARKER)?.is_some();
+        let unsafe_id = own_id.filter(|_| !is_issued_for_this_log);
+        let can_reuse_id = own_id.is_some_and(|id| self.id_policy.accepts(id, unsafe_id));
+        // An Engine leader admits any node with a manager certificate, and would keep it as a voter
+        // after it has become a worker.
+        if !can_reuse_id && is_demoted(self.security, channel).await.map_err(refused)? {
+            return Err(JoinGroupError::Demoted);
         }
-        // The stub server of another joiner reports neither an epoch nor entries.
-        if let Some(peer) = &peer
-            && peer.epoch.is_none()
-            && peer.last_index == 0
-        {
-            return Err(JoinGroupError::AlsoJoining(address.to_owned()));
-        }
-        let epoch = peer
-            .as_ref()
-            .map(|peer| peer.epoch.clone().unwrap_or_default());
-        if let Some(epoch) = &epoch
-            && !(self.accepts_epoch)(epoch.id)
-        {
-            return Err(JoinGroupError::OtherEpoch(address.to_owned()));
-        }
-        let may_have_engines = self.allow_engine_managers
-            || peer
-                .as_ref()
-                .is_some_and(|peer| peer.allows_engine_managers);
-        let mut listed_id = None;
-        if may_have_engines && self.hello.is_none() {
-            let members = list_members(channel.clone()).await.map_err(refused)?;
-            let own_id = own_raft_id(self.security, &members);
-            if self.marker(UNLISTED_MARKER)?.is_none() {
-                listed_id = own_id;
-            }
-            // An Engine leader admits any node with a manager certificate, and would keep it as a
-            // voter after it has become a worker.
-            let can_reuse_id = own_id.is_some_and(|id| self.id_policy.accepts(id, listed_id));
-            if !can_reuse_id && is_demoted(self.security, &channel).await.map_err(refused)? {
-                return Err(JoinGroupError::Demoted);
-            }
-            if own_id.is_none() {
-                self.mark_unlisted(&members, peer.is_none())?;
-            }
+        match own_id {
+            None => self.mark_unlisted(&members, via_engine)?,
             // A sole Engine that has made this node a voter has no quorum to answer `Join` again.
-            if let Some(raft_id) = own_id
-                && peer.is_none()
-                && members.len() == 2
-            {
+            Some(raft_id) if via_engine && members.len() == 2 => {
                 if !can_reuse_id {
                     return Err(JoinGroupError::OldRaftId);
                 }
-                return Ok(Admission {
+                return Ok(MixedJoin::Admitted(Admission {
                     raft_id,
                     members,
                     epoch: Epoch::default(),
                     via: address.to_owned(),
                     is_needed_for_quorum: true,
-                });
+                }));
+            }
+            Some(_) => {}
+        }
+        Ok(MixedJoin::Request { unsafe_id })
+    }
+
+    /// Calls `Join` on the manager at `address`.
+    async fn request(&self, address: &str) -> Result<Admission, JoinGroupError> {
+        let channel = connect_manager(self.security, address).await?;
+        let refused = |status| JoinGroupError::from_response(address, status);
+        // SwarmKit's join response has no field for the epoch, so it is fetched separately.
+        let peer = self.check_manager(address, &channel).await?;
+        let is_engine = peer.is_none();
+        let may_have_engines = self.allow_engine_managers
+            || peer
+                .as_ref()
+                .is_some_and(|peer| peer.allows_engine_managers);
+        let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
+        let mut unsafe_id = None;
+        if may_have_engines && self.hello.is_none() {
+            match self.check_mixed_group(address, &channel, is_engine).await? {
+                MixedJoin::Admitted(admission) => return Ok(admission),
+                MixedJoin::Request { unsafe_id: id } => unsafe_id = id,
             }
         }
 
@@ -538,7 +571,7 @@ impl JoinClient<'_> {
         if response.raft_id == 0 {
             return Err(JoinGroupError::NoRaftId(address.to_owned()));
         }
-        if !self.id_policy.accepts(response.raft_id, listed_id) {
+        if !self.id_policy.accepts(response.raft_id, unsafe_id) {
             return Err(JoinGroupError::OldRaftId);
         }
         let epoch = match epoch {
@@ -649,22 +682,6 @@ impl Raft for RaftStub {
         _request: Request<ResolveAddressRequest>,
     ) -> Result<Response<ResolveAddressResponse>, Status> {
         Err(Status::unknown(RaftError::NoRaftMember.to_string()))
-    }
-}
-
-/// Returns the unlock key for a new cluster with autolock. A provided key already protects the key
-/// file. A generated key must be committed first, or a crash would leave the file locked with a
-/// lost key.
-pub(super) fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, String> {
-    if !config.autolock {
-        return Ok(None);
-    }
-    let kek = config.security.key_file().kek();
-    match kek.key().and_then(UnlockKey::from_bytes) {
-        Some(key) => Ok(Some(key)),
-        None => UnlockKey::generate()
-            .map(Some)
-            .map_err(|error| error.to_string()),
     }
 }
 

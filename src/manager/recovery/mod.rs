@@ -80,11 +80,8 @@ pub fn preview(
 /// Reads the data keys from the node key file without modifying it.
 fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> Result<DekRing, ManagerError> {
     let (key_file, kek) = read_node_key(dir, keys)?;
-    let key_error = |reason: String| ManagerError::Key(reason);
-    let deks = key_file
-        .deks(&kek)
-        .map_err(|error| key_error(error.to_string()))?;
-    deks.ring().map_err(|error| key_error(error.to_string()))
+    let deks = key_file.deks(&kek).map_err(ManagerError::key)?;
+    deks.ring().map_err(ManagerError::key)
 }
 
 /// Returns the node key of a stopped manager and the KEK that opens it.

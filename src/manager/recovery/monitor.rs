@@ -14,8 +14,8 @@ use crate::api::admin::SplitBrainPeer;
 use crate::identity::SecurityConfig;
 use crate::manager::probe::{Responses, probe_all};
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, PeerReport, RaftData, Removal, Request, StartError, StartFacts,
-    StartMode,
+    self, JoinTarget, LocalLog, PeerReport, RaftData, RecoveryRequest, Removal, StartError,
+    StartFacts, StartMode,
 };
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Status};
@@ -33,9 +33,9 @@ const LEADERLESS_ROUNDS: u64 = 4;
 /// Rounds between repeated error messages while a split brain lasts.
 const ALARM_LOG_ROUNDS: u64 = 60;
 
-/// A finding that stops the manager.
+/// The way in which a manager has ceased to belong to its group. The manager then stops.
 #[derive(Debug, Clone)]
-pub enum Finding {
+pub enum MembershipLoss {
     /// The group removed this raft ID.
     MemberRemoved,
     /// The manager at this address reports that the cluster removed this node.
@@ -45,7 +45,7 @@ pub enum Finding {
 }
 
 /// The peer monitor of a running manager.
-pub struct Monitor {
+pub struct PeerMonitor {
     pub security: Arc<SecurityConfig>,
     pub member: Handle,
     pub directory: Arc<PeerDirectory>,
@@ -54,9 +54,9 @@ pub struct Monitor {
     pub history: EpochHistory,
 }
 
-impl Monitor {
-    /// Updates peer addresses and the split-brain alarm until a finding stops the manager.
-    pub async fn run(self) -> Finding {
+impl PeerMonitor {
+    /// Updates peer addresses and the split-brain alarm until the manager must stop.
+    pub async fn run(self) -> MembershipLoss {
         let (mut round, mut leaderless_rounds) = (0, 0);
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
         let mut reported_addrs = Vec::new();
@@ -81,9 +81,9 @@ impl Monitor {
                 leaderless_rounds + 1
             };
             if leaderless_rounds >= LEADERLESS_ROUNDS
-                && let Some(finding) = self.reason_to_stop(&status, &peers)
+                && let Some(loss) = self.reason_to_stop(&status, &peers)
             {
-                return finding;
+                return loss;
             }
             self.update_alarm(&peers, round);
             round += 1;
@@ -121,8 +121,9 @@ impl Monitor {
         targets
     }
 
-    /// Returns a finding if a restart now would rejoin, or fail because the node was removed.
-    fn reason_to_stop(&self, status: &Status, peers: &[PeerReport]) -> Option<Finding> {
+    /// Runs the startup decision on the current state. Returns a reason to stop if a start would
+    /// join a successor epoch, or would fail because the node was removed.
+    fn reason_to_stop(&self, status: &Status, peers: &[PeerReport]) -> Option<MembershipLoss> {
         let log = LocalLog {
             epoch: self.directory.epoch().id,
             raft_id: status.raft_id,
@@ -133,7 +134,7 @@ impl Monitor {
             ..LocalLog::default()
         };
         let facts = StartFacts {
-            request: Request::None,
+            request: RecoveryRequest::None,
             data: RaftData::Intact(log),
             can_bootstrap: false,
             has_join_addr: false,
@@ -141,8 +142,10 @@ impl Monitor {
             peers,
         };
         match start_mode::choose(&facts) {
-            Ok(StartMode::Rejoin(JoinTarget::Peer { addr, .. })) => Some(Finding::Superseded(addr)),
-            Err(StartError::NodeRemoved(addr)) => Some(Finding::NodeRemoved(addr)),
+            Ok(StartMode::Rejoin(JoinTarget::Peer { addr, .. })) => {
+                Some(MembershipLoss::Superseded(addr))
+            }
+            Err(StartError::NodeRemoved(addr)) => Some(MembershipLoss::NodeRemoved(addr)),
             _ => None,
         }
     }

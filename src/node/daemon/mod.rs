@@ -11,9 +11,9 @@
 //! holds the state directory's lock throughout and executes one command at a time.
 
 mod launch;
-mod monitor;
 mod pairing;
 mod settings;
+mod status;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixListener;
@@ -45,9 +45,9 @@ use crate::storage::recovery::OPEN_BYTES_MIN;
 use crate::storage::safety::{FlagState, OneShotFlag};
 use crate::storage::state_dir::StateDir;
 use launch::Launch;
-use monitor::Monitor;
 use pairing::Pairing;
 use settings::Settings;
+use status::StatusTask;
 
 /// The process exits if a graceful stop takes longer.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,11 +72,13 @@ pub struct ApiSocket {
     pub inherited: Option<UnixListener>,
 }
 
-/// A state of the main loop; see the module's diagram. `Starting` also covers its `Running`.
+/// A state of the main loop; see the module's diagram. The diagram's `Running` has no variant: it is
+/// the second half of `Starting`.
 enum Phase {
     Inactive,
     Locked(Box<Launch>),
     Starting(Box<StartRequest>),
+    /// The start to retry, and the error to show meanwhile.
     Failed(Box<Launch>, String),
     Exit,
 }
@@ -116,9 +118,10 @@ enum StopReason {
     Restart(Phase),
 }
 
-/// Durably disarms `flag` and returns it if it was armed, so that it can act only in this process.
-/// Left in a unit file after a failure or a crash, it would otherwise act at a later reboot, when
-/// other peers are up than the operator saw.
+/// Claims a recovery flag for this process: if `flag` is armed, disarms it on disk and returns it.
+///
+/// The flag may stay in a systemd unit. Were it still armed after a failed or interrupted start, it
+/// would act at some later reboot, in circumstances that the operator has not seen.
 pub fn claim_flag(dir: &Path, flag: OneShotFlag) -> anyhow::Result<Option<OneShotFlag>> {
     if !dir.exists() {
         return Ok(None);
@@ -513,7 +516,7 @@ impl Daemon {
         let engine_id = self.pairing.as_ref().and(launch.settings.engine_id.clone());
         let id = engine_id.unwrap_or_else(|| credentials.node_id().to_owned());
         self.status.send_modify(|status| status.id = id);
-        let monitor = Monitor {
+        let status_task = StatusTask {
             node: &node,
             config: &launch.config,
             status: &self.status,
@@ -521,7 +524,7 @@ impl Daemon {
             has_worker_token: is_new_node && credentials.role() == Role::Worker,
         };
         let commands = async {
-            // The monitor is polled first, so the client already sees the new state.
+            // `status_task` is polled first, so the client already sees the new state.
             if let Some(reply) = on_started {
                 let _ = reply.send(Ok(Outcome::default()));
             }
@@ -531,7 +534,7 @@ impl Daemon {
             biased;
             () = self.shutdown.cancelled() => StopReason::Shutdown,
             error = node.failed() => StopReason::Failure(error.into()),
-            never = monitor.run(on_ready) => match never {},
+            never = status_task.run(on_ready) => match never {},
             reason = commands => reason,
         };
         self.set_state(NodeState::Pending);

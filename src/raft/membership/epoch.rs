@@ -78,9 +78,11 @@ impl Epoch {
         })
     }
 
-    /// Returns whether this epoch was forked from `epoch` in `term`. Only then is a covered log
-    /// that ends in `term` safe to erase: one that ends in an earlier term may hold committed
-    /// entries that a disk rollback erased from the other members.
+    /// Returns whether this epoch was forked from `epoch` in raft term `term`.
+    ///
+    /// A covered log that ends in that term is a prefix of this epoch's log, so it is safe to erase.
+    /// For a log that ends in an earlier term, [`Epoch::covers`] assumes that no member has lost
+    /// synced writes, so a copy of it is kept.
     pub fn was_forked_in(&self, epoch: u64, term: u64) -> bool {
         self.forks
             .iter()

@@ -12,7 +12,7 @@ use crate::storage::safety::EpochHistory;
 
 /// The recovery that the operator requested. A flag that has already been used counts as `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Request {
+pub enum RecoveryRequest {
     /// An ordinary start.
     None,
     /// `--force-new-cluster`.
@@ -47,6 +47,14 @@ pub struct LocalLog {
     pub restored: bool,
     /// Whether this manager advertises an address that is not in its member list.
     pub new_address: bool,
+}
+
+impl LocalLog {
+    /// Returns whether this is a backup started at a new address, as when rehearsing a restore. It
+    /// may then run beside its live cluster.
+    fn is_restore_drill(&self) -> bool {
+        self.restored && self.new_address
+    }
 }
 
 /// The response of a running manager to a probe.
@@ -102,7 +110,7 @@ pub enum Removal {
 /// The inputs of [`choose`].
 #[derive(Debug, Clone, Copy)]
 pub struct StartFacts<'a> {
-    pub request: Request,
+    pub request: RecoveryRequest,
     pub data: RaftData,
     /// Whether this node created the cluster and knows no other manager.
     pub can_bootstrap: bool,
@@ -272,26 +280,29 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     }
     let is_new = facts.can_bootstrap && facts.history.current().is_none();
     match (facts.data, facts.request) {
-        (RaftData::Empty, Request::None) if is_new => Ok(StartMode::Bootstrap),
-        (RaftData::Empty, Request::None | Request::Rejoin) => {
+        (RaftData::Empty, RecoveryRequest::None) if is_new => Ok(StartMode::Bootstrap),
+        (RaftData::Empty, RecoveryRequest::None | RecoveryRequest::Rejoin) => {
             Ok(StartMode::Join(join_target(facts)?))
         }
-        (RaftData::Empty, Request::ForceNewCluster) => Err(StartError::NothingToRecover),
-        (RaftData::Corrupt, Request::Rejoin) => {
+        (RaftData::Empty, RecoveryRequest::ForceNewCluster) => Err(StartError::NothingToRecover),
+        (RaftData::Corrupt, RecoveryRequest::Rejoin) => {
             match (join_target(facts)?, facts.history.current()) {
                 (JoinTarget::Known, Some(epoch)) => Ok(StartMode::Rejoin(JoinTarget::Epoch(epoch))),
                 (target, _) => Ok(StartMode::Rejoin(target)),
             }
         }
-        (RaftData::Corrupt, Request::None | Request::ForceNewCluster) => Err(StartError::Corrupt),
-        (RaftData::Intact(log), Request::None) => resume(&log, facts.peers, facts.history),
-        (RaftData::Intact(log), Request::ForceNewCluster) => force(&log, facts.peers),
-        (RaftData::Intact(log), Request::Rejoin) => rejoin(&log, facts),
+        (RaftData::Corrupt, RecoveryRequest::None | RecoveryRequest::ForceNewCluster) => {
+            Err(StartError::Corrupt)
+        }
+        (RaftData::Intact(log), RecoveryRequest::None) => resume(&log, facts.peers, facts.history),
+        (RaftData::Intact(log), RecoveryRequest::ForceNewCluster) => force(&log, facts.peers),
+        (RaftData::Intact(log), RecoveryRequest::Rejoin) => rejoin(&log, facts),
     }
 }
 
-/// Checks a forced start against the `opaque` peers, by address. `members` is the group size.
-/// Engines report no leader, so a running quorum is assumed to have one.
+/// Decides a forced start that [`choose`] has allowed, given the `opaque` peers by address.
+/// `members` is the group size. Engines do not report a leader, so a running quorum is assumed to
+/// have one.
 pub fn check_force_against_opaque(
     facts: &StartFacts<'_>,
     opaque: &BTreeMap<String, OpaquePeer>,
@@ -304,7 +315,7 @@ pub fn check_force_against_opaque(
         OpaquePeer::Locked => Some(StartError::PeerLocked(addr.clone())),
         OpaquePeer::Untrusted => Some(StartError::PeerUntrusted(addr.clone())),
     });
-    let is_drill = matches!(facts.data, RaftData::Intact(log) if log.restored && log.new_address);
+    let is_drill = matches!(facts.data, RaftData::Intact(log) if log.is_restore_drill());
     match obstacle {
         None => Ok(StartMode::Force { detached: false }),
         Some(_) if is_drill => Ok(StartMode::Force { detached: true }),
@@ -322,7 +333,7 @@ fn peer_reporting_removal<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> 
         .peers
         .iter()
         .filter(|peer| match (facts.data, facts.request) {
-            (RaftData::Intact(log), Request::None) => peer.epoch.id == log.epoch,
+            (RaftData::Intact(log), RecoveryRequest::None) => peer.epoch.id == log.epoch,
             _ => true,
         });
     if peers.clone().any(|peer| peer.leader.is_some()) {
@@ -333,7 +344,7 @@ fn peer_reporting_removal<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> 
 
 /// Chooses the group to join. In a split brain, `--rejoin` needs `--join-addr` to pick a side.
 fn join_target(facts: &StartFacts<'_>) -> Result<JoinTarget, StartError> {
-    let is_rejoin = facts.request == Request::Rejoin;
+    let is_rejoin = facts.request == RecoveryRequest::Rejoin;
     if is_rejoin && facts.has_join_addr {
         return Ok(JoinTarget::JoinAddr);
     }
@@ -393,7 +404,7 @@ fn force(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError> 
             Some(peer) => Err(StartError::Outdated(peer.addr.clone())),
             None => Ok(StartMode::Force { detached: false }),
         },
-        Some(_) if log.restored && log.new_address => Ok(StartMode::Force { detached: true }),
+        Some(_) if log.is_restore_drill() => Ok(StartMode::Force { detached: true }),
         Some(peer) => Err(StartError::ClusterAlive(peer.addr.clone())),
     }
 }
@@ -418,8 +429,8 @@ fn rejoin(log: &LocalLog, facts: &StartFacts<'_>) -> Result<StartMode, StartErro
     }
 }
 
-/// Returns the peers that have a leader, except followers that have not noticed yet that this
-/// member stopped leading.
+/// Returns the peers that have a leader. A follower that still names this member as its leader does
+/// not count: it has not noticed the restart yet.
 fn peers_with_leader<'a>(
     log: &LocalLog,
     peers: &'a [PeerReport],
@@ -433,7 +444,7 @@ fn peers_with_leader<'a>(
 #[cfg(test)]
 mod tests {
     use super::RaftData::{Corrupt, Empty, Intact};
-    use super::Request::{ForceNewCluster, Rejoin};
+    use super::RecoveryRequest::{ForceNewCluster, Rejoin};
     use super::*;
 
     #[test]
@@ -488,7 +499,7 @@ mod tests {
         let denies = PeerReport { removal: Removal::Node, ..idle.clone() };
         let foreign_denies = PeerReport { epoch: Epoch::new(8), ..denies.clone() };
 
-        let plain = Request::None;
+        let plain = RecoveryRequest::None;
         let force = |detached| Ok(StartMode::Force { detached });
         let join = || Ok(StartMode::Join(JoinTarget::Known));
         let rejoin = || Ok(StartMode::Rejoin(JoinTarget::Epoch(7)));

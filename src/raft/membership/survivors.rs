@@ -6,7 +6,7 @@
 use serde::Serialize;
 
 use super::quorum;
-use crate::storage::inspect::{Inspection, LogReport, Part};
+use crate::storage::inspect::{Inspection, Part};
 
 /// The result of comparing survivors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -64,7 +64,7 @@ pub enum PlanError {
 }
 
 impl RecoveryPlan {
-    /// Compares the directories of stopped managers.
+    /// Compares the directories of stopped managers, which must be distinct members of one epoch.
     pub fn of(survivors: &[Inspection]) -> Result<RecoveryPlan, PlanError> {
         let mut summaries: Vec<Survivor> = Vec::with_capacity(survivors.len());
         let mut first: Option<(String, String)> = None;
@@ -79,8 +79,9 @@ impl RecoveryPlan {
                 Part::Read(log) if report.startup.usable => log,
                 _ => return Err(unusable(report.startup.text)),
             };
-            let LogReport { member, .. } = log;
-            let member = member.ok_or_else(|| unusable("no manager has used it".to_owned()))?;
+            let member = log
+                .member
+                .ok_or_else(|| unusable("no manager has used it".to_owned()))?;
             let (first_dir, cluster) =
                 first.get_or_insert_with(|| (dir.clone(), member.cluster_id.clone()));
             if *cluster != member.cluster_id {

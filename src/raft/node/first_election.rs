@@ -1,9 +1,10 @@
 //! A stricter voting rule for the first election after a start.
 //!
 //! Raft lets a member vote for any log that is as up-to-date as its own. A member that has just
-//! started may run on a rolled-back disk, so its own log proves nothing. Until it has caught up
-//! with a leader, it therefore supports only a candidate whose log is also as up-to-date as that of
-//! every voter that it can reach. One reachable copy of a write is then enough to keep it.
+//! started may run on a rolled-back disk (one that has lost synced writes), so its own log proves
+//! nothing. Until it has caught up with a leader, it therefore supports only a candidate whose log
+//! is also as up-to-date as that of every voter that it can reach. One reachable copy of a write is
+//! then enough to keep it.
 
 use std::time::{Duration, Instant};
 
@@ -55,6 +56,7 @@ impl FirstElection {
             _ => return true,
         };
         let may_have_later_log = |voter| {
+            // A voter that has not been tried yet may turn out to be reachable.
             if outbox.is_reachable(voter) == Some(false) {
                 return outbox.is_connecting(voter);
             }

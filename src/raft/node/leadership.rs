@@ -1,7 +1,9 @@
 //! The steps from winning an election to serving, and leadership transfer.
 //!
 //! A new leader first applies its whole log, including the empty entry of its raft term. It then
-//! *begins* the term, which makes the store accept writes, and only then notifies the services.
+//! *begins* the term, which makes the store accept writes. Only then does it *announce* its
+//! leadership to the services. A term is begun again, without an election, after the store has had
+//! to fail its transactions in flight.
 
 use crate::raft::error::RaftError;
 use std::time::{Duration, Instant};
@@ -13,10 +15,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Follower,
-    /// Waiting for the entries up to `through` to reach the applier.
+    /// Waiting for the entries up to `last_index` to reach the applier.
     Elected {
         term: u64,
-        through: u64,
+        last_index: u64,
     },
     /// Waiting for the state machine to begin the term.
     Beginning {
@@ -92,10 +94,7 @@ impl LeaderState {
         }
         let effect = self.lose();
         if let Some(term) = leader_term {
-            self.phase = Phase::Elected {
-                term,
-                through: last_index,
-            };
+            self.phase = Phase::Elected { term, last_index };
             if term != self.elected_term {
                 (self.elected_term, self.term_start) = (term, last_index);
             }
@@ -106,7 +105,7 @@ impl LeaderState {
     /// Records that the entries up to `index` were sent to the applier.
     pub fn observe_dispatched(&mut self, index: u64) -> Option<Effect> {
         match self.phase {
-            Phase::Elected { term, through } if index >= through => {
+            Phase::Elected { term, last_index } if index >= last_index => {
                 self.phase = Phase::Beginning { term };
                 self.terms_started += 1;
                 Some(Effect::Begin { term })
@@ -126,6 +125,7 @@ impl LeaderState {
         }
     }
 
+    /// Ends this member's leadership, if it has any.
     pub fn lose(&mut self) -> Option<Effect> {
         match std::mem::replace(&mut self.phase, Phase::Follower) {
             Phase::Follower => None,
@@ -149,6 +149,7 @@ pub(super) type TransferReply = oneshot::Sender<Result<(), RaftError>>;
 /// A leadership transfer that waits for the transactions in flight, so that none of them fails.
 #[derive(Default)]
 pub(super) struct LeaderTransfer {
+    /// When to start even with transactions in flight; `None` if no transfer is requested.
     deadline: Option<Instant>,
     replies: Vec<TransferReply>,
     /// The last transfer started with no transaction in flight.
@@ -166,6 +167,7 @@ impl LeaderTransfer {
         self.deadline.is_some()
     }
 
+    /// Returns whether to start the transfer now. `drained` means that nothing is in flight.
     pub fn is_due(&self, drained: bool, now: Instant) -> bool {
         self.deadline
             .is_some_and(|deadline| drained || now >= deadline)

@@ -21,7 +21,7 @@ mod read_index;
 mod rollback;
 pub(super) mod start;
 
-use super::apply::{Applier, ApplyEntry, ApplyQueue, InstallOutcome, StateMachine, Task};
+use super::apply::{Applier, ApplyEntry, ApplyQueue, ApplyTask, InstallOutcome, StateMachine};
 use super::config::{Config, CorruptionCheck, INFLIGHT_MAX, Retention};
 use super::convert::{self, ChangeKind};
 use super::error::{Fatal, RaftError};
@@ -823,7 +823,7 @@ impl<L: LogStore> Node<L> {
             .restart(self.raw.raft.raft_log.last_index())
         {
             self.shared.inbox.set_accepted_term(None);
-            self.apply.send(Task::EndTerm(error))?;
+            self.apply.send(ApplyTask::EndTerm(error))?;
         }
         Ok(())
     }
@@ -839,7 +839,7 @@ impl<L: LogStore> Node<L> {
         match effect {
             Effect::Begin { term } => {
                 self.shared.inbox.set_accepted_term(Some(term));
-                self.apply.send(Task::BeginTerm(term))?;
+                self.apply.send(ApplyTask::BeginTerm(term))?;
             }
             Effect::Announce { term } => {
                 self.outbox.set_members(&self.members);
@@ -858,7 +858,7 @@ impl<L: LogStore> Node<L> {
                 self.reads.fail(&ProposeError::LostLeadership);
                 self.conf_changes.abort(RaftError::LostLeadership.into());
                 if began {
-                    self.apply.send(Task::EndTerm(error))?;
+                    self.apply.send(ApplyTask::EndTerm(error))?;
                 }
             }
         }
@@ -928,7 +928,7 @@ impl<L: LogStore> Node<L> {
                 .finish(self.raw.mut_store(), progress, limits, now)?;
         }
         if self.compactor.start(progress) {
-            self.apply.send(Task::Sync)?;
+            self.apply.send(ApplyTask::Sync)?;
         }
         Ok(())
     }
@@ -1086,7 +1086,7 @@ impl<L: LogStore> Node<L> {
         // This also interrupts an applier that is installing a snapshot or waiting for space.
         self.shared.inbox.stop();
         self.end_term(ProposeError::Stopped)?;
-        self.apply.send(Task::Stop)?;
+        self.apply.send(ApplyTask::Stop)?;
         let hard_state = self.raw.raft.hard_state();
         let store = self.raw.mut_store();
         // With a pending `Ready`, the commit index may refer to entries that are not in the log.

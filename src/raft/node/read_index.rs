@@ -22,7 +22,8 @@ pub(super) struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// Starts a round and returns its raft-rs context. `None` if `readers` is empty or was failed.
+    /// Starts a round of heartbeats for `readers`, and returns the context that identifies it to
+    /// raft-rs. Returns `None` if there are no readers, or if they were rejected with an error.
     pub fn begin_round(&mut self, readers: Vec<Reader>, is_leader: bool) -> Option<Vec<u8>> {
         if readers.is_empty() || !is_leader {
             respond(readers, &Err(ProposeError::LostLeadership));

@@ -1,4 +1,9 @@
-//! Detection of a rolled-back disk, on this member or in the leader's quorum.
+//! Detection of a rolled-back disk: one that has lost synced writes, as after restoring a VM
+//! snapshot. See "Rolled-back disks" in `docs/design/membership.md`.
+//!
+//! If this member's own disk was rolled back, its voting is restricted until it has caught up. If
+//! the leader was elected with the help of a rolled-back disk, this member may hold committed
+//! entries that the leader lacks. It has then *diverged*, and ignores all raft messages.
 
 use crate::raft::logging::LogRateLimiter;
 use crate::raft::storage::{DiskError, LogStore, LogView, TermStarts};
@@ -85,9 +90,10 @@ impl RollbackGuard {
         }
     }
 
-    /// Isolates a leader that is the sole voter if another leader has committed entries. This
-    /// member's disk then dates from before the group grew. Engines and version 0.1 report no
-    /// commit index; they are ignored, because they may belong to another epoch.
+    /// Marks this member, which leads as the sole voter, as diverged if `message` is a heartbeat
+    /// from another leader. Its disk then dates from before the group grew. Heartbeats without
+    /// [`attach_history`](Self::attach_history)'s commit index are ignored: they come from Docker
+    /// Engines or version 0.1, which may belong to another recovery epoch.
     pub fn check_no_other_leader(&mut self, message: &Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.index != 0 {
             self.lost = DIVERGED;
@@ -104,7 +110,7 @@ impl RollbackGuard {
         self.term_starts.clone()
     }
 
-    /// Isolates this member if a peer's `TermStarts` contradict its committed entries.
+    /// Marks this member as diverged if a peer's `TermStarts` contradict its committed entries.
     pub fn check_history<L: LogStore>(&mut self, starts: &TermStarts, raft: &Raft<LogView<L>>) {
         if starts.iter().any(|(term, index)| {
             term_conflicts(raft, *index, *term) || self.rules_out(*index, *term)
@@ -121,9 +127,9 @@ impl RollbackGuard {
         })
     }
 
-    /// Isolates this member if a leader's message contradicts a committed entry, or any entry of
-    /// the same term. raft-rs assumes that they match: it would acknowledge entries that it does
-    /// not have, or replace its state with the snapshot.
+    /// Marks this member as diverged if a leader's message contradicts a committed entry, or any
+    /// entry of the same term. raft-rs assumes that they match: it would acknowledge entries that
+    /// it does not have, or replace its state with the snapshot.
     pub fn check_leader_log<L: LogStore>(&mut self, message: &Message, raft: &Raft<LogView<L>>) {
         match message.get_msg_type() {
             _ if message.term < raft.term => {}

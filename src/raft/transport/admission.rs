@@ -110,8 +110,8 @@ pub struct JoinPlan {
     pub changes: Vec<(ChangeKind, RaftMember)>,
 }
 
-/// Plans the admission of a joiner whose log ends at `last_index`. `views` must have been taken
-/// before that index was read. Repeating a completed join changes nothing.
+/// Plans the admission of a joiner whose log ends at `last_index`. `views` is the leader's view of
+/// the members, taken before that index was read. Repeating a completed join changes nothing.
 ///
 /// The joiner gets `fresh_id` if it cannot keep its own: the ID is taken or removed, or the
 /// joiner's log comes from another group or lacks entries that the joiner may have acknowledged.
@@ -160,6 +160,33 @@ fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<
         ))),
         None => Ok(()),
     }
+}
+
+/// Fails if the joiner is a member already, and its raft ID must not be replaced now. A joiner that
+/// `runs_raft` has called `Join` only to update its address.
+fn check_replacement(
+    views: &[MemberView],
+    joiner: &Capabilities,
+    runs_raft: bool,
+) -> Result<(), Status> {
+    // Until a member responds to this leader, lag cannot be told apart from lost entries.
+    let has_not_responded =
+        |view: &MemberView| view.raft_id == joiner.raft_id && view.match_index == 0;
+    if runs_raft && views.iter().any(has_not_responded) {
+        return Err(Status::unavailable(
+            "the member has not responded to this leader yet",
+        ));
+    }
+    // With two voters, removing the joiner's old raft ID needs that ID's acknowledgement. The entry
+    // would linger, and commit unexpectedly if the old data were started again.
+    let voters: Vec<_> = views.iter().filter(|view| !view.learner).collect();
+    if !runs_raft && voters.len() == 2 && voters.iter().any(|view| view.node_id == joiner.node_id) {
+        return Err(Status::failed_precondition(
+            "a group of two has no quorum without this node's old raft data; start it with that \
+             data, or use --force-new-cluster on the other manager",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether a follower may be a Docker Engine, which cannot process learner entries. If
@@ -275,8 +302,8 @@ impl MembershipService {
         let existing = self.members_of(node_id);
         if existing.is_empty() && u128::from(capabilities.raft_tick_ms) != tick_ms {
             return Err(permanent_rejection(format!(
-                "the managers of this cluster have raft ticks of {tick_ms} ms, this node of {} ms: start it \
-                 with --raft-tick {tick_ms}ms",
+                "the managers of this cluster have raft ticks of {tick_ms} ms, this node of {} ms: \
+                 start it with --raft-tick {tick_ms}ms",
                 capabilities.raft_tick_ms
             )));
         }
@@ -301,7 +328,9 @@ impl MembershipService {
         if !self.allow_engine_managers {
             return Err(permanent_rejection(
                 "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
-                 start every swarmd manager with --allow-engine-managers".to_owned()));
+                 start every swarmd manager with --allow-engine-managers"
+                    .to_owned(),
+            ));
         }
         if self.member.configuration().learners().next().is_some() {
             return Err(Status::unavailable(
@@ -382,8 +411,8 @@ impl MembershipService {
                     "rejected duplicate of a running manager"
                 );
                 Err(permanent_rejection(format!(
-                    "node {} runs at {}: a copy of its state directory cannot take its place while it is \
-                     alive. Start with an empty state directory and a join token",
+                    "node {} runs at {}: a copy of its state directory cannot take its place while \
+                     it is alive. Start with an empty state directory and a join token",
                     old.node_id, old.addr
                 )))
             }
@@ -447,28 +476,8 @@ impl RaftMembership for MembershipService {
             .any(|(kind, _)| *kind == ChangeKind::AddLearner)
         {
             check_learner_support(&capabilities, &views)?;
-            // Until a member responds to this leader, lag cannot be told apart from lost entries.
-            let has_not_responded =
-                |view: &MemberView| view.raft_id == capabilities.raft_id && view.match_index == 0;
-            let joiner_runs_raft =
-                Hello::from_request(&request)?.is_some_and(|hello| hello.raft_id != 0);
-            if joiner_runs_raft && views.iter().any(has_not_responded) {
-                return Err(Status::unavailable(
-                    "the member has not responded to this leader yet",
-                ));
-            }
-            // With two voters, removing the joiner's old raft ID needs that ID's acknowledgement.
-            // The entry would linger, and commit unexpectedly if the old data were started again.
-            let voters: Vec<_> = views.iter().filter(|view| !view.learner).collect();
-            if voters.len() == 2
-                && !joiner_runs_raft
-                && voters.iter().any(|view| view.node_id == caller.node_id)
-            {
-                return Err(Status::failed_precondition(
-                    "a group of two has no quorum without this node's old raft data; start it with \
-                     that data, or use --force-new-cluster on the other manager",
-                ));
-            }
+            let runs_raft = Hello::from_request(&request)?.is_some_and(|hello| hello.raft_id != 0);
+            check_replacement(&views, &capabilities, runs_raft)?;
             if has_engine {
                 check_all_reachable(&views, &caller.node_id)?;
             }

@@ -40,13 +40,14 @@ const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(20);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
-const RETIRE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A handle to a peer's task, which stops when this is dropped.
 pub struct Peer {
     link: Arc<PeerLink>,
     cancel: CancellationToken,
-    retired: bool,
+    /// Set if the task outlives this handle; see [`Peer::stop_after_grace_period`].
+    stops_later: bool,
 }
 
 /// The state shared by a [`Peer`] and its task.
@@ -81,7 +82,7 @@ impl Peer {
         Peer {
             link,
             cancel,
-            retired: false,
+            stops_later: false,
         }
     }
 
@@ -105,10 +106,10 @@ impl Peer {
 
     /// Stops the task after a grace period for queued messages.
     pub fn stop_after_grace_period(mut self) {
-        self.retired = true;
+        self.stops_later = true;
         let cancel = self.cancel.clone();
         self.link.shared.runtime.spawn(async move {
-            tokio::time::sleep(RETIRE_GRACE_PERIOD).await;
+            tokio::time::sleep(STOP_GRACE_PERIOD).await;
             cancel.cancel();
         });
     }
@@ -116,7 +117,7 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        if !self.retired {
+        if !self.stops_later {
             self.cancel.cancel();
         }
     }
@@ -362,7 +363,8 @@ impl Outgoing {
 struct Unacked {
     /// The number of messages that the peer has acknowledged.
     received: u64,
-    /// The number of messages that had been sent at `since`.
+    /// The number of messages that had been sent at `since`. If fewer are acknowledged one send
+    /// timeout later, the peer is overdue.
     expected: u64,
     since: Instant,
 }

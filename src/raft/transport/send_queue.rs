@@ -48,12 +48,10 @@ impl Queue {
         loop {
             {
                 let mut pending = self.pending.lock();
-                if pending.is_commit_only() {
-                    let until = *deadline.get_or_insert_with(|| Instant::now() + COMMIT_DELAY);
-                    deadline = (Instant::now() < until).then_some(until);
-                } else {
-                    deadline = None
-                }
+                deadline = pending
+                    .is_commit_only()
+                    .then(|| deadline.unwrap_or_else(|| Instant::now() + COMMIT_DELAY))
+                    .filter(|until| Instant::now() < *until);
                 if deadline.is_none()
                     && let Some(message) = pending.pop()
                 {

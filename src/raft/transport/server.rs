@@ -126,7 +126,8 @@ impl RaftRpc {
         self.member.status().storage_error.unwrap_or_default()
     }
 
-    /// Restricts joins to existing nodes, because deny-list entries for removed nodes expire.
+    /// Restricts joins to nodes that exist in the store. A removed node's certificate is normally
+    /// denied before this, but its deny-list entry expires.
     pub fn with_node_check(
         self,
         node_exists: impl Fn(&str) -> bool + Send + Sync + 'static,

@@ -3,6 +3,8 @@
 //! raft-rs only signals that a snapshot is due; the current state is read while it is sent. Peers
 //! without [`resumable`] transfer get a stream in which each chunk repeats the message header, and
 //! peers without streams get a single message.
+//!
+//! The store writes a snapshot in *pieces* of bytes. A *chunk* is the request that carries one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

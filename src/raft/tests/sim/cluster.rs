@@ -1,5 +1,8 @@
-//! The simulated hosts and network, and the invariant checks. An epoch is one branch of the
-//! cluster's history; each forced recovery starts a new one.
+//! The simulated hosts and network, and the invariant checks.
+//!
+//! Time advances in *steps* of 50 ms. An *epoch* is one branch of the cluster's history; each
+//! forced recovery starts a new one. A host's *flag* is `--force-new-cluster` or `--rejoin`, which
+//! must act only once even if it stays in the host's systemd unit file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +12,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::disk::{Data, Disk, DiskState, POWER_LOSS, RETENTION, State};
+use super::disk::{Crash, Data, Disk, DiskState, POWER_LOSS, RETENTION, State};
 use crate::api::admin::{Epoch, Hello};
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
@@ -21,7 +24,8 @@ use crate::raft::membership::bootstrap::initial_log;
 use crate::raft::membership::conf_change::Change;
 use crate::raft::membership::recovery::fork_entries;
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, PeerReport, RaftData, Request, StartError, StartFacts, StartMode,
+    self, JoinTarget, LocalLog, PeerReport, RaftData, RecoveryRequest, StartError, StartFacts,
+    StartMode,
 };
 use crate::raft::node::{Applied, Node};
 use crate::raft::storage::LogView;
@@ -45,11 +49,18 @@ const LIVENESS_TIMEOUT: u64 = 40 * SECOND;
 /// A safety mechanism that a test disables to show that the simulator notices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mechanism {
+    /// A joiner votes only after it has caught up.
     Learners,
+    /// Members reject messages from another epoch.
     EpochCheck,
+    /// Members announce their current address to their peers.
     Handshake,
+    /// A host remembers the epochs that it has left, and does not return to them by itself.
     EpochHistory,
+    /// A host records that its flag has acted.
     OneShotFlags,
+    /// After a start, a member supports only a candidate whose log is as up-to-date as that of
+    /// every voter that it can reach, because its own disk may have been rolled back.
     FirstElectionRule,
 }
 
@@ -110,13 +121,13 @@ struct Member {
 struct Joiner {
     raft_id: u64,
     target: JoinTarget,
-    request: Request,
+    request: RecoveryRequest,
 }
 
 /// `--force-new-cluster` or `--rejoin` in a host's systemd unit file. The operator never removes
 /// it.
 struct UnitFlag {
-    request: Request,
+    request: RecoveryRequest,
     state: FlagState,
     has_acted: bool,
 }
@@ -154,8 +165,10 @@ pub struct Host {
     demoted: bool,
     process: Process,
     flag: Option<UnitFlag>,
+    /// The production code's record of the epochs that the host has left.
     history: EpochHistory,
-    /// Every epoch that the host has entered, in order, to check `history` against.
+    /// Every epoch that the host has entered, in order. The simulator keeps this itself, so that it
+    /// can detect a return to an old epoch even if `history` is wrong.
     entered_epochs: Vec<u64>,
     /// The writes in each quarantined copy, oldest first.
     quarantine: Vec<BTreeSet<u64>>,
@@ -168,6 +181,7 @@ struct Packet {
     to: usize,
     hello: Hello,
     message: raftpb::Message,
+    /// The sender's state, if the message is a snapshot.
     snapshot: Option<State>,
 }
 
@@ -175,7 +189,8 @@ struct Packet {
 pub struct Cluster {
     pub hosts: [Host; HOSTS],
     pub rng: SmallRng,
-    /// The probability of losing a message, and of the applier skipping a step.
+    /// The probability of losing a message. It also slows the applier, which stops for the current
+    /// step with this probability before each piece of work.
     pub loss_probability: f64,
     /// The longest extra message delay, in steps.
     pub delay_steps_max: u64,
@@ -187,7 +202,9 @@ pub struct Cluster {
     step: u64,
     /// Packets by delivery step.
     network: BTreeMap<u64, Vec<Packet>>,
+    /// The last number that was used as a raft ID or write ID.
     last_id: u64,
+    /// The ID of the newest epoch, or 0 before the cluster is created.
     last_epoch: u64,
     /// The epoch of each acknowledged write.
     acked: BTreeMap<u64, u64>,
@@ -292,10 +309,10 @@ impl Cluster {
     // Operator and client actions
 
     /// Starts a host's manager as an operator would, killing it first if it runs. The flag in
-    /// `request`, if any, is rearmed and stays in the unit file.
-    pub fn start(&mut self, host: usize, request: Request) -> Result {
+    /// `request`, if any, may act even if it was used before, and stays in the unit file.
+    pub fn start(&mut self, host: usize, request: RecoveryRequest) -> Result {
         let flag = &mut self.hosts[host].flag;
-        if request != Request::None {
+        if request != RecoveryRequest::None {
             *flag = Some(UnitFlag {
                 request,
                 state: FlagState::Armed,
@@ -312,17 +329,17 @@ impl Cluster {
         let flag = self.hosts[host].flag.as_ref();
         match flag.map(|flag| (flag.state, flag.request)) {
             Some((FlagState::Armed, request)) => self.start_member(host, request),
-            Some((FlagState::Used, _)) | None => self.start_member(host, Request::None),
+            Some((FlagState::Used, _)) | None => self.start_member(host, RecoveryRequest::None),
             Some((FlagState::Withdrawn, _)) => {
-                self.crash(host, false);
+                self.crash(host, Crash::ProcessExit);
                 self.log(host, "start refused: flag already used");
                 Ok(())
             }
         }
     }
 
-    fn start_member(&mut self, host: usize, request: Request) -> Result {
-        self.crash(host, false);
+    fn start_member(&mut self, host: usize, request: RecoveryRequest) -> Result {
+        self.crash(host, Crash::ProcessExit);
         self.hosts[host].demoted = false;
         match self.choose_start_mode(host, request) {
             Ok(mode) => {
@@ -331,7 +348,7 @@ impl Cluster {
             }
             Err(error) => {
                 self.log(host, format!("start refused: {error:?}"));
-                if request == Request::ForceNewCluster {
+                if request == RecoveryRequest::ForceNewCluster {
                     self.hosts[host].flag.as_mut().unwrap().state = FlagState::Withdrawn;
                 }
             }
@@ -339,13 +356,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills a host's manager. Peers notice a process exit at once, but not a power loss.
-    pub fn crash(&mut self, host: usize, power_loss: bool) {
+    /// Kills a host's manager.
+    pub fn crash(&mut self, host: usize, kind: Crash) {
         self.hosts[host].process = Process::Down;
         let mut disk = self.hosts[host].disk.lock();
         let mut data = std::mem::take(&mut disk.data);
-        data.crash(power_loss);
-        if !power_loss {
+        data.crash(kind);
+        if kind == Crash::ProcessExit {
             for peer in self.reachable(host).filter_map(|peer| self.handle(peer)) {
                 peer.report_peer_exited(data.raft_id);
             }
@@ -359,7 +376,7 @@ impl Cluster {
 
     /// Kills a host's manager and deletes its raft data.
     pub fn wipe(&mut self, host: usize) -> Result {
-        self.crash(host, false);
+        self.crash(host, Crash::ProcessExit);
         self.discard(host, Discard::Wipe)
     }
 
@@ -370,20 +387,20 @@ impl Cluster {
         self.hashes
             .retain(|(_, index), _| *index <= data.last().index);
         self.hosts[host].disk.lock().data = data;
-        self.crash(host, false);
+        self.crash(host, Crash::ProcessExit);
     }
 
-    /// Restarts a host's manager at a new address.
+    /// Restarts a host's manager at a new address: `m1` becomes `m1'`.
     pub fn change_address(&mut self, host: usize) -> Result {
         self.hosts[host].addr.push('\'');
-        self.start(host, Request::None)
+        self.start(host, RecoveryRequest::None)
     }
 
     /// Requests a host's removal. If the host leads, only transfers leadership, as the role manager
     /// does.
     pub fn demote(&mut self, host: usize) {
         let epoch = Some(self.epoch(host));
-        let Some(leader) = (0..HOSTS).find_map(|any| self.leader_for(any, epoch)) else {
+        let Some(leader) = (0..HOSTS).find_map(|observer| self.leader_for(observer, epoch)) else {
             return;
         };
         if leader == host {
@@ -453,7 +470,7 @@ impl Cluster {
     fn choose_start_mode(
         &self,
         host: usize,
-        request: Request,
+        request: RecoveryRequest,
     ) -> std::result::Result<StartMode, StartError> {
         let report = |peer| {
             let Member {
@@ -493,16 +510,16 @@ impl Cluster {
     }
 
     /// Prepares the raft data for `mode`, and starts the member or its join.
-    fn start_in_mode(&mut self, host: usize, mode: &StartMode, request: Request) -> Result {
+    fn start_in_mode(&mut self, host: usize, mode: &StartMode, request: RecoveryRequest) -> Result {
         let raft_id = self.next_id();
-        let own = self.raft_member(host, raft_id);
+        let own_record = self.raft_member(host, raft_id);
 
         let disk = self.hosts[host].disk.clone();
         match mode {
             StartMode::Resume => {}
             StartMode::Bootstrap => {
                 let data = &mut disk.lock().data;
-                let (hard_state, entries) = initial_log(&[own]);
+                let (hard_state, entries) = initial_log(&[own_record]);
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;
                 (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));
@@ -510,25 +527,27 @@ impl Cluster {
             StartMode::Force { .. } => {
                 self.use_flag(host)?;
                 let data = &mut disk.lock().data;
-                let former: Vec<_> = data.members_at_log_end().members().cloned().collect();
-                let ids: Vec<_> = former.iter().map(|member| member.raft_id).collect();
+                let former_members: Vec<_> = data.members_at_log_end().members().cloned().collect();
+                let ids: Vec<_> = former_members.iter().map(|member| member.raft_id).collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
-                let entries = fork_entries(&own, &ids, fork.index, hard_state.term);
+                let entries = fork_entries(&own_record, &ids, fork.index, hard_state.term);
                 let commit = hard_state.commit;
                 hard_state.commit = fork.index + entries.len() as u64;
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;
-                data.epoch = data.epoch.fork(self.last_epoch, fork, commit, &former);
+                data.epoch = data
+                    .epoch
+                    .fork(self.last_epoch, fork, commit, &former_members);
                 (data.raft_id, data.lost) = (raft_id, Default::default());
                 data.term_starts.clear();
             }
             StartMode::Join(target) => {
-                let stored = &mut disk.lock().data.raft_id;
-                if *stored == 0 {
-                    *stored = raft_id;
+                let stored_raft_id = &mut disk.lock().data.raft_id;
+                if *stored_raft_id == 0 {
+                    *stored_raft_id = raft_id;
                 }
                 self.hosts[host].process = Process::Joining(Joiner {
-                    raft_id: *stored,
+                    raft_id: *stored_raft_id,
                     target: target.clone(),
                     request,
                 });
@@ -547,8 +566,9 @@ impl Cluster {
         self.launch(host)
     }
 
-    /// Sends one `Join` request. The leader starts only the first planned change, so every join is
-    /// interrupted and repeated until its plan is empty.
+    /// Sends one `Join` request, and returns the membership changes that the leader plans for it.
+    /// The leader starts only the first, as if the call were interrupted, so the joiner must repeat
+    /// the request until the plan is empty.
     fn call_join(&mut self, host: usize, leader: usize, raft_id: u64, last_index: u64) -> JoinPlan {
         let fresh_id = self.next_id();
         let handle = self.handle(leader).unwrap();
@@ -566,6 +586,8 @@ impl Cluster {
         plan
     }
 
+    /// Makes one attempt to join. If the leader has admitted the host, the host gives up its old
+    /// data and starts its member.
     fn join(&mut self, host: usize, joiner: Joiner) -> Result {
         let Host {
             join_via, history, ..
@@ -590,7 +612,7 @@ impl Cluster {
             return Ok(());
         }
         let epoch = self.member(leader).unwrap().directory.epoch().clone();
-        let by_operator = joiner.request == Request::Rejoin;
+        let by_operator = joiner.request == RecoveryRequest::Rejoin;
         let entered_epochs = &self.hosts[host].entered_epochs;
         if !by_operator
             && entered_epochs.contains(&epoch.id)
@@ -599,20 +621,21 @@ impl Cluster {
             return Err(Violation::ReturnedToEpoch(name(host)));
         }
         self.enter_epoch(host, epoch.id);
-        let old = self.hosts[host].disk.lock().data.clone();
-        if by_operator && old.hard_state.commit > 0 {
+        let old_data = self.hosts[host].disk.lock().data.clone();
+        if by_operator && old_data.hard_state.commit > 0 {
             self.discard(host, Discard::Quarantine)?;
         } else {
             if !self.has_rollback {
-                self.check_writes_stored_on(&[leader], &old.writes(), host)?;
+                self.check_writes_stored_on(&[leader], &old_data.writes(), host)?;
             }
-            let is_prefix =
-                old.lost.index == 0 && epoch.was_forked_in(old.epoch.id, old.last().term);
-            self.give_up_data(host, is_prefix || old.hard_state.commit == 0)?;
+            // The old data is superseded if the new epoch continues its log.
+            let is_prefix = old_data.lost.index == 0
+                && epoch.was_forked_in(old_data.epoch.id, old_data.last().term);
+            self.give_up_data(host, is_prefix || old_data.hard_state.commit == 0)?;
         }
         if std::mem::take(&mut self.hosts[host].interrupt_join) {
             self.log(host, "crashed while joining");
-            self.crash(host, false);
+            self.crash(host, Crash::ProcessExit);
             return Ok(());
         }
         if by_operator {
@@ -651,6 +674,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts the raft member on the host's current data.
     fn launch(&mut self, host: usize) -> Result {
         let disk = self.hosts[host].disk.clone();
         let Data {
@@ -708,18 +732,19 @@ impl Cluster {
         if status
             .members
             .iter()
-            .any(|own| own.raft_id == hello.raft_id && own.addr != hello.addr)
+            .any(|record| record.raft_id == hello.raft_id && record.addr != hello.addr)
             && let Some(leader) = self.leader_for(host, Some(hello.epoch))
         {
             self.call_join(host, leader, hello.raft_id, status.last);
         }
+        // A member that stays leaderless checks whether a forced recovery has left it behind.
         if leaderless_seconds >= 4
             && matches!(
-                self.choose_start_mode(host, Request::None),
+                self.choose_start_mode(host, RecoveryRequest::None),
                 Ok(StartMode::Rejoin(_))
             )
         {
-            self.start_member(host, Request::None)?;
+            self.start_member(host, RecoveryRequest::None)?;
         }
         Ok(())
     }
@@ -733,14 +758,14 @@ impl Cluster {
                 directory.addresses()
             })
         };
-        let reported: Vec<_> = self
+        let reported_addrs: Vec<_> = self
             .known_peers(host)
             .into_iter()
             .filter_map(probe)
             .flatten()
             .collect();
         for peer in self.reachable(host) {
-            if peer != host && reported.contains(&self.hosts[peer].addr) {
+            if peer != host && reported_addrs.contains(&self.hosts[peer].addr) {
                 probe(peer);
             }
         }
@@ -766,7 +791,7 @@ impl Cluster {
         if result == Err(Rejection::Removed)
             && let Some(sender) = self
                 .handle(from)
-                .filter(|own| own.raft_id() == hello.raft_id)
+                .filter(|sender| sender.raft_id() == hello.raft_id)
         {
             sender.report_removed((*receiver.handle.status().term_starts).clone());
         }
@@ -777,16 +802,16 @@ impl Cluster {
     /// from its handshake.
     fn route(&self, from: usize, raft_id: u64) -> Option<usize> {
         let sender = self.member(from)?;
-        let at = |addr: &str| {
+        let host_at = |addr: &str| {
             self.reachable(from)
                 .find(|peer| self.hosts[*peer].addr == addr)
         };
-        let listed = sender
+        let at_listed_addr = sender
             .handle
             .configuration()
             .member(raft_id)
-            .and_then(|peer| at(&peer.addr));
-        listed.or_else(|| at(&sender.directory.announced_addr(raft_id)?))
+            .and_then(|peer| host_at(&peer.addr));
+        at_listed_addr.or_else(|| host_at(&sender.directory.announced_addr(raft_id)?))
     }
 
     /// Opens and closes a leaderless member's connections to the voters, as its transport would.
@@ -837,8 +862,8 @@ impl Cluster {
             state
         });
         let hello = sender.directory.hello().clone();
-        let due = self.step + 1 + self.rng.random_range(0..=self.delay_steps_max);
-        self.network.entry(due).or_default().push(Packet {
+        let delivery_step = self.step + 1 + self.rng.random_range(0..=self.delay_steps_max);
+        self.network.entry(delivery_step).or_default().push(Packet {
             from,
             to,
             hello,
@@ -857,19 +882,19 @@ impl Cluster {
             snapshot,
         }: Packet,
     ) {
-        let accepted =
+        let is_accepted =
             self.handshake(from, to, &hello) && self.handle(to).unwrap().raft_id() == message.to();
         if snapshot.is_some()
             && let Some(sender) = self.handle(from)
         {
-            sender.report_snapshot(message.to(), accepted);
+            sender.report_snapshot(message.to(), is_accepted);
         }
-        if !accepted {
+        if !is_accepted {
             return;
         }
         if snapshot.is_some() {
             self.log(to, format!("received a snapshot from {}", name(from)));
-            self.hosts[to].disk.lock().spool = snapshot;
+            self.hosts[to].disk.lock().received_snapshot = snapshot;
         }
         self.handle(to)
             .unwrap()
@@ -929,20 +954,20 @@ impl Cluster {
         self.check_applied(host)?;
         match result {
             Ok(_) => {}
-            Err(Fatal::RestartRequired) => self.start_member(host, Request::None)?,
+            Err(Fatal::RestartRequired) => self.start_member(host, RecoveryRequest::None)?,
             Err(Fatal::Removed) => {
                 self.log(host, "removed");
-                self.crash(host, false);
+                self.crash(host, Crash::ProcessExit);
                 let is_consistent = self.hosts[host].disk.lock().data.lost.index == 0;
                 self.give_up_data(host, is_consistent)?;
                 if !self.hosts[host].demoted {
-                    self.start_member(host, Request::None)?;
+                    self.start_member(host, RecoveryRequest::None)?;
                 }
             }
             Err(Fatal::Log(reason)) if reason == POWER_LOSS => {
                 self.log(host, reason);
                 self.hosts[host].disk.lock().fault = None;
-                self.crash(host, true);
+                self.crash(host, Crash::PowerLoss);
             }
             Err(error) => return Err(Violation::Failed(error.to_string())),
         }
@@ -999,14 +1024,15 @@ impl Cluster {
             self.discarded_writes.extend(copies.remove(0));
         }
         let copies = self.hosts.iter().flat_map(|host| &host.quarantine);
-        let needed = copies.fold(&writes - &self.discarded_writes, |needed, copy| {
-            &needed - copy
-        });
-        self.check_writes_stored_on(&Vec::from_iter(0..HOSTS), &needed, host)
+        let without_other_copy = copies.fold(
+            &writes - &self.discarded_writes,
+            |without_other_copy, copy| &without_other_copy - copy,
+        );
+        self.check_writes_stored_on(&Vec::from_iter(0..HOSTS), &without_other_copy, host)
     }
 
-    /// Gives up a host's raft data without an operator's command. The data is quarantined unless
-    /// `is_superseded`, and no older copy is evicted.
+    /// Gives up a host's raft data without an operator's command. Unless the group already has all
+    /// of it (`is_superseded`), a copy is quarantined, without evicting any older copy.
     fn give_up_data(&mut self, host: usize, is_superseded: bool) -> Result {
         if !is_superseded {
             let writes = self.hosts[host].disk.lock().data.writes();
@@ -1038,20 +1064,21 @@ impl Cluster {
         }
     }
 
-    /// Returns whether `host` has the newest configuration among its reachable peers, and has
-    /// addresses for a running majority of it. Members that never caught up do not count.
+    /// Returns whether the group around `host` should be able to commit. That requires that no
+    /// reachable peer has a higher commit index, so that the host's configuration is current, and
+    /// that the host can reach a majority of the voters. Voters that never caught up do not count.
     fn has_majority(&self, host: usize) -> bool {
         let Some(handle) = self.handle(host) else {
             return false;
         };
-        let peer_at = |peer| {
+        let handle_in_epoch = |peer| {
             self.handle(peer)
                 .filter(|_| self.epoch(peer) == self.epoch(host))
         };
         let commit = |handle: &Handle| handle.position().unwrap().commit;
         if self
             .reachable(host)
-            .filter_map(peer_at)
+            .filter_map(handle_in_epoch)
             .any(|peer| commit(peer) > commit(handle))
         {
             return false;
@@ -1060,7 +1087,7 @@ impl Cluster {
             raft_id == handle.raft_id()
                 || self
                     .route(host, raft_id)
-                    .and_then(peer_at)
+                    .and_then(handle_in_epoch)
                     .is_some_and(|peer| peer.raft_id() == raft_id)
         };
         let members = handle.configuration();
@@ -1075,6 +1102,7 @@ impl Cluster {
         for host in &self.hosts {
             host.disk.lock().fault = None;
         }
+        // Test writes, each with the host that proposed it.
         let mut probes: Vec<(u64, usize)> = Vec::new();
         let mut live_epochs = BTreeSet::new();
         let deadline = self.step + LIVENESS_TIMEOUT;
@@ -1085,14 +1113,14 @@ impl Cluster {
             self.run(SECOND / 2)?;
             for (probe, leader) in probes.drain(..).filter(|(probe, _)| self.is_acked(*probe)) {
                 let epoch = self.acked[&probe];
-                let earlier = self
+                let earlier_writes = self
                     .acked
                     .range(..probe)
                     .filter(|(_, acked_in)| **acked_in == epoch);
                 if self.leader_term(leader).is_some() {
                     self.check_writes_stored_on(
                         &[leader],
-                        &earlier.map(|(write, _)| *write).collect(),
+                        &earlier_writes.map(|(write, _)| *write).collect(),
                         leader,
                     )?;
                     live_epochs.insert(epoch);

@@ -30,6 +30,7 @@ pub struct State {
     pub applied: LogPosition,
     /// A hash of all applied entries.
     pub hash: u64,
+    /// The applied client writes, in order.
     pub writes: Vec<u64>,
     pub membership: Membership,
     /// This state is a snapshot, and the log has not been reset to it yet.
@@ -39,6 +40,7 @@ pub struct State {
 /// A member's raft data.
 #[derive(Clone, Default)]
 pub struct Data {
+    /// 0 while the host has no raft data.
     pub raft_id: u64,
     pub epoch: Epoch,
     /// The position just before the first of `entries`.
@@ -48,8 +50,9 @@ pub struct Data {
     pub state: State,
     /// The index of an unreadable entry.
     pub corrupt_index: Option<u64>,
-    /// See [`LogStore::lost_position`].
+    /// The position up to which a disk rollback lost acknowledged entries. Index 0 means none.
     pub lost: LogPosition,
+    /// The first known committed index of each recent term.
     pub term_starts: TermStarts,
     /// The commit index that survives a crash.
     synced_commit: u64,
@@ -68,12 +71,14 @@ impl Data {
 
     /// Returns the client writes in the state machine or the log.
     pub fn writes(&self) -> BTreeSet<u64> {
-        let normal = self
+        let normal_entries = self
             .entries
             .iter()
             .filter(|entry| entry.entry_type == EntryType::EntryNormal);
-        let logged = normal.filter_map(|entry| decode_write(&entry.data));
-        logged.chain(self.state.writes.iter().copied()).collect()
+        let logged_writes = normal_entries.filter_map(|entry| decode_write(&entry.data));
+        logged_writes
+            .chain(self.state.writes.iter().copied())
+            .collect()
     }
 
     /// Returns the configuration at the end of the log.
@@ -109,8 +114,8 @@ impl Data {
     }
 
     /// Drops the unsynced data that a crash loses, then mimics the recovery in `RaftStores::open`.
-    pub fn crash(&mut self, power_loss: bool) {
-        if power_loss {
+    pub fn crash(&mut self, kind: Crash) {
+        if kind == Crash::PowerLoss {
             self.state = self.synced_state.clone();
         }
         if std::mem::take(&mut self.state.installing) {
@@ -122,6 +127,7 @@ impl Data {
         self.hard_state.commit = self.synced_commit.max(self.state.applied.index);
     }
 
+    /// Empties the log, so that it continues after `at`.
     fn reset(&mut self, at: LogPosition) {
         self.entries.clear();
         self.truncated = at;
@@ -140,6 +146,15 @@ fn decode_write(data: &[u8]) -> Option<u64> {
     data.try_into().ok().map(u64::from_be_bytes)
 }
 
+/// The way in which a manager stops without shutting down.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Crash {
+    /// The state machine keeps its unsynced writes, and peers notice the exit at once.
+    ProcessExit,
+    /// The state machine loses its unsynced writes, and peers are not notified.
+    PowerLoss,
+}
+
 /// An injected disk failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -154,8 +169,8 @@ pub enum Fault {
 pub struct DiskState {
     pub data: Data,
     pub fault: Option<Fault>,
-    /// The last received snapshot.
-    pub spool: Option<State>,
+    /// The last snapshot that was received, until it is installed.
+    pub received_snapshot: Option<State>,
     /// Writes whose clients wait for a response.
     pub unacked_writes: BTreeSet<u64>,
     /// Writes acknowledged since `Cluster::check_applied` last ran.
@@ -221,9 +236,11 @@ impl LogStore for Disk {
     }
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
-        let stored = self.hard_state();
+        let stored_state = self.hard_state();
         // A change of only the commit index is not synced, so a crash can lose it.
-        if entries.is_empty() && (stored.term, stored.vote) == (hard_state.term, hard_state.vote) {
+        if entries.is_empty()
+            && (stored_state.term, stored_state.vote) == (hard_state.term, hard_state.vote)
+        {
             self.lock().data.hard_state.commit = hard_state.commit;
             return Ok(());
         }
@@ -338,7 +355,10 @@ impl StateMachine for Disk {
     ) -> Result<InstallOutcome, DiskError> {
         self.write_store(|disk| {
             let position = LogPosition { index, term };
-            let Some(state) = disk.spool.take_if(|state| state.applied == position) else {
+            let Some(state) = disk
+                .received_snapshot
+                .take_if(|state| state.applied == position)
+            else {
                 return InstallOutcome::Unusable;
             };
             disk.hashes.push((index, state.hash));

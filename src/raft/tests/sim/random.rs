@@ -6,8 +6,8 @@ use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 
 use super::cluster::{Cluster, HOSTS, Mechanism, Result, SECOND, Violation};
-use super::disk::Fault;
-use crate::raft::membership::start_mode::Request;
+use super::disk::{Crash, Fault};
+use crate::raft::membership::start_mode::RecoveryRequest;
 use crate::raft::tests::scaled;
 
 const SEEDS: u64 = 200;
@@ -62,10 +62,10 @@ const FAULT_ACTIONS: [(Action, u32); 15] = [
 fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
     cluster.log(host, format!("{action:?}"));
     match action {
-        Action::Start if cluster.is_down(host) => cluster.start(host, Request::None)?,
+        Action::Start if cluster.is_down(host) => cluster.start(host, RecoveryRequest::None)?,
         Action::Start => {}
-        Action::Kill => cluster.crash(host, false),
-        Action::CutPower => cluster.crash(host, true),
+        Action::Kill => cluster.crash(host, Crash::ProcessExit),
+        Action::CutPower => cluster.crash(host, Crash::PowerLoss),
         Action::Disk(fault) => cluster.hosts[host].disk.lock().fault = Some(fault),
         Action::Corrupt => cluster.corrupt(host),
         Action::Partition => cluster.hosts[host].partition = cluster.rng.random_range(1..3),
@@ -77,8 +77,8 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
         Action::ChangeAddress => cluster.change_address(host)?,
         Action::Demote => cluster.demote(host),
         Action::Wipe => cluster.wipe(host)?,
-        Action::Force => cluster.start(host, Request::ForceNewCluster)?,
-        Action::Rejoin => cluster.start(host, Request::Rejoin)?,
+        Action::Force => cluster.start(host, RecoveryRequest::ForceNewCluster)?,
+        Action::Rejoin => cluster.start(host, RecoveryRequest::Rejoin)?,
         Action::Reboot => cluster.reboot(host)?,
         Action::InterruptJoin => cluster.hosts[host].interrupt_join = true,
         Action::CheckLiveness => cluster.check_liveness()?,
@@ -86,16 +86,17 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
     Ok(())
 }
 
+/// Starts a cluster, performs random actions under a write load, and then repairs it.
 fn simulate(cluster: &mut Cluster) -> Result {
-    let hosts = cluster.rng.random_range(2..=HOSTS);
+    let host_count = cluster.rng.random_range(2..=HOSTS);
     let mut actions = BASE_ACTIONS.to_vec();
     actions.extend(
         FAULT_ACTIONS
             .iter()
             .filter(|_| cluster.rng.random_bool(0.6)),
     );
-    for host in 0..cluster.rng.random_range(1..=hosts) {
-        cluster.start(host, Request::None)?;
+    for host in 0..cluster.rng.random_range(1..=host_count) {
+        cluster.start(host, RecoveryRequest::None)?;
         cluster.run(SECOND)?;
     }
     let mut may_need_force = false;
@@ -104,26 +105,27 @@ fn simulate(cluster: &mut Cluster) -> Result {
             .choose_weighted(&mut cluster.rng, |(_, weight)| *weight)
             .unwrap();
         may_need_force |= matches!(action, Action::Wipe | Action::Force | Action::Rejoin);
-        let host = cluster.rng.random_range(0..hosts);
+        let host = cluster.rng.random_range(0..host_count);
         perform(cluster, action, host)?;
         // After a short gap the next action interrupts this one; a long gap lets it complete.
         let gap = *[8, 2 * SECOND].choose(&mut cluster.rng).unwrap();
         for _ in 0..cluster.rng.random_range(0..gap) {
             // The range is oversized, so that at most half of the steps attempt a write.
             let host = cluster.rng.random_range(0..2 * HOSTS);
-            if host < hosts {
+            if host < host_count {
                 cluster.write(host);
             }
             cluster.run(1)?;
         }
     }
     cluster.check_liveness()?;
-    repair(cluster, hosts, may_need_force)
+    repair(cluster, host_count, may_need_force)
 }
 
-/// Repairs the cluster as an operator would, until all hosts are voters of one group. Unless data
-/// was discarded or forked, starting the hosts with each other's addresses must be enough.
-fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
+/// Repairs the cluster as an operator would, until all hosts are voters of one group. Starting the
+/// hosts with each other's addresses must be enough, unless `may_need_force` says that an earlier
+/// action discarded raft data or started a new epoch.
+fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Result {
     perform(cluster, Action::Heal, 0)?;
     let mut leaderless_seconds = 0;
     let mut surviving_epoch = None;
@@ -133,13 +135,13 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
         let leader = cluster.leader_for(0, surviving_epoch);
         leaderless_seconds = leader.map_or(leaderless_seconds + 1, |_| 0);
         surviving_epoch = leader.map(|leader| cluster.epoch(leader));
-        for host in 0..hosts {
-            cluster.hosts[host].join_via = Some(leader.unwrap_or(second % hosts));
+        for host in 0..host_count {
+            cluster.hosts[host].join_via = Some(leader.unwrap_or(second % host_count));
             if surviving_epoch.is_some_and(|epoch| epoch != cluster.epoch(host)) && second % 5 == 0
             {
-                cluster.start(host, Request::Rejoin)?;
+                cluster.start(host, RecoveryRequest::Rejoin)?;
             } else if cluster.handle(host).is_none() && second % 5 == 0 {
-                cluster.start(host, Request::None)?;
+                cluster.start(host, RecoveryRequest::None)?;
             }
         }
         // Force a recovery about every 8 s for as long as there is no leader.
@@ -150,7 +152,7 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
                 let last = cluster.hosts[*host].disk.lock().data.last();
                 (last.term, last.index)
             };
-            let Some(survivor) = (0..hosts).filter(has_data).max_by_key(log_end) else {
+            let Some(survivor) = (0..host_count).filter(has_data).max_by_key(log_end) else {
                 return Ok(());
             };
             perform(cluster, Action::Force, survivor)?;
@@ -160,9 +162,9 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
             surviving_epoch == Some(cluster.epoch(host))
                 && cluster
                     .handle(host)
-                    .is_some_and(|handle| handle.configuration().voters().count() == hosts)
+                    .is_some_and(|handle| handle.configuration().voters().count() == host_count)
         };
-        if (0..hosts).all(has_converged) {
+        if (0..host_count).all(has_converged) {
             return cluster.check_liveness();
         }
     }
@@ -252,20 +254,20 @@ fn one_shot_flag_acts_twice_if_its_use_is_not_recorded() {
 /// hosts after a power cut.
 fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
     let mut cluster = Cluster::new(seed, disabled);
-    let hosts = cluster.rng.random_range(3..=HOSTS);
-    for host in 0..hosts {
-        cluster.start(host, Request::None)?;
+    let host_count = cluster.rng.random_range(3..=HOSTS);
+    for host in 0..host_count {
+        cluster.start(host, RecoveryRequest::None)?;
         cluster.run(3 * SECOND)?;
     }
-    let quorum = hosts / 2 + 1;
+    let quorum = host_count / 2 + 1;
     let victim = cluster.rng.random_range(0..quorum);
     let earlier = cluster.hosts[victim].disk.lock().data.clone();
-    for host in quorum..hosts {
+    for host in quorum..host_count {
         perform(&mut cluster, Action::Kill, host)?;
     }
     if cluster.rng.random() {
         // Restart the leader, so that the rollback also undoes a vote.
-        cluster.start(0, Request::None)?;
+        cluster.start(0, RecoveryRequest::None)?;
     }
     cluster.check_liveness()?;
     for host in 0..quorum {
@@ -273,8 +275,8 @@ fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
     }
     cluster.run(SECOND)?;
     cluster.roll_back(victim, earlier);
-    for host in 0..hosts {
-        cluster.start(host, Request::None)?;
+    for host in 0..host_count {
+        cluster.start(host, RecoveryRequest::None)?;
     }
     cluster.check_liveness()
 }

@@ -1,5 +1,8 @@
 //! Golden scripts in `scripts/`. Run with `UPDATE_GOLDENFILES=1` to record new output.
 //!
+//! A command in parentheses prints nothing. In `status` output, `writes` counts the applied writes,
+//! `quarantined` those in a copy that the host has set aside, and `m1'` is a new address of `m1`.
+//!
 //! | Command | Effect |
 //! |---|---|
 //! | `start` HOST... | Start without a flag |
@@ -10,7 +13,7 @@
 //! | `via` HOST=HOST | Set the first host's `--join-addr` |
 //! | `kill`, `cut_power` HOST... | Crash; a power cut also loses unsynced writes |
 //! | `demote` HOST... | Request removal from the raft group |
-//! | `renumber` HOST... | Restart at a new address |
+//! | `change_address` HOST... | Restart at a new address |
 //! | `partition`, `heal` HOST... | Move to, or back from, a separate network |
 //! | `lag`, `catch_up` HOST... | Stop, or resume, delivering entries and snapshots to the host |
 //! | `fill_log`, `fill_store` HOST... | Fill the disk of the raft log, or of the store |
@@ -28,8 +31,8 @@ use std::path::Path;
 use goldenscript::{Command, Runner};
 
 use super::cluster::{Cluster, HOSTS, SECOND, name};
-use super::disk::{Data, Fault};
-use crate::raft::membership::start_mode::Request;
+use super::disk::{Crash, Data, Fault};
+use crate::raft::membership::start_mode::RecoveryRequest;
 
 struct Script {
     cluster: Cluster,
@@ -52,15 +55,15 @@ impl Script {
         let host = host_named(argument)?;
         let disk = cluster.hosts[host].disk.clone();
         match command {
-            "start" => cluster.start(host, Request::None)?,
-            "force" => cluster.start(host, Request::ForceNewCluster)?,
-            "rejoin" => cluster.start(host, Request::Rejoin)?,
+            "start" => cluster.start(host, RecoveryRequest::None)?,
+            "force" => cluster.start(host, RecoveryRequest::ForceNewCluster)?,
+            "rejoin" => cluster.start(host, RecoveryRequest::Rejoin)?,
             "reboot" => cluster.reboot(host)?,
             "interrupt_join" => cluster.hosts[host].interrupt_join = true,
-            "kill" => cluster.crash(host, false),
-            "cut_power" => cluster.crash(host, true),
+            "kill" => cluster.crash(host, Crash::ProcessExit),
+            "cut_power" => cluster.crash(host, Crash::PowerLoss),
             "demote" => cluster.demote(host),
-            "renumber" => cluster.change_address(host)?,
+            "change_address" => cluster.change_address(host)?,
             "partition" => cluster.hosts[host].partition = 1,
             "heal" => cluster.hosts[host].partition = 0,
             "lag" => cluster.hosts[host].is_lagging = true,

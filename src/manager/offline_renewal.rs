@@ -27,7 +27,7 @@ use crate::storage::{Store, StoreError};
 /// The result of an offline renewal. Validity periods are `(not_before, not_after)` in Unix
 /// seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recertified {
+pub struct Renewal {
     pub node_id: String,
     /// The validity of the old certificate, if it was readable.
     pub before: Option<(i64, i64)>,
@@ -36,7 +36,7 @@ pub struct Recertified {
 
 /// A failed offline renewal.
 #[derive(Debug, thiserror::Error)]
-pub enum RecertifyError {
+pub enum RenewalError {
     #[error(transparent)]
     StateDir(#[from] StateDirError),
     #[error(transparent)]
@@ -68,12 +68,12 @@ pub enum RecertifyError {
 
 /// Issues a new key and certificate to a stopped manager. A locked manager needs one of
 /// `unlock_keys`. Performs blocking I/O.
-pub fn recertify(
+pub fn renew_certificate(
     dir: &Path,
     unlock_keys: &[UnlockKey],
     passphrases: &CaPassphrases,
     clock: &Clock,
-) -> Result<Recertified, RecertifyError> {
+) -> Result<Renewal, RenewalError> {
     // Check that the directory exists, because an exclusive open would create it.
     drop(StateDir::open_shared(dir)?);
     let dir = StateDir::open(dir)?;
@@ -85,30 +85,30 @@ pub fn recertify(
         .as_ref()
         .filter(|subject| subject.role != Some(Role::Manager))
     {
-        return Err(RecertifyError::Worker(worker.node_id.clone()));
+        return Err(RenewalError::Worker(worker.node_id.clone()));
     }
     let stores = open_raft_data(&dir, &key_file)?;
     let (node_id, cluster_id) = match subject {
         Some(subject) => (subject.node_id, subject.organization),
         None => {
             let log = stores.log.map_err(ManagerError::from)?;
-            let identity = log.identity().ok_or(RecertifyError::NoIdentity)?;
+            let identity = log.identity().ok_or(RenewalError::NoIdentity)?;
             (identity.node_id.clone(), identity.cluster_id.clone())
         }
     };
     let store = Store::open(stores.db.map_err(ManagerError::from)?).map_err(ManagerError::from)?;
     let (cluster, node) = read_cluster_and_node(&store, &cluster_id, &node_id)?;
-    let cluster = cluster.ok_or(RecertifyError::NoCluster(cluster_id))?;
+    let cluster = cluster.ok_or(RenewalError::NoCluster(cluster_id))?;
     if node.is_none_or(|node| node.role != NodeRole::Manager as i32) {
-        return Err(RecertifyError::NotManager(node_id));
+        return Err(RenewalError::NotManager(node_id));
     }
 
     let root = cluster.root_ca.unwrap_or_default();
     let config = cluster.spec.and_then(|spec| spec.ca_config);
     let lifetime = config.and_then(|config| config.node_cert_expiry);
     let lifetime = to_std_or_zero(lifetime.as_ref());
-    let signer = load_local_signer(&root, passphrases, lifetime, clock.now())
-        .map_err(RecertifyError::Root)?;
+    let signer =
+        load_local_signer(&root, passphrases, lifetime, clock.now()).map_err(RenewalError::Root)?;
     let key = PrivateKey::generate()?;
     let names = NodeNames {
         node_id: &node_id,
@@ -117,15 +117,15 @@ pub fn recertify(
     };
     let issued = signer.issue_for_key(&key.public_key_info()?, names, clock.now());
     let issued = issued.map_err(|error| match error {
-        RootCaError::NoSigner => RecertifyError::ExternalCa,
-        error => RecertifyError::Root(error.into()),
+        RootCaError::NoSigner => RenewalError::ExternalCa,
+        error => RenewalError::Root(error.into()),
     })?;
     let verified = signer.verify(&issued, clock.now())?;
     let leaf = verified.leaf();
     // Save the root certificate first, in case the node's file predates a root CA rotation.
     tls::save_root(&dir.certificates(), &root.ca_cert)?;
     key_file.write(&issued, &key, None)?;
-    Ok(Recertified {
+    Ok(Renewal {
         before: old.map(|old| (old.not_before, old.not_after)),
         after: (leaf.not_before, leaf.not_after),
         node_id,
@@ -134,7 +134,7 @@ pub fn recertify(
 
 /// Returns the current certificate, or `None` if it is missing, corrupt or for another key. The key
 /// file must be readable, because it holds the data keys.
-fn read_certificate(key_file: &KeyFile) -> Result<Option<Certificate>, RecertifyError> {
+fn read_certificate(key_file: &KeyFile) -> Result<Option<Certificate>, RenewalError> {
     match key_file.read() {
         Ok(pair) => Ok(Certificate::parse_bundle(&pair.certificate_pem)?
             .into_iter()
@@ -146,8 +146,7 @@ fn read_certificate(key_file: &KeyFile) -> Result<Option<Certificate>, Recertify
 }
 
 fn open_raft_data(dir: &StateDir, key_file: &KeyFile) -> Result<ReadOnlyStores, ManagerError> {
-    let ring = key_file.deks().ring();
-    let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
+    let ring = key_file.deks().ring().map_err(ManagerError::key)?;
     let options = RaftStoreOptions::default();
     Ok(ReadOnlyStores::open(dir, &ring, &options)?)
 }

@@ -27,16 +27,17 @@ const MIGRATION_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 const FAILURES_BEFORE_REPLY: u32 = 4;
 
 /// The background task of one run of the node.
-pub struct Monitor<'a> {
+pub struct StatusTask<'a> {
     pub node: &'a Node,
     pub config: &'a NodeConfig,
     pub status: &'a watch::Sender<LocalNode>,
     pub pairing: Option<&'a Pairing>,
-    /// Whether the join token is known to be a worker token. Only then is the Engine given it.
+    /// Whether this node has just joined with a worker token. Only such a token is passed on to the
+    /// Engine, which must not become a manager.
     pub has_worker_token: bool,
 }
 
-impl Monitor<'_> {
+impl StatusTask<'_> {
     /// Runs until dropped. Sends `reply` once the node is registered and paired, or pairing has
     /// failed repeatedly.
     pub async fn run(self, reply: Option<Reply>) -> Infallible {
@@ -68,9 +69,9 @@ impl Monitor<'_> {
                 status.addr = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
                 status.reader = reader;
                 status.managers = peers
-                    .map(|r| Peer {
-                        node_id: r.node_id,
-                        addr: r.addr,
+                    .map(|remote| Peer {
+                        node_id: remote.node_id,
+                        addr: remote.addr,
                     })
                     .collect();
                 // Notify only on a state change, because subscribers then restart their streams.
@@ -104,10 +105,7 @@ impl Monitor<'_> {
             manager.mark_unchanged();
             let paired = self.pair(pairing).await;
             let error = paired.err().map(|error| format!("{error:#}"));
-            self.status.send_if_modified(|status| {
-                status.pairing_error.clone_from(&error);
-                false
-            });
+            self.update_silently(|status| status.pairing_error.clone_from(&error));
             if let Some(error) = error {
                 failures += 1;
                 tracing::warn!(error, "cannot pair with the Docker Engine");
@@ -154,12 +152,17 @@ impl Monitor<'_> {
         };
         if let Some(engine_id) = engine_id.filter(|id| *id != self.status.borrow().id) {
             tracing::info!(engine_id, "paired with the Docker Engine");
-            self.status.send_if_modified(|status| {
-                status.id = engine_id;
-                false
-            });
+            self.update_silently(|status| status.id = engine_id);
         }
         pairing.kill_tasks_with_stale_socket().await
+    }
+
+    /// Changes the status without waking its subscribers, which would restart their streams.
+    fn update_silently(&self, change: impl FnOnce(&mut LocalNode)) {
+        self.status.send_if_modified(|status| {
+            change(status);
+            false
+        });
     }
 
     fn respond(&self, reply: &mut Option<Reply>, result: Result<(), Error>) {
