@@ -4,7 +4,7 @@ use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, create_config, id_of, start_managers, status};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, free_port, wait_for};
+use crate::harness::{TIMEOUT, failure_stderr, free_port, wait_for};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use swarm_manager::services::server::bind_remote;
@@ -12,15 +12,15 @@ use swarm_manager::services::server::bind_remote;
 fn member_addresses(node: &Swarmd) -> Vec<String> {
     let status = status(node);
     let members = status["members"].as_array().cloned().unwrap_or_default();
-    let mut found: Vec<String> = members
+    let mut addresses: Vec<String> = members
         .iter()
         .map(|member| member["addr"].as_str().unwrap_or_default().to_owned())
         .collect();
-    found.sort();
-    found
+    addresses.sort();
+    addresses
 }
 
-// All managers connect from one source address that none of them advertises.
+/// Behind the proxies, each manager's connections come from an address that it does not advertise.
 #[tokio::test(flavor = "multi_thread")]
 async fn observed_address_never_replaces_advertised_address() {
     let mut group = Group::start_with_proxies(3).await;
@@ -34,8 +34,8 @@ async fn observed_address_never_replaces_advertised_address() {
     }
 }
 
-// The manager ignores the address in the backup: it picks a new one, or asks for
-// `--advertise-addr`.
+/// The manager ignores the address in the backup: it picks a new one, or asks for
+/// `--advertise-addr`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_manager_drops_stale_address() {
     let mut old = Swarmd::start(NO_EXECUTOR);
@@ -44,8 +44,8 @@ async fn restored_manager_drops_stale_address() {
     old.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
     old.kill();
     let entries = std::fs::read_dir(&backups).expect("a directory").flatten();
-    let mut found = entries.map(|entry| entry.path());
-    let backup = found.find(|path| path.join("BACKUP").exists());
+    let mut paths = entries.map(|entry| entry.path());
+    let backup = paths.find(|path| path.join("BACKUP").exists());
     let new = Swarmd::prepare(NO_EXECUTOR);
     let restored = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("restore")
@@ -90,7 +90,7 @@ async fn restored_manager_drops_stale_address() {
     let _ = child.wait();
 }
 
-// The worker learns the advertised addresses, and reconnects once any manager is reachable.
+/// The worker learns the advertised addresses, and reconnects once any manager is reachable.
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_behind_forwarded_port_reconnects() {
     let manager = Swarmd::start(NO_EXECUTOR);
@@ -110,19 +110,19 @@ async fn worker_behind_forwarded_port_reconnects() {
     tokio::task::block_in_place(|| {
         let state_file = worker.state_dir().join("state.json");
         wait_for("the worker keeps the manager's address", TIMEOUT, || {
-            let list = std::fs::read_to_string(&state_file).unwrap_or_default();
-            if list.contains(&manager.remote()) {
+            let saved_addresses = std::fs::read_to_string(&state_file).unwrap_or_default();
+            if saved_addresses.contains(&manager.remote()) {
                 Ok(())
             } else {
-                Err(list)
+                Err(saved_addresses)
             }
         });
     });
-    // Cut the forwarded port to the manager, which has index 0.
+    // The proxy stands for a forwarded port. Block it; the manager has network index 0.
     network.set(worker_index, 0, Link::Lost);
     worker.kill();
-    // Drop the join flags, so that the worker has to use the persisted address.
-    worker.flags.drain(..4);
+    // Without its join flags, the worker has to use the persisted address.
+    worker.remove_join_flags();
     let mut manager = manager;
     manager.kill();
     worker.spawn();
@@ -152,8 +152,9 @@ fn non_local_address_is_reported_at_startup() {
     assert!(!log.iter().any(|line| line.contains("no interface of")));
 }
 
-/// Of four managers, one is down and two have new ports. Both can reach `nodes[2]`, but it missed a
-/// write and cannot be elected. It must therefore give them each other's new address.
+/// Of four managers, `nodes[3]` is down, and `nodes[0]` and `nodes[1]` have new ports. Both can
+/// reach `nodes[2]`, but it missed a write and cannot be elected. One of the two must win with the
+/// other's vote, so `nodes[2]` has to give them each other's new address.
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_managers_find_each_other_through_a_third() {
     let mut nodes = start_managers(4);
@@ -179,7 +180,7 @@ async fn moved_managers_find_each_other_through_a_third() {
 #[test]
 fn advertised_address_outside_the_listener_is_rejected() {
     let node = Swarmd::prepare(&["--advertise-addr", "fd42::1"]);
-    let error = crate::leave::failure_stderr(&node.command().output().unwrap());
+    let error = failure_stderr(&node.command().output().unwrap());
     assert!(error.contains("does not cover it"), "{error}");
 }
 

@@ -45,7 +45,7 @@ fn killed_agent_reattaches_to_its_tasks() {
     let mut node = Swarmd::start(&[]);
     let path = |name: &str| node.dir.path().join(name);
     let (sleeper_pids, exiter_pids) = (path("sleeper"), path("exiter"));
-    let (exit_trigger, exit_marker) = (path("gate"), path("ended"));
+    let (exit_trigger, exit_marker) = (path("exit-trigger"), path("exit-marker"));
     create_service(
         &node,
         "sleeper",

@@ -1,9 +1,10 @@
-//! Unauthorized callers on the remote port get the expected error, write nothing, and do not
-//! disrupt the manager.
+//! Unauthorized callers on a manager's remote (TCP) port get the expected error, write nothing, and
+//! do not disrupt the manager.
 //!
 //! The test holds the CA key, so it can present certificates that a cluster would never issue.
 
 use crate::harness::authority::{Authority, Identity, TlsOptions, handshake};
+use crate::harness::members::config_spec;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{assert_within, eventually, short_or_full, wait_for};
 use rustls::version::{TLS12, TLS13};
@@ -24,11 +25,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 /// Exceeds the test CA's 90-day certificate lifetime.
-const BEYOND_LIFETIME: Duration = Duration::from_secs(100 * 86_400);
+const BEYOND_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(100 * 86_400);
 const IDLE_CLIENTS: usize = 100;
 /// The latency that the idle connections may add for another client.
 const ADDED_LATENCY_MAX: Duration = Duration::from_millis(100);
-/// The handshake timeout plus scheduling slack.
+/// The time within which the manager closes a silent connection: its handshake timeout plus slack.
 const CLOSED_WITHIN: Duration = Duration::from_secs(15);
 /// Invalid tokens allowed per address before it is blocked for a minute.
 const WRONG_TOKENS_MAX: usize = 10;
@@ -42,7 +43,7 @@ static TLS_VERSIONS: [&[&SupportedProtocolVersion]; 2] = [&[&TLS12], &[&TLS13]];
 struct Manager {
     node: Swarmd,
     authority: Authority,
-    /// The applied index before any unauthorized call.
+    /// The applied index that `wait_idle` last recorded. Unauthorized calls must not raise it.
     idle_index: u64,
 }
 
@@ -73,9 +74,9 @@ impl Manager {
     /// Records the applied index once the background services have stopped writing.
     async fn wait_idle(&mut self) {
         self.idle_index = eventually("the manager is idle", || async {
-            let before = self.applied().await;
+            let before = self.applied_index().await;
             tokio::time::sleep(QUIET_PERIOD).await;
-            let after = self.applied().await;
+            let after = self.applied_index().await;
             (before == after)
                 .then_some(after)
                 .ok_or(format!("at index {after}"))
@@ -83,7 +84,7 @@ impl Manager {
         .await;
     }
 
-    async fn applied(&self) -> u64 {
+    async fn applied_index(&self) -> u64 {
         let status = self.node.admin().await.status(StatusRequest {}).await;
         status.expect("get the status").into_inner().applied_index
     }
@@ -97,14 +98,14 @@ impl Manager {
         identity: &Identity,
         options: &TlsOptions,
     ) -> Result<(), AlertDescription> {
-        let config = self.authority.client(Some(identity), options);
+        let config = self.authority.client_config(Some(identity), options);
         handshake(&self.node.remote(), config).await
     }
 
     /// Asserts that nothing was written and that authorized callers are still served.
     async fn assert_undisturbed(&self) {
         assert_eq!(
-            self.applied().await,
+            self.applied_index().await,
             self.idle_index,
             "something was written"
         );
@@ -135,7 +136,7 @@ fn assert_denied(result: Result<(), Status>, text: &str, case: &str) {
     assert_eq!(actual, (Code::PermissionDenied, text), "{case}");
 }
 
-/// Returns the message that denies a direct call, as opposed to one forwarded by a manager.
+/// Returns SwarmKit's error text for denying a direct call, as opposed to a forwarded one.
 fn denial_message(reason: &str) -> String {
     let nested = format!("rpc error: code = PermissionDenied desc = {reason}");
     format!("Permission denied: unauthorized peer role: {nested}")
@@ -151,11 +152,11 @@ async fn every_method_rejects_unauthorized_callers() {
     let anonymous = manager.dial(None).await;
     let worker = manager.authority.issue(Role::Worker);
     let worker = manager.dial(Some(&worker)).await;
-    let protected: Vec<_> = roles::all()
+    let protected_methods: Vec<_> = roles::all()
         .iter()
         .filter(|method| !method.insecure)
         .collect();
-    for method in &protected {
+    for method in &protected_methods {
         let text = denial_message(NO_CERTIFICATE);
         assert_denied(call(&anonymous, method.path).await, &text, method.path);
         if !method.allows(Some(Role::Worker)) {
@@ -164,11 +165,15 @@ async fn every_method_rejects_unauthorized_callers() {
         }
     }
     // Guards against a method table so short that the loop tests nothing.
-    assert!(protected.len() > 50, "only {} methods", protected.len());
+    assert!(
+        protected_methods.len() > 50,
+        "only {} methods",
+        protected_methods.len()
+    );
     // The manager's log output records the caller, method, address and reason.
     manager.node.wait_line("RPC denied");
     let line = manager.node.log_lines.last().expect("non-empty log");
-    for part in [protected[0].path, "127.0.0.1", NO_CERTIFICATE] {
+    for part in [protected_methods[0].path, "127.0.0.1", NO_CERTIFICATE] {
         assert!(line.contains(part), "{part}: {line}");
     }
 
@@ -176,14 +181,14 @@ async fn every_method_rejects_unauthorized_callers() {
     let foreign = manager
         .authority
         .issue_for(Role::Worker, "node", "elsewhere", now);
-    let refused = DispatcherClient::new(manager.dial(Some(&foreign)).await)
+    let result = DispatcherClient::new(manager.dial(Some(&foreign)).await)
         .heartbeat(HeartbeatRequest::default())
         .await;
     let cluster_id = &manager.authority.cluster_id;
     let reason =
         format!("Permission denied: remote certificate not part of organization: {cluster_id}");
     assert_denied(
-        refused.map(|_| ()),
+        result.map(|_| ()),
         &denial_message(&reason),
         "another cluster",
     );
@@ -201,7 +206,7 @@ async fn every_method_rejects_unauthorized_callers() {
 async fn only_managers_may_forward_calls() {
     let manager = Manager::start().await;
     let worker = manager.authority.issue(Role::Worker);
-    let forged = || {
+    let forged_request = || {
         let mut request = Request::new(ListNodesRequest::default());
         let metadata = request.metadata_mut();
         for (key, value) in [
@@ -217,7 +222,7 @@ async fn only_managers_may_forward_calls() {
     };
     for (identity, reason) in [(Some(&worker), NOT_A_MANAGER), (None, NO_CERTIFICATE)] {
         let mut control = ControlClient::new(manager.dial(identity).await);
-        let result = control.list_nodes(forged()).await.map(|_| ());
+        let result = control.list_nodes(forged_request()).await.map(|_| ());
         let text = denial_message(reason).replace("peer", "forwarder");
         assert_denied(result, &text, "a forged forward");
     }
@@ -235,13 +240,13 @@ async fn bad_certificates_fail_the_handshake() {
         Role::Manager,
         "node",
         &authority.cluster_id,
-        now - BEYOND_LIFETIME,
+        now - BEYOND_CERTIFICATE_LIFETIME,
     );
     let not_yet_valid = authority.issue_for(
         Role::Manager,
         "node",
         &authority.cluster_id,
-        now + BEYOND_LIFETIME,
+        now + BEYOND_CERTIFICATE_LIFETIME,
     );
     // The foreign root has the same subject as ours, so the signature check is what fails.
     for versions in TLS_VERSIONS {
@@ -260,15 +265,15 @@ async fn bad_certificates_fail_the_handshake() {
             (&expired, AlertDescription::CertificateExpired),
             (&not_yet_valid, AlertDescription::CertificateExpired),
         ] {
-            let refused = manager.handshake(identity, &options).await;
-            assert_eq!(refused, Err(alert), "{version:?}");
+            let result = manager.handshake(identity, &options).await;
+            assert_eq!(result, Err(alert), "{version:?}");
         }
         let http1 = TlsOptions {
             versions,
             protocol: "http/1.1",
         };
-        let refused = manager.handshake(&valid, &http1).await;
-        assert_eq!(refused, Err(AlertDescription::NoApplicationProtocol));
+        let result = manager.handshake(&valid, &http1).await;
+        assert_eq!(result, Err(AlertDescription::NoApplicationProtocol));
     }
     // The same ClientHello is accepted as TLS 1.2 (`[3, 3]`) and rejected as TLS 1.1 (`[3, 2]`).
     let remote = manager.node.remote();
@@ -325,7 +330,7 @@ fn send_client_hello(remote: &str, version: [u8; 2]) -> Vec<u8> {
 #[tokio::test]
 async fn removed_node_is_denied() {
     let mut manager = Manager::start().await;
-    let (node_id, _) = join(&manager, &manager.node.token("worker"))
+    let node_id = join(&manager, &manager.node.token("worker"))
         .await
         .expect("join");
     let now = SystemTime::now();
@@ -349,7 +354,7 @@ async fn removed_node_is_denied() {
     let reason = format!("Permission denied: node {node_id} was removed from swarm");
     let text = denial_message(&reason);
     for channel in channels {
-        // Both existing and new connections are denied.
+        // Existing connections are denied. The next loop checks new ones.
         let path = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
         assert_denied(call(&channel, path).await, &text, "an open connection");
     }
@@ -360,19 +365,19 @@ async fn removed_node_is_denied() {
     manager.assert_undisturbed().await;
 }
 
-/// Requests a certificate with a join token, as a new node does. Returns the node ID and the CSR.
-async fn join(manager: &Manager, token: &str) -> Result<(String, Vec<u8>), Status> {
+/// Requests a certificate with a join token, as a new node does. Returns the node ID.
+async fn join(manager: &Manager, token: &str) -> Result<String, Status> {
     let key = PrivateKey::generate().expect("generate a key");
     let csr = signing_request(&key).expect("create a CSR");
     let request = IssueNodeCertificateRequest {
-        csr: csr.clone(),
+        csr,
         token: token.to_owned(),
         ..Default::default()
     };
     let response = NodeCaClient::new(manager.dial(None).await)
         .issue_node_certificate(request)
         .await?;
-    Ok((response.into_inner().node_id, csr))
+    Ok(response.into_inner().node_id)
 }
 
 #[tokio::test]
@@ -402,14 +407,7 @@ async fn oversized_message_is_rejected() {
     let manager = Manager::start().await;
     let identity = manager.authority.issue(Role::Manager);
     let request = || CreateConfigRequest {
-        spec: Some(ConfigSpec {
-            annotations: Some(Annotations {
-                name: "big".to_owned(),
-                ..Default::default()
-            }),
-            data: vec![7; 5 << 20],
-            ..Default::default()
-        }),
+        spec: Some(config_spec("big", vec![7; 5 << 20])),
     };
     let mut control = ControlClient::new(manager.dial(Some(&identity)).await);
     let status = control.create_config(request()).await.expect_err("5 MiB");
@@ -439,7 +437,7 @@ async fn idle_connections_time_out_without_delaying_others() {
         .map(|number| {
             let mut stream = TcpStream::connect(manager.node.remote()).expect("connect");
             if number % 2 == 0 {
-                // Half of the clients stall after the first byte of a ClientHello.
+                // Half of the clients stall after a TLS record header and one byte of ClientHello.
                 stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("write");
             }
             stream
@@ -473,9 +471,9 @@ async fn fastest_handshake(manager: &Manager, identity: &Identity) -> Duration {
     let mut fastest = Duration::MAX;
     for _ in 0..5 {
         let started = Instant::now();
-        let served = manager.handshake(identity, &TlsOptions::default()).await;
+        let result = manager.handshake(identity, &TlsOptions::default()).await;
         fastest = fastest.min(started.elapsed());
-        assert_eq!(served, Ok(()));
+        assert_eq!(result, Ok(()));
     }
     fastest
 }

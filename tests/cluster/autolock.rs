@@ -4,8 +4,8 @@ use crate::harness::members::{
     NO_EXECUTOR, create_config, id_of, rearm, start_managers, status, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, scaled, wait_for};
-use crate::leave::{failure_stderr, leave};
+use crate::harness::{TIMEOUT, failure_stderr, scaled, wait_for};
+use crate::leave::leave;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -19,32 +19,32 @@ use swarm_manager::storage::backup::Backup;
 /// The error that a locked manager returns for requests that need its state.
 const LOCKED: &str = "node is locked, and needs a valid unlock key";
 
-fn key_file(node: &Swarmd) -> String {
+fn key_file_text(node: &Swarmd) -> String {
     let path = node.state_dir().join("certificates/swarm-node.key");
     std::fs::read_to_string(path).expect("the node key")
 }
 
 fn is_key_file_encrypted(node: &Swarmd) -> bool {
-    ParsedKeyFile::parse(key_file(node).as_bytes())
+    ParsedKeyFile::parse(key_file_text(node).as_bytes())
         .expect("parse the key file")
         .is_locked()
 }
 
 fn is_locked_with(node: &Swarmd, key: &UnlockKey) -> bool {
-    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("parse the key file");
+    let parsed = ParsedKeyFile::parse(key_file_text(node).as_bytes()).expect("parse the key file");
     parsed.is_locked() && parsed.find_kek(std::slice::from_ref(key)).is_ok()
 }
 
 fn data_keys(node: &Swarmd, key: Option<&UnlockKey>) -> DekHeaders {
     let kek = Kek::new(key.map_or(&[], |key| key.as_bytes()), 0);
-    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("parse the key file");
+    let parsed = ParsedKeyFile::parse(key_file_text(node).as_bytes()).expect("parse the key file");
     parsed.deks(&kek).expect("data keys")
 }
 
 /// Returns the unlock key that a manager reports.
 fn fetch_unlock_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
-    let shown = node.ctl_json(&[&["unlock-key"], args].concat());
-    UnlockKey::parse(shown["unlockKey"].as_str().expect("autolock is on"))
+    let response = node.ctl_json(&[&["unlock-key"], args].concat());
+    UnlockKey::parse(response["unlockKey"].as_str().expect("autolock is on"))
         .expect("parse the unlock key")
 }
 
@@ -91,7 +91,8 @@ fn unlock(node: &Swarmd, text: &str) -> Output {
     child.wait_with_output().expect("an exit status")
 }
 
-/// Secrets that must never be logged, as (description, bytes) for several encodings.
+/// The byte strings that must never be logged, each with a description. [`SecretPatterns::add`]
+/// lists a secret once for each encoding in which it could appear.
 struct SecretPatterns(Vec<(String, Vec<u8>)>);
 
 impl SecretPatterns {
@@ -114,16 +115,16 @@ impl SecretPatterns {
     }
 
     fn find_in(&self, log: &[String]) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut leaks = Vec::new();
         for line in log {
             for (name, needle) in &self.0 {
                 let mut windows = line.as_bytes().windows(needle.len());
                 if windows.any(|window| window == needle.as_slice()) {
-                    found.push(format!("{name}: {}", &line[..line.len().min(300)]));
+                    leaks.push(format!("{name}: {}", &line[..line.len().min(300)]));
                 }
             }
         }
-        found
+        leaks
     }
 }
 
@@ -156,7 +157,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         if is_done {
             Ok(())
         } else {
-            Err(key_file(&node).lines().take(5).collect())
+            Err(key_file_text(&node).lines().take(5).collect())
         }
     });
     eprintln!(
@@ -167,8 +168,8 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     secrets.add("the second data key", locked_dek.as_bytes());
     let text = node.ctl(&["cluster", "status"]);
     assert!(text.contains("CA key:     under the passphrase"), "{text}");
-    let refused = unlock(&node, &key.text());
-    assert!(failure_stderr(&refused).contains("not locked"));
+    let output = unlock(&node, &key.text());
+    assert!(failure_stderr(&output).contains("not locked"));
 
     // Without the key, the process stays up and reports that it is locked.
     log.extend_from_slice(node.read_log());
@@ -191,17 +192,17 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         health.expect("health check").into_inner().status(),
         ServingStatus::NotServing
     );
-    let refused = failure_stderr(&leave(&node, &[]));
+    let error = failure_stderr(&leave(&node, &[]));
     assert!(
-        refused.contains("locked") && refused.contains("--force"),
-        "{refused}"
+        error.contains("locked") && error.contains("--force"),
+        "{error}"
     );
 
     // A malformed key, a wrong key, then the correct key.
     assert!(failure_stderr(&unlock(&node, "SWMKEY")).contains("invalid key string"));
-    let other = UnlockKey::generate().expect("generate a key");
-    let refused = failure_stderr(&unlock(&node, &other.text()));
-    assert!(refused.contains("the one that was valid at"), "{refused}");
+    let wrong_key = UnlockKey::generate().expect("generate a key");
+    let error = failure_stderr(&unlock(&node, &wrong_key.text()));
+    assert!(error.contains("the one that was valid at"), "{error}");
     let unlocked = unlock(&node, &key.text());
     assert!(unlocked.status.success(), "{unlocked:?}");
     node.wait_ready();
@@ -213,11 +214,11 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert!(node.stop().0.success());
     let output = node
         .command()
-        .args(write_unlock_key(&node, &other))
+        .args(write_unlock_key(&node, &wrong_key))
         .output();
-    let refused = failure_stderr(&output.expect("swarmd runs"));
-    assert!(refused.contains("the unlock key is wrong"), "{refused}");
-    log.extend(refused.lines().map(str::to_owned));
+    let error = failure_stderr(&output.expect("swarmd runs"));
+    assert!(error.contains("the unlock key is wrong"), "{error}");
+    log.extend(error.lines().map(str::to_owned));
     let [_, file] = write_unlock_key(&node, &key);
     let flags = ["--unlock-key-command".to_owned(), format!("cat {file}")];
     node.flags.extend(flags);
@@ -252,15 +253,15 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     node.restart();
     log.extend_from_slice(node.read_log());
     assert!(log.len() > 1000, "trace logging is off");
-    let found = secrets.find_in(&log);
-    assert!(found.is_empty(), "{found:#?}");
+    let leaks = secrets.find_in(&log);
+    assert!(leaks.is_empty(), "{leaks:#?}");
 }
 
 /// Covers joining, offline and demoted managers, forced recovery, restoring a backup and leaving.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_cluster_rotates_key_and_recovers() {
     let mut nodes = start_managers(2);
-    let first = enable_autolock(&nodes);
+    let first_key = enable_autolock(&nodes);
     // A joining manager never stores its key in plaintext.
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
     let mut third = Swarmd::prepare(
@@ -281,31 +282,30 @@ async fn locked_cluster_rotates_key_and_recovers() {
         &first_key_file[..40]
     );
     third.wait_ready();
-    // Drop `--join-addr`, `--join-token` and their values.
-    third.flags.drain(..4);
+    third.remove_join_flags();
     nodes.push(third);
     wait_converged(&nodes);
     create_config(&nodes[0], "kept").await;
 
     // A manager that is down during the rotation needs the previous key.
     nodes[2].kill();
-    let second = fetch_unlock_key(&nodes[0], &["--rotate"]);
-    assert_ne!(first, second);
-    wait_locked_with(&nodes[..2], &second);
-    assert!(is_locked_with(&nodes[2], &first));
+    let second_key = fetch_unlock_key(&nodes[0], &["--rotate"]);
+    assert_ne!(first_key, second_key);
+    wait_locked_with(&nodes[..2], &second_key);
+    assert!(is_locked_with(&nodes[2], &first_key));
     // It rejoins and adopts the current key.
-    let flags = write_unlock_key(&nodes[2], &first);
+    let flags = write_unlock_key(&nodes[2], &first_key);
     nodes[2].flags.extend(flags);
     nodes[2].flags.push("--rejoin".to_owned());
     nodes[2].restart();
     nodes[2].flags.pop();
-    wait_locked_with(&nodes, &second);
+    wait_locked_with(&nodes, &second_key);
     wait_converged(&nodes);
 
     // A manager that is down when autolock is disabled needs its key one last time.
     nodes[2].kill();
     nodes[0].ctl(&["cluster", "update", "--autolock=false"]);
-    write_unlock_key(&nodes[2], &second);
+    write_unlock_key(&nodes[2], &second_key);
     nodes[2].restart();
     wait_for("an unencrypted key file", TIMEOUT, || {
         if is_key_file_encrypted(&nodes[2]) {
@@ -314,7 +314,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
             Ok(())
         }
     });
-    let second = enable_autolock(&nodes);
+    let third_key = enable_autolock(&nodes);
 
     // Demotion unlocks the node.
     let id = id_of(&nodes[2]);
@@ -327,33 +327,33 @@ async fn locked_cluster_rotates_key_and_recovers() {
         }
     });
 
-    // Quorum is lost. A start with a wrong key recovers nothing, but `--force-new-cluster` must be
-    // rearmed afterwards. Without a key, recovery waits for one.
+    // Lose quorum and force a new cluster. A start with a wrong key fails but still uses up the
+    // one-shot flag, which must then be rearmed. A start without a key waits for `swarmctl unlock`.
     nodes[1].kill();
     nodes[0].kill();
-    let before = key_file(&nodes[0]);
+    let before = key_file_text(&nodes[0]);
     let mut survivor = nodes.remove(0);
     survivor.flags.push("--force-new-cluster".to_owned());
-    let wrong = survivor
+    let output = survivor
         .command()
-        .args(write_unlock_key(&survivor, &first))
+        .args(write_unlock_key(&survivor, &first_key))
         .output();
-    assert!(failure_stderr(&wrong.expect("swarmd runs")).contains("the unlock key is wrong"));
+    assert!(failure_stderr(&output.expect("swarmd runs")).contains("the unlock key is wrong"));
     rearm(&survivor, "force-new-cluster");
     let mut dry_run = survivor.command();
     dry_run
         .arg("--dry-run")
-        .args(write_unlock_key(&survivor, &second));
+        .args(write_unlock_key(&survivor, &third_key));
     let dry_run = dry_run.output().expect("swarmd runs");
     assert!(
         dry_run.status.success(),
         "{}",
         String::from_utf8_lossy(&dry_run.stderr)
     );
-    assert_eq!(key_file(&survivor), before);
+    assert_eq!(key_file_text(&survivor), before);
     survivor.spawn();
     survivor.wait_line(LOCKED);
-    let unlocked = unlock(&survivor, &second.text());
+    let unlocked = unlock(&survivor, &third_key.text());
     assert!(unlocked.status.success(), "{unlocked:?}");
     survivor.wait_ready();
     let recovered = status(&survivor);
@@ -362,8 +362,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
         Some(1),
         "{recovered}"
     );
-    assert_eq!(fetch_unlock_key(&survivor, &[]), second);
-    assert!(is_locked_with(&survivor, &second));
+    assert_eq!(fetch_unlock_key(&survivor, &[]), third_key);
+    assert!(is_locked_with(&survivor, &third_key));
     assert!(survivor.ctl(&["config", "ls"]).contains("kept"));
 
     // Restoring and starting a backup needs the manager's unlock key.
@@ -386,7 +386,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
             .expect("swarm-db runs")
     };
     assert!(failure_stderr(&restore(&[])).contains("--unlock-key-file"));
-    let flags = write_unlock_key(&restored, &second);
+    let flags = write_unlock_key(&restored, &third_key);
     let output = restore(&flags);
     assert!(output.status.success(), "{output:?}");
     survivor.kill();
@@ -395,7 +395,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     restored.spawn();
     restored.wait_ready();
     assert!(restored.ctl(&["config", "ls"]).contains("kept"));
-    assert!(is_locked_with(&restored, &second));
+    assert!(is_locked_with(&restored, &third_key));
 
     // A locked manager can leave without its key. Its data is kept, still encrypted.
     survivor.spawn();
@@ -409,7 +409,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert_eq!(quarantine.count(), 1);
 }
 
-/// A wrong key fails startup, so a manager whose key is lost must be able to leave offline.
+/// A manager whose unlock key is lost cannot start, so it must be able to leave while stopped.
 #[test]
 fn stopped_locked_manager_leaves_and_stays_decryptable() {
     let mut nodes = vec![Swarmd::start(NO_EXECUTOR)];
@@ -440,28 +440,28 @@ fn stopped_locked_manager_leaves_and_stays_decryptable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_during_unlock_key_rotation() {
     let mut nodes = vec![Swarmd::start(NO_EXECUTOR)];
-    let mut old = enable_autolock(&nodes);
+    let mut old_key = enable_autolock(&nodes);
     let node = &mut nodes[0];
     for round in 0..scaled(100) {
-        let flags = write_unlock_key(node, &old);
+        let flags = write_unlock_key(node, &old_key);
         node.flags.truncate(NO_EXECUTOR.len());
         node.flags.extend(flags);
-        let new = fetch_unlock_key(node, &["--rotate"]);
+        let new_key = fetch_unlock_key(node, &["--rotate"]);
         // Vary the moment of the crash between 0 and 99 ms.
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 100));
         node.kill();
         assert_ne!(
-            is_locked_with(node, &old),
-            is_locked_with(node, &new),
+            is_locked_with(node, &old_key),
+            is_locked_with(node, &new_key),
             "round {round}"
         );
         // The `--unlock-key-file` may hold both keys, so the operator need not know which one
         // applies.
-        let both = format!("{}\n{}\n", old.text().as_str(), new.text().as_str());
+        let both = format!("{}\n{}\n", old_key.text().as_str(), new_key.text().as_str());
         std::fs::write(node.dir.path().join("unlock.key"), both).expect("write the unlock key");
         node.restart();
-        wait_locked_with(std::slice::from_ref(node), &new);
-        old = new;
+        wait_locked_with(std::slice::from_ref(node), &new_key);
+        old_key = new_key;
     }
 }
 
@@ -481,12 +481,12 @@ fn update_prints_both_a_new_unlock_key_and_new_tokens() {
 #[test]
 fn restore_with_a_rotated_key_identifies_the_key_of_the_backup() {
     let mut nodes = [Swarmd::start(NO_EXECUTOR)];
-    let old = enable_autolock(&nodes);
+    let old_key = enable_autolock(&nodes);
     let node = &mut nodes[0];
     let backups = node.dir.path().join("backups").display().to_string();
     let info = node.ctl_json(&["backup", "create", "--dir", &backups]);
     let backup = info["path"].as_str().expect("the backup's path");
-    let new = fetch_unlock_key(node, &["--rotate"]);
+    let new_key = fetch_unlock_key(node, &["--rotate"]);
     node.kill();
 
     let restore = |key| {
@@ -502,13 +502,13 @@ fn restore_with_a_rotated_key_identifies_the_key_of_the_backup() {
     let expected = format!(
         "valid at {}, when the backup was made (fingerprint {},",
         rfc3339_secs(opened.header().created_unix_s),
-        old.fingerprint()
+        old_key.fingerprint()
     );
-    let error = failure_stderr(&restore(&new));
+    let error = failure_stderr(&restore(&new_key));
     assert!(
         error.contains("the unlock key is wrong") && error.contains(&expected),
         "{error}"
     );
-    let output = restore(&old);
+    let output = restore(&old_key);
     assert!(output.status.success(), "{output:?}");
 }

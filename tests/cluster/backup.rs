@@ -1,9 +1,9 @@
 //! Online backup and restore.
 
-use crate::harness::members::rearm;
+use crate::harness::members::{config_spec, rearm};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{TIMEOUT, pace_writer, scaled, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, output_text, pace_writer, scaled, wait_for};
 use crate::harness::{members, short_or_full};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,25 +17,17 @@ use tonic::transport::Channel;
 /// Concurrent writers during a backup.
 const WRITERS: usize = 16;
 
-type Names = Arc<Mutex<BTreeSet<String>>>;
-
-fn spec(name: &str) -> ConfigSpec {
-    ConfigSpec {
-        annotations: Some(Annotations {
-            name: name.into(),
-            ..Default::default()
-        }),
-        data: (0..200).map(|_| rand::random()).collect(),
-        ..Default::default()
-    }
-}
+type SharedNames = Arc<Mutex<BTreeSet<String>>>;
 
 async fn try_create_config(
     client: &mut ControlClient<Channel>,
     name: &str,
 ) -> Result<(), tonic::Status> {
     let request = CreateConfigRequest {
-        spec: Some(spec(name)),
+        spec: Some(config_spec(
+            name,
+            (0..200).map(|_| rand::random()).collect(),
+        )),
     };
     client.create_config(request).await.map(drop)
 }
@@ -52,14 +44,14 @@ async fn config_names(node: &Swarmd) -> BTreeSet<String> {
 
 /// A write load that records attempted and acknowledged writes until stopped or disconnected.
 struct Load {
-    attempted: Names,
-    acknowledged: Names,
+    attempted: SharedNames,
+    acknowledged: SharedNames,
     writers: Vec<tokio::task::JoinHandle<()>>,
 }
 
 impl Load {
     async fn start(node: &Swarmd, prefix: &str) -> Load {
-        let (attempted, acknowledged) = (Names::default(), Names::default());
+        let (attempted, acknowledged) = (SharedNames::default(), SharedNames::default());
         let client = node.control().await;
         let writers = (0..WRITERS).map(|writer| {
             let (attempted, acknowledged) = (attempted.clone(), acknowledged.clone());
@@ -87,9 +79,10 @@ impl Load {
         self.acknowledged.lock().unwrap().clone()
     }
 
-    async fn wait_for_writes(&self, more: usize) {
-        let enough = self.acknowledged().len() + more;
-        while self.acknowledged.lock().unwrap().len() < enough {
+    /// Waits until `count` more writes are acknowledged.
+    async fn wait_for_writes(&self, count: usize) {
+        let target = self.acknowledged().len() + count;
+        while self.acknowledged.lock().unwrap().len() < target {
             assert!(self.writers.iter().any(|writer| !writer.is_finished()));
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -105,13 +98,6 @@ impl Load {
         }
         self.attempted.lock().unwrap().clone()
     }
-}
-
-fn output_text(output: &Output) -> String {
-    let parts = [&output.stdout, &output.stderr];
-    parts
-        .map(|part| String::from_utf8_lossy(part).into_owned())
-        .concat()
 }
 
 fn swarm_db(args: &[&str]) -> Output {
@@ -131,11 +117,7 @@ fn restore(backup: &str, node: &Swarmd, flags: &[&str]) {
     let args = [&["restore", backup, path_text(&dir)], flags].concat();
     let output = swarm_db(&args);
     assert!(output.status.success(), "{}", output_text(&output));
-    assert!(
-        output_text(&output).contains("--force-new-cluster"),
-        "{}",
-        output_text(&output)
-    );
+    assert_contains(&output_text(&output), "--force-new-cluster");
 }
 
 fn create_backup(node: &Swarmd, dir: &Path) -> serde_json::Value {
@@ -155,7 +137,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
     load.wait_for_writes(200).await;
-    let before = load.acknowledged();
+    let acknowledged_before_backup = load.acknowledged();
     let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
     let output = blocking(move || {
         swarmctl(
@@ -174,20 +156,23 @@ async fn backup_under_load_restores_as_separate_cluster() {
     // Restore while the original cluster is still running.
     let mut restored = Swarmd::prepare(&["--executor", "none"]);
     restore(&backup, &restored, &[]);
-    let refused = restored.command().output().expect("swarmd runs");
-    assert!(!refused.status.success());
-    let printed = output_text(&refused);
+    let output = restored.command().output().expect("swarmd runs");
+    assert!(!output.status.success());
+    let error = output_text(&output);
     assert!(
-        printed.contains("--force-new-cluster") && printed.contains("backup"),
-        "{printed}"
+        error.contains("--force-new-cluster") && error.contains("backup"),
+        "{error}"
     );
     let unforced_flags = restored.flags.clone();
     restored.flags.push("--force-new-cluster".into());
     restored.restart();
-    let found = config_names(&restored).await;
-    assert!(before.is_subset(&found), "an acknowledged write is missing");
-    assert!(found.is_subset(&attempted));
-    assert_eq!(info["objectCounts"]["config"], found.len());
+    let restored_names = config_names(&restored).await;
+    assert!(
+        acknowledged_before_backup.is_subset(&restored_names),
+        "an acknowledged write is missing"
+    );
+    assert!(restored_names.is_subset(&attempted));
+    assert_eq!(info["objectCounts"]["config"], restored_names.len());
     let restored_status = restored.ctl_json(&["cluster", "status"]);
     let members = restored_status["members"].as_array().expect("members");
     assert_eq!(members.len(), 1);
@@ -205,26 +190,38 @@ async fn backup_under_load_restores_as_separate_cluster() {
         restored.flags = flags;
         restored.restart();
         assert!(config_names(&restored).await.contains("afterwards"));
-        let again = restored.ctl_json(&["cluster", "status"]);
-        assert_eq!(again["members"][0]["raftId"], members[0]["raftId"]);
+        let status_after_restart = restored.ctl_json(&["cluster", "status"]);
+        assert_eq!(
+            status_after_restart["members"][0]["raftId"],
+            members[0]["raftId"]
+        );
     }
     // The original cluster is unaffected.
-    let mut old = node.control().await;
-    try_create_config(&mut old, "here")
+    let mut original_client = node.control().await;
+    try_create_config(&mut original_client, "here")
         .await
         .expect("create a config");
-    let unchanged = node.ctl_json(&["cluster", "status"]);
-    assert_eq!(unchanged["members"].as_array().expect("members").len(), 1);
+    let original_status = node.ctl_json(&["cluster", "status"]);
+    assert_eq!(
+        original_status["members"]
+            .as_array()
+            .expect("members")
+            .len(),
+        1
+    );
     for field in ["raftId", "addr"] {
-        assert_eq!(unchanged["members"][0][field], status["members"][0][field]);
+        assert_eq!(
+            original_status["members"][0][field],
+            status["members"][0][field]
+        );
     }
-    assert_eq!(unchanged["term"], status["term"]);
+    assert_eq!(original_status["term"], status["term"]);
     restored.stop();
     let check = swarm_db(&["check", path_text(&restored.state_dir())]);
     assert!(check.status.success(), "{}", output_text(&check));
 }
 
-// A backup must capture the data keys and the database at the same instant.
+/// A backup must capture the data keys and the database at the same instant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_stay_readable_during_data_key_rotation() {
     let node = Swarmd::start(&["--executor", "none"]);
@@ -236,23 +233,19 @@ async fn backups_stay_readable_during_data_key_rotation() {
         create_backup(&node, &backups);
     }
     load.stop().await;
-    let listed = node.ctl_json(&["backup", "ls", "--dir", path_text(&backups)]);
-    let listed = listed["backups"].as_array().expect("backups is an array");
-    assert_eq!(listed.len(), short_or_full(3, 50));
-    for info in listed {
+    let listing = node.ctl_json(&["backup", "ls", "--dir", path_text(&backups)]);
+    let listing = listing["backups"].as_array().expect("backups is an array");
+    assert_eq!(listing.len(), short_or_full(3, 50));
+    for info in listing {
         let backup = info["path"].as_str().expect("path is a string");
         let check = swarm_db(&["check", backup]);
         assert!(check.status.success(), "{backup}: {}", output_text(&check));
     }
     // A backup can be inspected like a state directory.
-    let backup = listed[0]["path"].as_str().expect("path is a string");
-    let shown = swarm_db(&["inspect", backup, "--limit", "1"]);
-    assert!(shown.status.success(), "{}", output_text(&shown));
-    assert!(
-        output_text(&shown).contains("a backup"),
-        "{}",
-        output_text(&shown)
-    );
+    let backup = listing[0]["path"].as_str().expect("path is a string");
+    let inspection = swarm_db(&["inspect", backup, "--limit", "1"]);
+    assert!(inspection.status.success(), "{}", output_text(&inspection));
+    assert_contains(&output_text(&inspection), "a backup");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -265,7 +258,7 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
             .await
             .expect("create a config");
     }
-    let mut succeeded = BTreeSet::new();
+    let mut reported_backups = BTreeSet::new();
     for round in 0..scaled(20) {
         let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
         let request = tokio::task::spawn_blocking(move || {
@@ -280,20 +273,20 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
         let output = request.await.expect("swarmctl ends");
         if output.status.success() {
             let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            succeeded.insert(PathBuf::from(
+            reported_backups.insert(PathBuf::from(
                 info["path"].as_str().expect("path is a string"),
             ));
         }
         node.restart();
         if backups.is_dir() {
-            verify_all(&node, &backups, &succeeded);
+            verify_all(&node, &backups, &reported_backups);
         }
     }
     let last = create_backup(&node, &backups);
-    succeeded.insert(PathBuf::from(
+    reported_backups.insert(PathBuf::from(
         last["path"].as_str().expect("path is a string"),
     ));
-    verify_all(&node, &backups, &succeeded);
+    verify_all(&node, &backups, &reported_backups);
     let partial: Vec<String> = std::fs::read_dir(&backups)
         .expect("list the directory")
         .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
@@ -303,27 +296,28 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
     assert!(!node.state_dir().join("raft/backup").exists());
 }
 
-/// Asserts that every backup in `succeeded` exists, complete backups verify, and partial ones fail.
-fn verify_all(node: &Swarmd, backups: &Path, succeeded: &BTreeSet<PathBuf>) {
-    let listed = node.ctl_json(&["backup", "ls", "--dir", path_text(backups)]);
+/// Asserts that every backup that was reported as created exists, that complete backups pass
+/// verification, and that partial ones fail it.
+fn verify_all(node: &Swarmd, backups: &Path, reported_backups: &BTreeSet<PathBuf>) {
+    let listing = node.ctl_json(&["backup", "ls", "--dir", path_text(backups)]);
     let mut complete = BTreeSet::new();
-    for info in listed["backups"].as_array().into_iter().flatten() {
+    for info in listing["backups"].as_array().into_iter().flatten() {
         let path = info["path"].as_str().expect("path is a string");
-        let verified = node.ctl_output(&["backup", "verify", path]);
+        let verification = node.ctl_output(&["backup", "verify", path]);
         let is_complete = info["state"] == "complete";
         assert_eq!(
-            verified.status.success(),
+            verification.status.success(),
             is_complete,
             "{path}: {}",
-            output_text(&verified)
+            output_text(&verification)
         );
         if is_complete {
             complete.insert(PathBuf::from(path));
         }
     }
     assert!(
-        complete.is_superset(succeeded),
-        "{complete:?} {succeeded:?}"
+        complete.is_superset(reported_backups),
+        "{complete:?} {reported_backups:?}"
     );
 }
 
@@ -340,13 +334,9 @@ async fn full_backup_disk_is_reported_and_harmless() {
     let Some(_small) = SmallDisk::mount(&small, "128k") else {
         return;
     };
-    let failed = node.ctl_output(&["backup", "create", "--dir", path_text(&small)]);
-    assert!(!failed.status.success());
-    assert!(
-        output_text(&failed).contains("not enough space for a backup"),
-        "{}",
-        output_text(&failed)
-    );
+    let output = node.ctl_output(&["backup", "create", "--dir", path_text(&small)]);
+    assert!(!output.status.success());
+    assert_contains(&output_text(&output), "not enough space for a backup");
     assert_eq!(
         std::fs::read_dir(&small)
             .expect("list the directory")
@@ -357,12 +347,16 @@ async fn full_backup_disk_is_reported_and_harmless() {
     let large = node.dir.path().join("roomy");
     let _large = SmallDisk::mount(&large, "64m").expect("mount the disk");
     let info = create_backup(&node, &large);
-    let verified = node.ctl_output(&[
+    let verification = node.ctl_output(&[
         "backup",
         "verify",
         info["path"].as_str().expect("path is a string"),
     ]);
-    assert!(verified.status.success(), "{}", output_text(&verified));
+    assert!(
+        verification.status.success(),
+        "{}",
+        output_text(&verification)
+    );
     try_create_config(&mut client, "afterwards")
         .await
         .expect("create a config");
@@ -387,19 +381,19 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         node.flags.extend([flag.to_owned(), value.to_owned()]);
     }
     node.restart();
-    let complete = |node: &Swarmd| -> Vec<String> {
-        let listed = node.ctl_json(&["backup", "ls"]);
-        let all = listed["backups"].as_array().cloned().unwrap_or_default();
+    let complete_backups = |node: &Swarmd| -> Vec<String> {
+        let listing = node.ctl_json(&["backup", "ls"]);
+        let all = listing["backups"].as_array().cloned().unwrap_or_default();
         all.iter()
             .filter(|info| info["state"] == "complete")
             .map(|info| info["path"].as_str().expect("path is a string").to_owned())
             .collect()
     };
-    let mut seen = BTreeSet::new();
+    let mut all_backups = BTreeSet::new();
     wait_for("four backups", 3 * TIMEOUT, || {
-        let current = complete(&node);
-        seen.extend(current.iter().cloned());
-        match seen.len() {
+        let current = complete_backups(&node);
+        all_backups.extend(current.iter().cloned());
+        match all_backups.len() {
             4.. if current.len() == 2 => Ok(()),
             count => Err(format!("{count} so far, {} are there", current.len())),
         }
@@ -445,11 +439,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     let backup = info["path"].as_str().expect("path is a string");
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
     let no_passphrase = swarm_db(&["restore", backup, path_text(&restored.state_dir())]);
-    assert!(
-        output_text(&no_passphrase).contains("passphrase"),
-        "{}",
-        output_text(&no_passphrase)
-    );
+    assert_contains(&output_text(&no_passphrase), "passphrase");
     assert!(!restored.state_dir().exists());
     restore(
         backup,
@@ -462,8 +452,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     // Failures appear in both `cluster status` and the log output.
     std::fs::remove_dir_all(&backups).expect("remove the backups");
     std::fs::write(&backups, "a file in its place").expect("write the file");
-    let failed = node.ctl_output(&["backup", "create"]);
-    assert!(!failed.status.success());
+    let output = node.ctl_output(&["backup", "create"]);
+    assert!(!output.status.success());
     let status = node.ctl(&["cluster", "status"]);
     assert!(status.contains("FAILED"), "{status}");
     node.wait_line("is not a directory");
@@ -473,38 +463,26 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
 fn invalid_backup_directory_is_rejected() {
     let node = Swarmd::start(&["--executor", "none"]);
     let inside = node.state_dir().join("backups");
-    let refused = node.ctl_output(&["backup", "create", "--dir", path_text(&inside)]);
-    assert!(
-        output_text(&refused).contains("state directory"),
-        "{}",
-        output_text(&refused)
-    );
+    let output = node.ctl_output(&["backup", "create", "--dir", path_text(&inside)]);
+    assert_contains(&output_text(&output), "state directory");
     let without_dir = node.ctl_output(&["backup", "create"]);
-    assert!(
-        output_text(&without_dir).contains("--backup-dir"),
-        "{}",
-        output_text(&without_dir)
-    );
+    assert_contains(&output_text(&without_dir), "--backup-dir");
     let interval_only = Command::new(env!("CARGO_BIN_EXE_swarmd"))
         .args(["--backup-interval", "1h"])
         .output()
         .expect("swarmd runs");
-    assert!(
-        output_text(&interval_only).contains("--backup-dir"),
-        "{}",
-        output_text(&interval_only)
-    );
+    assert_contains(&output_text(&interval_only), "--backup-dir");
 }
 
-// Forcing a new cluster is atomic across a crash.
+/// Forcing a new cluster is atomic across a crash.
 #[test]
 fn restored_manager_retries_force_new_cluster_after_crash() {
     let node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let backup = create_backup(&node, &backups);
     let backup = backup["path"].as_str().expect("path is a string");
-    let old = node.ctl_json(&["cluster", "status"])["raftId"].clone();
-    let mut ids = BTreeSet::from([old.to_string()]);
+    let original_raft_id = node.ctl_json(&["cluster", "status"])["raftId"].clone();
+    let mut raft_ids = BTreeSet::from([original_raft_id.to_string()]);
     for round in 0..scaled(20) {
         let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
         restore(backup, &restored, &[]);
@@ -521,19 +499,19 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
         restored.flags.retain(|flag| flag != "--force-new-cluster");
         restored.spawn();
         restored.wait_any_line(&["node is ready", "--force-new-cluster"]);
-        let refused = restored
+        let asked_for_flag = restored
             .log_lines
             .iter()
             .any(|line| line.contains("--force-new-cluster"));
         restored.kill();
-        if refused {
+        if asked_for_flag {
             restored.flags.push("--force-new-cluster".into());
         }
         restored.restart();
         let status = restored.ctl_json(&["cluster", "status"]);
         assert_eq!(status["members"].as_array().expect("members").len(), 1);
         assert!(
-            ids.insert(status["raftId"].to_string()),
+            raft_ids.insert(status["raftId"].to_string()),
             "a raft ID was reused: {status}"
         );
         restored.stop();
@@ -589,7 +567,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     );
     let status = restored.ctl_json(&["cluster", "status"]);
     assert_eq!(status["members"].as_array().expect("members").len(), 1);
-    // The next manager receives a snapshot.
+    // Write enough to compact the log, so that the next manager to join receives a snapshot.
     restored.compact_often().await;
     let mut client = restored.control().await;
     for number in 0..40 {
@@ -646,9 +624,10 @@ async fn deleted_object_is_recovered_from_checkpoint() {
     try_create_config(&mut client, "deleted")
         .await
         .expect("create a config");
-    let root = node.state_dir().join("raft/checkpoints");
-    // Writes more entries until a checkpoint covers the current state.
-    let mut checkpoint = async |round: u64| {
+    let checkpoints_dir = node.state_dir().join("raft/checkpoints");
+    // Writes 20 entries, twice the snapshot interval, and returns the path of a checkpoint that
+    // includes everything before them.
+    let mut write_until_checkpoint = async |round: u64| {
         let applied = node.ctl_json(&["cluster", "status"])["appliedIndex"].as_u64();
         for number in 0..20 {
             let name = format!("{round}-{number}");
@@ -657,25 +636,28 @@ async fn deleted_object_is_recovered_from_checkpoint() {
                 .expect("create a config");
         }
         wait_for("a checkpoint", TIMEOUT, || {
-            let entries = std::fs::read_dir(&root).into_iter().flatten().flatten();
+            let entries = std::fs::read_dir(&checkpoints_dir)
+                .into_iter()
+                .flatten()
+                .flatten();
             let indexes =
                 entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
             let indexes: BTreeSet<u64> = indexes.collect();
             match indexes.last() {
                 Some(newest) if applied.is_some_and(|applied| *newest >= applied) => {
-                    Ok(root.join(newest.to_string()))
+                    Ok(checkpoints_dir.join(newest.to_string()))
                 }
                 _ => Err(format!("{indexes:?}, {applied:?} applied")),
             }
         })
     };
-    let before_removal = checkpoint(0).await;
+    let before_removal = write_until_checkpoint(0).await;
     node.ctl(&["config", "rm", "deleted"]);
-    let after_removal = checkpoint(1).await;
+    let after_removal = write_until_checkpoint(1).await;
     let has_config = |checkpoint: &Path| {
-        let found = swarm_db(&["ls", path_text(checkpoint), "config", "--name", "deleted"]);
-        assert!(found.status.success(), "{}", output_text(&found));
-        output_text(&found).contains("deleted")
+        let listing = swarm_db(&["ls", path_text(checkpoint), "config", "--name", "deleted"]);
+        assert!(listing.status.success(), "{}", output_text(&listing));
+        output_text(&listing).contains("deleted")
     };
     assert!(has_config(&before_removal) && !has_config(&after_removal));
     let backups = node.dir.path().join("backups");
@@ -698,17 +680,18 @@ async fn backup_without_raft_log_requires_flag() {
         .await
         .expect("create a config");
     node.stop();
-    let (dir, to) = (node.state_dir(), node.dir.path().join("backups"));
+    let (dir, backups) = (node.state_dir(), node.dir.path().join("backups"));
     for entry in std::fs::read_dir(dir.join("raft/log")).expect("list the directory") {
         std::fs::remove_file(entry.expect("an entry").path()).expect("remove the file");
     }
-    let refused = swarm_db(&["backup", path_text(&dir), path_text(&to)]);
-    assert!(
-        output_text(&refused).contains("--without-log"),
-        "{}",
-        output_text(&refused)
-    );
-    let output = swarm_db(&["backup", path_text(&dir), path_text(&to), "--without-log"]);
+    let output = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
+    assert_contains(&output_text(&output), "--without-log");
+    let output = swarm_db(&[
+        "backup",
+        path_text(&dir),
+        path_text(&backups),
+        "--without-log",
+    ]);
     assert!(output.status.success(), "{}", output_text(&output));
     let backup = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);

@@ -67,8 +67,8 @@ fn unknown_objects_and_invalid_specs_print_one_line_errors() {
         "host",
         "true",
     ]);
-    let again = node.ctl_output(&["service", "create", "-d", "--name", "web", "host", "true"]);
-    assert_one_line_error(&again, "name conflicts");
+    let duplicate = node.ctl_output(&["service", "create", "-d", "--name", "web", "host", "true"]);
+    assert_one_line_error(&duplicate, "name conflicts");
     // An update that changes nothing succeeds.
     node.ctl(&["service", "update", "web"]);
     node.ctl(&["node", "activate", "self"]);
@@ -122,7 +122,7 @@ fn lists_print_tables_and_json() {
     }
 }
 
-// The token is validated before connecting. Nothing listens on this address.
+/// The token is validated before connecting. Nothing listens on this address.
 #[test]
 fn malformed_join_token_fails_immediately() {
     let not_a_token = "pvkmaoxxdp1knrp7qhrb1a6cj";

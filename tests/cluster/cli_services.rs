@@ -81,13 +81,13 @@ fn repeated_updates_succeed_and_keep_the_previous_spec() {
         run_ok(&node, "cluster update --task-history-limit 2");
     }
     let short_id = run_ok(&node, "service ls --format {{.ID}}");
-    let shown: Value =
+    let inspection: Value =
         serde_json::from_str(&run_ok(&node, &format!("service inspect {short_id}"))).unwrap();
-    let env = |spec: &str| shown[0][spec]["TaskTemplate"]["ContainerSpec"]["Env"].to_string();
+    let env = |spec: &str| inspection[0][spec]["TaskTemplate"]["ContainerSpec"]["Env"].to_string();
     assert_eq!(env("Spec"), r#"["A=2","B=2"]"#);
     assert_eq!(env("PreviousSpec"), r#"["A=1","B=2"]"#);
     assert_eq!(
-        shown[0]["ID"],
+        inspection[0]["ID"],
         run_ok(&node, "service ls --no-trunc --format {{.ID}}")
     );
     assert!(run_ok(&node, "service inspect --pretty web").contains("Name: web"));
@@ -160,10 +160,10 @@ fn waiting_reports_crash_loops_blocked_tasks_and_skipped_nodes() {
 fn job_is_awaited_after_update_scale_and_rollback() {
     let node = Swarmd::start(&[]);
     // Each task appends one byte to this file.
-    let runs = node.dir.path().join("runs");
+    let run_counter = node.dir.path().join("runs");
     let create = format!(
         "create --name job --mode replicated-job host sh -c 'echo >>{}'",
-        runs.display()
+        run_counter.display()
     );
     for (command, total_runs) in [
         (&*create, 1),
@@ -172,7 +172,11 @@ fn job_is_awaited_after_update_scale_and_rollback() {
         ("rollback job", 6),
     ] {
         run_ok(&node, &format!("service {command}"));
-        assert_eq!(std::fs::read(&runs).unwrap().len(), total_runs, "{command}");
+        assert_eq!(
+            std::fs::read(&run_counter).unwrap().len(),
+            total_runs,
+            "{command}"
+        );
     }
 }
 
@@ -198,7 +202,7 @@ fn forced_removal_demotes_a_dead_manager() {
 
 #[test]
 fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
-    for (kind, capitalized) in [("secret", "Secret"), ("config", "Config")] {
+    for (kind, capitalized_kind) in [("secret", "Secret"), ("config", "Config")] {
         let node = Swarmd::start(&["--executor", "sim"]);
         let data = node.dir.path().join("data");
         std::fs::write(&data, "x").unwrap();
@@ -223,7 +227,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XName}}:{{.File.Name}}{{end}}";
         let inspect = format!(
             "service inspect -f '{}' a b c job",
-            template.replace('X', capitalized)
+            template.replace('X', capitalized_kind)
         );
         // Checks which version each of the services a, b, c and job mounts as the file `pw`.
         let assert_in_use = |versions: [&str; 4]| {
@@ -259,7 +263,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
         }
 
-        // The version to roll back to stays, and so does the one that the job uses.
+        // `--keep 1` deletes pw-v3. It keeps pw-v2 for a rollback, and pw because the job uses it.
         assert_eq!(run_ok(&node, &format!("{rotate} --keep 1")), "pw-v4");
         let names = run_ok(
             &node,
@@ -335,11 +339,11 @@ fn task_prune_removes_only_replaced_tasks() {
             &node,
             &format!("service create --name {name} --update-monitor 1ms {flags} app"),
         );
-        let replaced = task_ids(name);
+        let replaced_task_id = task_ids(name);
         run_ok(&node, &format!("service update --force {name}"));
-        replaced
+        replaced_task_id
     });
-    // Without its failed task, this service would run again.
+    // Pruning must keep this service's failed task, or the orchestrator would start a new one.
     run_ok(
         &node,
         "service create -d --name once --restart-condition none \

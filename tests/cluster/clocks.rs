@@ -42,8 +42,8 @@ async fn assert_stable(group: &Group, label: &str) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert_eq!(group.leader().await, Some(leader), "{label}");
-    let after = group.wait_status(leader).await.term;
-    assert_eq!(after, term, "{label}: unexpected election");
+    let term_after = group.wait_status(leader).await.term;
+    assert_eq!(term_after, term, "{label}: unexpected election");
 }
 
 #[tokio::test(flavor = "multi_thread")]

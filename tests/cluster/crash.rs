@@ -1,5 +1,6 @@
 //! Killing the manager under write load loses no acknowledged write.
 
+use crate::harness::members::assert_store_consistent;
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
 use std::collections::BTreeSet;
@@ -60,7 +61,7 @@ async fn acknowledged_creates_survive_a_kill() {
     let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
     let mut node = Swarmd::start(&["--executor", "none"]);
     for round in 0..scaled(20) {
-        let before = acknowledged.lock().unwrap().len();
+        let count_before_round = acknowledged.lock().unwrap().len();
         let client = node.control().await;
         let callers: Vec<_> = (0..CALLERS)
             .map(|caller| {
@@ -74,8 +75,8 @@ async fn acknowledged_creates_survive_a_kill() {
             .collect();
         // Vary the kill point per round, by acknowledged creates rather than by time. The prime 997
         // scatters it over the first three quarters of the round.
-        let kill_after = before + 1 + (round * 997) % (CREATES_PER_ROUND * 3 / 4);
-        while acknowledged.lock().unwrap().len() < kill_after
+        let kill_at_count = count_before_round + 1 + (round * 997) % (CREATES_PER_ROUND * 3 / 4);
+        while acknowledged.lock().unwrap().len() < kill_at_count
             && callers.iter().any(|caller| !caller.is_finished())
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -84,26 +85,16 @@ async fn acknowledged_creates_survive_a_kill() {
         for caller in callers {
             caller.await.unwrap();
         }
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
-            .args(["check"])
-            .arg(node.state_dir())
-            .output()
-            .expect("swarm-db runs");
-        assert!(
-            output.status.success(),
-            "swarm-db check failed: {}{}",
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr)
-        );
+        assert_store_consistent(&node, &format!("round {round}"));
         node.restart();
-        let listed = node
+        let response = node
             .control()
             .await
             .list_services(ListServicesRequest::default())
             .await
             .unwrap()
             .into_inner();
-        let names: BTreeSet<String> = listed
+        let names: BTreeSet<String> = response
             .services
             .into_iter()
             .map(|service| service.spec.unwrap().annotations.unwrap().name)

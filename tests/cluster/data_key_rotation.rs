@@ -1,5 +1,6 @@
 //! Online data key rotation, including crashes.
 
+use crate::harness::members::{assert_store_consistent, config_spec};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 use std::path::PathBuf;
@@ -8,7 +9,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::identity::{Kek, KeyFile};
 use swarm_manager::storage::state_dir::StateDir;
 
-const CONFIGS: usize = 200;
+const CONFIG_COUNT: usize = 200;
 
 /// Returns the key file's `raft-dek*` PEM headers, which hold the data keys and the rotation state.
 fn key_headers(node: &Swarmd) -> Vec<String> {
@@ -48,7 +49,7 @@ async fn assert_configs_intact(node: &Swarmd) {
         .expect("list configs")
         .into_inner()
         .configs;
-    assert!(configs.len() >= CONFIGS);
+    assert!(configs.len() >= CONFIG_COUNT);
     assert!(configs.iter().all(|config| {
         let spec = config.spec.as_ref();
         spec.is_some_and(|spec| spec.data == b"data")
@@ -59,15 +60,8 @@ async fn assert_configs_intact(node: &Swarmd) {
 async fn data_key_rotates_on_request() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     let mut client = node.control().await;
-    for number in 0..CONFIGS {
-        let spec = ConfigSpec {
-            annotations: Some(Annotations {
-                name: format!("config{number}"),
-                ..Default::default()
-            }),
-            data: b"data".to_vec(),
-            ..Default::default()
-        };
+    for number in 0..CONFIG_COUNT {
+        let spec = config_spec(&format!("config{number}"), b"data".to_vec());
         let request = CreateConfigRequest { spec: Some(spec) };
         client
             .create_config(request)
@@ -82,10 +76,13 @@ async fn data_key_rotates_on_request() {
     node.ctl(&["cluster", "rotate-data-key"]);
     wait_rotated(&node, &initial_headers).await;
     assert_configs_intact(&node).await;
-    let shown = node.ctl(&["cluster", "status"]);
-    assert!(shown.contains("Data key:"), "{shown}");
+    let status_text = node.ctl(&["cluster", "status"]);
+    assert!(status_text.contains("Data key:"), "{status_text}");
     let progress = rotation_status(&node).await;
-    assert!(progress.rows_resealed >= CONFIGS as u64, "{progress:?}");
+    assert!(
+        progress.rows_resealed >= CONFIG_COUNT as u64,
+        "{progress:?}"
+    );
     assert_eq!(progress.corrupt, 0);
 
     // Crash once the request is durable. The next start completes the rotation.
@@ -101,17 +98,7 @@ async fn data_key_rotates_on_request() {
     let (status, _) = node.stop();
     assert!(status.success());
     // The new key alone decrypts everything.
-    let verified = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
-        .arg("check")
-        .arg(node.state_dir())
-        .output()
-        .expect("swarm-db runs");
-    assert!(
-        verified.status.success(),
-        "{}{}",
-        String::from_utf8_lossy(&verified.stdout),
-        String::from_utf8_lossy(&verified.stderr)
-    );
+    assert_store_consistent(&node, "after the rotation");
 }
 
 /// The manager reports the error and keeps serving.
@@ -144,17 +131,10 @@ async fn rotation_retries_when_key_file_is_unwritable() {
             }
         },
     );
-    let spec = ConfigSpec {
-        annotations: Some(Annotations {
-            name: "meanwhile".into(),
-            ..Default::default()
-        }),
-        data: b"data".to_vec(),
-        ..Default::default()
-    };
+    let spec = config_spec("meanwhile", b"data".to_vec());
     let request = CreateConfigRequest { spec: Some(spec) };
-    let written = node.control().await.create_config(request).await;
-    written.expect("writes still work");
+    let response = node.control().await.create_config(request).await;
+    response.expect("writes still work");
     std::fs::remove_dir(&obstacle).expect("remove the obstacle");
     wait_rotated(&node, &initial_headers).await;
     assert!(node.is_running());

@@ -1,6 +1,7 @@
 //! Managers on a full disk reject writes, serve reads, and resume when space is freed.
 
 use crate::harness::TIMEOUT;
+use crate::harness::members::config_spec;
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use swarm_manager::api::types::control_client::ControlClient;
@@ -15,15 +16,8 @@ async fn try_create_config(
     client: &mut ControlClient<Channel>,
     name: &str,
 ) -> Result<(), tonic::Status> {
-    let spec = ConfigSpec {
-        annotations: Some(Annotations {
-            name: name.into(),
-            ..Default::default()
-        }),
-        // Incompressible.
-        data: (0..10_000).map(|_| rand::random()).collect(),
-        ..Default::default()
-    };
+    // Random data does not compress.
+    let spec = config_spec(name, (0..10_000).map(|_| rand::random()).collect());
     let request = CreateConfigRequest { spec: Some(spec) };
     client.create_config(request).await.map(drop)
 }
@@ -120,7 +114,7 @@ async fn kill_on_a_full_disk_loses_nothing() {
     let mut client = node.control().await;
     // 4 MiB above the reserve, so that some writes succeed first.
     disk.fill_leaving(100 << 20);
-    let written = create_until_refused(&mut client, "config").await;
+    let written_count = create_until_refused(&mut client, "config").await;
     disk.fill_leaving(0);
     create_until_refused(&mut client, "full").await;
     node.kill();
@@ -132,9 +126,9 @@ async fn kill_on_a_full_disk_loses_nothing() {
     disk.remove_filler();
     node.wait_ready();
     let mut client = node.control().await;
-    let found = config_names(&mut client).await;
-    for number in 0..written {
-        assert!(found.contains(&format!("config{number}")), "config{number}");
+    let names = config_names(&mut client).await;
+    for number in 0..written_count {
+        assert!(names.contains(&format!("config{number}")), "config{number}");
     }
     wait_until_writable(&mut client, "after").await;
     drop(node);

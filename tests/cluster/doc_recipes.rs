@@ -1,4 +1,5 @@
-//! Runs recipes: the shell command blocks of `docs/operations.md` and `README.md`.
+//! Tests that run the documentation's shell commands. A *recipe* is a block of commands in
+//! `docs/operations.md`, named by the `<!-- recipe: NAME -->` comment before it.
 
 use crate::harness::members::{
     config_count, create_config, id_of, kill_together, leader_of, raft_ids, start_managers, status,
@@ -11,44 +12,41 @@ use crate::rejoin::corrupt_log;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-const HANDBOOK: &str = include_str!("../../docs/operations.md");
+const OPERATIONS_GUIDE: &str = include_str!("../../docs/operations.md");
 const README: &str = include_str!("../../README.md");
 
-fn commands(name: &str) -> String {
-    let found: BTreeMap<String, String> = recipe::recipes(HANDBOOK).into_iter().collect();
-    found
+fn recipe_commands(name: &str) -> String {
+    let recipes: BTreeMap<String, String> = recipe::recipes(OPERATIONS_GUIDE).into_iter().collect();
+    recipes
         .get(name)
         .cloned()
         .unwrap_or_else(|| panic!("no recipe {name}"))
 }
 
-/// Returns the recipes' `$FLAGS` for a node, with its listen address if `with_address` is true. The
-/// state directory is passed as `$STATE`.
-fn flags(node: &Swarmd, with_address: bool) -> String {
-    let socket = node.socket();
-    let mut flags = vec![
-        "--listen-control-api".to_owned(),
-        socket.display().to_string(),
-        "--executor none".to_owned(),
-        "--task-tmpfs /dev/shm".to_owned(),
-    ];
-    if with_address {
-        flags.push(format!("--listen-remote-api {}", node.remote()));
-    }
-    flags.join(" ")
+/// Returns the recipes' `$FLAGS` for a node, except for its listen address.
+fn flags_without_address(node: &Swarmd) -> String {
+    format!(
+        "--listen-control-api {} --executor none --task-tmpfs /dev/shm",
+        node.socket().display()
+    )
 }
 
 /// Runs a recipe with the paths and flags of `node`.
 pub fn run_recipe(name: &str, node: &Swarmd, extra_variables: &[(&str, String)]) -> BackgroundJobs {
+    let flags = format!(
+        "{} --listen-remote-api {}",
+        flags_without_address(node),
+        node.remote()
+    );
     let mut variables = vec![
         ("STATE", node.state_dir().display().to_string()),
         ("SWARM_SOCKET", node.socket().display().to_string()),
-        ("FLAGS", flags(node, true)),
+        ("FLAGS", flags),
     ];
     let env = node.env.iter();
     variables.extend(env.map(|(name, value)| (name.as_str(), value.clone())));
     variables.extend_from_slice(extra_variables);
-    recipe::run(&commands(name), node.dir.path(), &variables)
+    recipe::run(&recipe_commands(name), node.dir.path(), &variables)
 }
 
 /// Kills the process that a recipe started, and restarts the node in the harness.
@@ -66,11 +64,11 @@ fn restart_in_harness(node: &mut Swarmd, jobs: BackgroundJobs) {
 
 #[test]
 fn every_recipe_is_tested() {
-    let names: Vec<String> = recipe::recipes(HANDBOOK)
+    let names: Vec<String> = recipe::recipes(OPERATIONS_GUIDE)
         .into_iter()
         .map(|(name, _)| name)
         .collect();
-    let blocks = HANDBOOK.matches("```bash").count();
+    let blocks = OPERATIONS_GUIDE.matches("```bash").count();
     assert_eq!(names.len(), blocks, "a block of commands without a name");
     let source = [include_str!("doc_recipes.rs"), include_str!("expired.rs")].concat();
     for name in names {
@@ -107,25 +105,25 @@ async fn recover_from_a_lost_majority() {
 
     // A new manager joins, and a former member returns.
     drop(lost);
-    let new = Swarmd::prepare(&[]);
+    let new_manager = Swarmd::prepare(&[]);
     let join = [
         ("MANAGER", survivor.remote()),
         ("TOKEN", survivor.token("manager")),
     ];
-    let joined = run_recipe("new-manager", &new, &join);
+    let new_manager_jobs = run_recipe("new-manager", &new_manager, &join);
     returning.spawn();
-    let all = [survivor, new, returning];
+    let all = [survivor, new_manager, returning];
     wait_converged(&all);
     for node in &all {
         assert_eq!(config_count(node).await, 2);
     }
-    let [mut survivor, mut new, returning] = all;
+    let [mut survivor, mut new_manager, returning] = all;
     // Later starts need no extra flags.
     survivor.flags = vec!["--executor".to_owned(), "none".to_owned()];
-    new.flags = survivor.flags.clone();
+    new_manager.flags = survivor.flags.clone();
     restart_in_harness(&mut survivor, jobs);
-    restart_in_harness(&mut new, joined);
-    wait_converged(&[survivor, new, returning]);
+    restart_in_harness(&mut new_manager, new_manager_jobs);
+    wait_converged(&[survivor, new_manager, returning]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,56 +137,59 @@ async fn replace_lost_and_corrupt_disks() {
     lost.kill();
     let id = id_of(&lost);
     drop(lost);
-    let after = run_recipe("lost-disk", &nodes[0], &[("NODE", id.clone())]);
+    let lost_disk_jobs = run_recipe("lost-disk", &nodes[0], &[("NODE", id.clone())]);
     assert!(
-        after.output.contains("2 of 2 reachable"),
+        lost_disk_jobs.output.contains("2 of 2 reachable"),
         "{}",
-        after.output
+        lost_disk_jobs.output
     );
-    let new = Swarmd::prepare(&[]);
+    let new_manager = Swarmd::prepare(&[]);
     let join = [
         ("MANAGER", nodes[1].remote()),
         ("TOKEN", nodes[0].token("manager")),
     ];
-    let _joined = run_recipe("new-manager", &new, &join);
-    nodes.push(new);
+    let _new_manager_jobs = run_recipe("new-manager", &new_manager, &join);
+    nodes.push(new_manager);
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
     assert!(!raft_ids(&nodes[0]).contains_key(&id));
 
-    let before = raft_ids(&nodes[0]);
+    let raft_ids_before = raft_ids(&nodes[0]);
     let id = id_of(&nodes[1]);
     nodes[1].kill();
     corrupt_log(&nodes[1]);
-    let _rejoined = run_recipe("corrupt-data", &nodes[1], &[]);
+    let _rejoin_jobs = run_recipe("corrupt-data", &nodes[1], &[]);
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[1]).await, 1);
-    assert_ne!(raft_ids(&nodes[0])[&id], before[&id]);
+    assert_ne!(raft_ids(&nodes[0])[&id], raft_ids_before[&id]);
 
     // Rotating the root CA also replaces the join tokens.
-    let old = nodes[0].token("worker");
+    let old_token = nodes[0].token("worker");
     run_recipe("new-root", &nodes[0], &[]);
-    assert_ne!(nodes[1].token("worker"), old);
+    assert_ne!(nodes[1].token("worker"), old_token);
 }
 
-// Moves one manager at a time, then all at once.
+/// Moves one manager at a time, then all at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn change_addresses() {
     let mut nodes = start_managers(3);
     create_config(&nodes[0], "kept").await;
-    let before = raft_ids(&nodes[0]);
+    let raft_ids_before = raft_ids(&nodes[0]);
     let leader = leader_of(&nodes);
     for index in [(leader + 1) % 3, leader] {
         let node = &mut nodes[index];
         node.stop();
         node.port = free_port();
-        let variables = [("FLAGS", flags(node, false)), ("ADDRESS", node.remote())];
+        let variables = [
+            ("FLAGS", flags_without_address(node)),
+            ("ADDRESS", node.remote()),
+        ];
         let started = std::time::Instant::now();
         let jobs = run_recipe("new-address", node, &variables);
         wait_converged(&nodes);
         wait_addresses(&nodes);
         assert_within(started.elapsed(), std::time::Duration::from_secs(30));
-        assert_eq!(raft_ids(&nodes[0]), before, "no member rejoined");
+        assert_eq!(raft_ids(&nodes[0]), raft_ids_before, "no member rejoined");
         restart_in_harness(&mut nodes[index], jobs);
         wait_converged(&nodes);
     }
@@ -202,10 +203,10 @@ async fn change_addresses() {
     let mut survivor = nodes.remove(0);
     let jobs = run_recipe("lost-majority", &survivor, &[]);
     let manager = [("MANAGER", survivor.remote())];
-    let mut rejoined = Vec::new();
+    let mut rejoin_jobs = Vec::new();
     for node in &nodes {
         // This recipe makes a manager rejoin through `$MANAGER`.
-        rejoined.push(run_recipe("split-brain", node, &manager));
+        rejoin_jobs.push(run_recipe("split-brain", node, &manager));
     }
     restart_in_harness(&mut survivor, jobs);
     nodes.push(survivor);
@@ -221,11 +222,11 @@ fn wait_addresses(nodes: &[Swarmd]) {
     wait_for("the addresses are known", TIMEOUT, || {
         for node in nodes {
             let members = status(node)["members"].to_string();
-            if let Some(unknown) = nodes
+            if let Some(unlisted) = nodes
                 .iter()
                 .find(|other| !members.contains(&other.remote()))
             {
-                return Err(format!("{} is not in {members}", unknown.remote()));
+                return Err(format!("{} is not in {members}", unlisted.remote()));
             }
         }
         Ok(())
@@ -242,20 +243,20 @@ async fn restore_a_backup_at_a_new_address() {
     run_recipe("prepare", &nodes[1], std::slice::from_ref(&dir));
     create_config(&nodes[0], "later").await;
     kill_together(&mut nodes);
-    let machine = Swarmd::prepare(&[]);
+    let restored = Swarmd::prepare(&[]);
     let backup = only_backup(&backups);
     let variables = [("BACKUP", backup.display().to_string())];
-    let _running = run_recipe("restore", &machine, &variables);
-    assert_eq!(config_count(&machine).await, 1);
-    let status = status(&machine);
+    let _restore_jobs = run_recipe("restore", &restored, &variables);
+    assert_eq!(config_count(&restored).await, 1);
+    let status = status(&restored);
     assert_eq!(status["members"].as_array().map(Vec::len), Some(1));
-    assert_eq!(status["members"][0]["addr"], machine.remote());
-    create_config(&machine, "after").await;
-    let join = ("MANAGER", machine.remote());
-    let token = ("TOKEN", machine.token("manager"));
-    let new = Swarmd::prepare(&[]);
-    let _joined = run_recipe("new-manager", &new, &[join, token]);
-    wait_converged(&[machine, new]);
+    assert_eq!(status["members"][0]["addr"], restored.remote());
+    create_config(&restored, "after").await;
+    let join = ("MANAGER", restored.remote());
+    let token = ("TOKEN", restored.token("manager"));
+    let new_manager = Swarmd::prepare(&[]);
+    let _new_manager_jobs = run_recipe("new-manager", &new_manager, &[join, token]);
+    wait_converged(&[restored, new_manager]);
 }
 
 #[test]
@@ -275,11 +276,11 @@ fn change_passphrase_and_show_unlock_key() {
     node.wait_ready();
     let root_key = || node.ctl_json(&["cluster", "status"])["rootKey"].clone();
     assert_eq!(root_key()["protection"], "current");
-    let new = [
+    let variables = [
         ("NEW", "two".to_owned()),
         ("SECRETS", secrets.display().to_string()),
     ];
-    run_recipe("passphrase-files", &node, &new);
+    run_recipe("passphrase-files", &node, &variables);
     let output = run_recipe("passphrase", &node, &[]).output.clone();
     assert!(
         output.contains("re-encrypted") && output.contains("under the passphrase"),
@@ -297,14 +298,14 @@ fn change_passphrase_and_show_unlock_key() {
 
 fn only_backup(dir: &Path) -> PathBuf {
     let entries = std::fs::read_dir(dir).expect("list the backups").flatten();
-    let found: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    let paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     let is_backup = |path: &&PathBuf| path.join("BACKUP").exists();
-    let mut backups = found.iter().filter(is_backup);
+    let mut backups = paths.iter().filter(is_backup);
     let backup = backups
         .next()
         .expect("the directory holds a backup")
         .clone();
-    assert!(backups.next().is_none(), "{found:?}");
+    assert!(backups.next().is_none(), "{paths:?}");
     backup
 }
 
@@ -314,16 +315,16 @@ fn readme_failover_example_works() {
     let (_, section) = README
         .split_once("## Three managers on one machine")
         .expect("the README has the section");
-    let mut commands = recipe::first_block(section);
+    let mut recipe_commands = recipe::first_block(section);
     for port in ["4001", "4002", "4003"] {
-        assert!(commands.contains(port));
-        commands = commands.replace(port, &free_port().to_string());
+        assert!(recipe_commands.contains(port));
+        recipe_commands = recipe_commands.replace(port, &free_port().to_string());
     }
     // Enable job control, as in an interactive shell.
-    let commands = format!("set -m\n{commands}");
+    let recipe_commands = format!("set -m\n{recipe_commands}");
     let dir = cleanup::directory();
     let _cleanup = Cleanup(dir.path());
-    let jobs = recipe::run(&commands, dir.path(), &[]);
+    let jobs = recipe::run(&recipe_commands, dir.path(), &[]);
     assert!(jobs.output.contains("5/5 running"), "{}", jobs.output);
     assert!(jobs.output.contains("3 of 3 reachable"), "{}", jobs.output);
 }

@@ -25,8 +25,10 @@ const MANAGER_FLAGS: &[&str] = &["--executor", "none", "--hostname", "node1"];
 /// A blocking client of an API handler that is connected to one manager.
 struct Client {
     api: Api,
+    /// The `X-Registry-Auth` header of every request.
     registry_auth: &'static str,
     runtime: Runtime,
+    /// Keeps open the channel through which the handler watches the node's state.
     _node: watch::Sender<LocalNode>,
 }
 
@@ -59,7 +61,8 @@ impl Client {
         self.runtime.block_on(self.api.handle(request.unwrap()))
     }
 
-    /// Returns the status and body. `$VERSION` in an update stands for the object's version.
+    /// Sends `METHOD PATH [BODY]` and returns the response's status and body. In an update,
+    /// `$VERSION` stands for the object's current version.
     fn send(&self, line: &str) -> (u16, Value) {
         if line.contains("$VERSION") {
             let (object, _) = line.split_once("/update").unwrap();
@@ -94,6 +97,7 @@ impl Client {
         body
     }
 
+    /// Returns the next event of a `GET /events` response, or `None` at its end.
     fn next_event(&self, stream: &mut Body) -> Option<Value> {
         let next = async { tokio::time::timeout(TIMEOUT, stream.frame()).await };
         let frame = self
@@ -104,7 +108,8 @@ impl Client {
         Some(serde_json::from_slice(frame.data_ref().unwrap()).unwrap())
     }
 
-    /// Waits until the handler's watch on the manager is established.
+    /// Waits until the handler receives the manager's events, by creating and deleting a config
+    /// until an event shows up.
     fn wait_until_recording_events(&self) {
         wait_for("a recorded event", TIMEOUT, || {
             self.send_ok(r#"POST /configs/create {"Name":"probe","Data":"eA=="}"#);
@@ -114,6 +119,7 @@ impl Client {
         });
     }
 
+    /// Requests the events up to now. `filters` is the JSON value of the query parameter.
     fn past_events(&self, filters: &str) -> Body {
         let now = swarm_manager::api::time::now();
         let until = format!("{}.{:09}", now.seconds, now.nanos);
@@ -290,7 +296,7 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
     client.wait_until_recording_events();
 
     let filters = r#"{"type":["service"]}"#;
-    let mut live = client
+    let mut live_events = client
         .send_streaming(&format!("GET /events?filters={filters}"))
         .into_body();
     client.send_ok(&format!("POST /services/create {}", service("a:1", 0)));
@@ -299,9 +305,9 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
         service("a:2", 1)
     ));
     client.send_ok("DELETE /services/web");
-    let mut events = vec![client.next_event(&mut live).unwrap()];
+    let mut events = vec![client.next_event(&mut live_events).unwrap()];
     while events.last().unwrap()["Action"] != "remove" {
-        events.push(client.next_event(&mut live).unwrap());
+        events.push(client.next_event(&mut live_events).unwrap());
     }
     assert_eq!(events[0]["Action"], "create");
     let change = json!({
@@ -314,9 +320,9 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
             .any(|event| event["Actor"]["Attributes"] == change),
         "{events:?}"
     );
-    let mut past = client.past_events(filters);
+    let mut past_events = client.past_events(filters);
     assert_eq!(
-        Vec::from_iter(std::iter::from_fn(|| client.next_event(&mut past))),
+        Vec::from_iter(std::iter::from_fn(|| client.next_event(&mut past_events))),
         events
     );
 
@@ -391,7 +397,7 @@ fn event_stream_continues_across_a_manager_restart() {
     let mut manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
     client.wait_until_recording_events();
-    let mut live = client
+    let mut live_events = client
         .send_streaming(r#"GET /events?filters={"type":["secret"]}"#)
         .into_body();
     for name in ["before", "after"] {
@@ -400,7 +406,7 @@ fn event_stream_continues_across_a_manager_restart() {
             r#"POST /secrets/create {{"Name":"{name}","Data":"eA=="}}"#
         ));
         assert_eq!(
-            client.next_event(&mut live).unwrap()["Actor"]["Attributes"]["name"],
+            client.next_event(&mut live_events).unwrap()["Actor"]["Attributes"]["name"],
             name
         );
         manager.kill();
@@ -452,14 +458,19 @@ fn digest_lookup_authenticates_and_rejects_forged_or_endless_responses() {
     client
         .runtime
         .spawn(axum::serve(listener, axum::Router::new().fallback(registry)).into_future());
-    // {"username":"a","password":"b"}
+    // Base64 of {"username":"a","password":"b"}.
     let login = "eyJ1c2VybmFtZSI6ImEiLCJwYXNzd29yZCI6ImIifQ==";
-    let forged = format!("app@sha256:{}", "0".repeat(64));
+    let image_with_wrong_digest = format!("app@sha256:{}", "0".repeat(64));
     for (auth, image, status, text) in [
         (login, "app", 200, r#""Platforms":[{"os":"linux"}]"#),
         ("", "app", 401, "Unauthorized"),
         (login, "missing", 404, "Not Found"),
-        (login, &forged, 500, "returned a manifest with digest"),
+        (
+            login,
+            &image_with_wrong_digest,
+            500,
+            "returned a manifest with digest",
+        ),
         (login, "token", 500, "length limit exceeded"),
         (login, "manifest", 500, "length limit exceeded"),
     ] {
@@ -477,6 +488,7 @@ fn large_list_is_paged_on_leader_and_follower() {
     let runtime = Runtime::new().unwrap();
     let group = runtime.block_on(Group::start(2));
     let leader = runtime.block_on(group.wait_leader());
+    // "eHh4" is the base64 of three bytes.
     let (client, data) = (Client::new(&group.nodes[leader]), "eHh4".repeat(200_000));
     for number in 0..5 {
         let config = json!({ "Name": format!("c{number}"), "Data": data });
@@ -489,14 +501,14 @@ fn large_list_is_paged_on_leader_and_follower() {
     }
     for node in &group.nodes {
         let page_lengths: Vec<usize> = wait_for("a complete list", TIMEOUT, || {
-            let read = runtime.block_on(async {
+            let result = runtime.block_on(async {
                 let request = tonic::Request::new(types::ListConfigsRequest::default());
                 let pages = list::pages(&node.channel().await, request)
                     .await?
                     .into_inner();
                 pages.map_ok(|page| page.len()).try_collect().await
             });
-            read.map_err(|status| status.to_string())
+            result.map_err(|status| status.to_string())
         });
         // Each config has 600 kB, and a page ends once it reaches 1 MiB.
         assert_eq!(page_lengths, [2, 2, 1]);

@@ -2,15 +2,12 @@
 
 use super::autolock::{enable_autolock, write_unlock_key};
 use super::doc_recipes::run_recipe;
-use super::forced::start_error;
-use super::leave::failure_stderr;
 use super::nodes::{join_worker, wait_state};
 use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, config_count, create_config, id_of};
 use crate::harness::swarmd::Swarmd;
+use crate::harness::{DAY_SECS, failure_stderr};
 use std::process::Output;
-
-const DAY: i64 = 24 * 3600;
 
 fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
     std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
@@ -23,8 +20,8 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
         .expect("swarm-db runs")
 }
 
-// A locked manager with an encrypted CA key is down for 120 days. Then its clock is set back, so
-// that the renewed certificate is not yet valid. Finally the certificate is lost.
+/// A locked manager with an encrypted CA key is down for 120 days. Then its clock is set back, so
+/// that the renewed certificate is not yet valid. Finally the certificate is lost.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn manager_reissues_its_own_certificate() {
@@ -41,20 +38,17 @@ async fn manager_reissues_its_own_certificate() {
     node.stop();
     node.flags.extend(flags.clone());
 
-    node.set_clock(120 * DAY);
-    let reason = start_error(&mut node);
+    node.set_clock(120 * DAY_SECS);
+    let error = node.start_expecting_failure();
     assert!(
-        reason.contains("expired") && reason.contains("swarm-db renew-certs"),
-        "{reason}"
+        error.contains("expired") && error.contains("swarm-db renew-certs"),
+        "{error}"
     );
     assert!(failure_stderr(&renew_certs(&node, &[])).contains("--unlock-key-file"));
     // Remove the CA passphrase.
     node.env.pop();
-    let reason = failure_stderr(&renew_certs(&node, &flags));
-    assert!(
-        reason.contains("cannot decrypt the root CA key"),
-        "{reason}"
-    );
+    let error = failure_stderr(&renew_certs(&node, &flags));
+    assert!(error.contains("cannot decrypt the root CA key"), "{error}");
     node.env.push(passphrase);
     let output = renew_certs(&node, &flags);
     assert!(output.status.success(), "{output:?}");
@@ -63,10 +57,10 @@ async fn manager_reissues_its_own_certificate() {
     node.stop();
 
     node.set_clock(0);
-    let reason = start_error(&mut node);
+    let error = node.start_expecting_failure();
     assert!(
-        reason.contains("not valid before") && reason.contains("swarm-db renew-certs"),
-        "{reason}"
+        error.contains("not valid before") && error.contains("swarm-db renew-certs"),
+        "{error}"
     );
     assert!(renew_certs(&node, &flags).status.success());
     node.restart();
@@ -78,18 +72,18 @@ async fn manager_reissues_its_own_certificate() {
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
     let pem = std::fs::read(&certificate).expect("read the certificate");
     std::fs::write(&certificate, &pem[..pem.len() / 2]).expect("truncate the certificate");
-    let reason = start_error(&mut node);
-    assert!(reason.contains("swarm-db renew-certs"), "{reason}");
+    let error = node.start_expecting_failure();
+    assert!(error.contains("swarm-db renew-certs"), "{error}");
     assert!(renew_certs(&node, &flags).status.success());
     std::fs::remove_file(&certificate).expect("remove the certificate");
-    let reason = start_error(&mut node);
-    assert!(reason.contains("swarm-db renew-certs"), "{reason}");
+    let error = node.start_expecting_failure();
+    assert!(error.contains("swarm-db renew-certs"), "{error}");
     assert!(renew_certs(&node, &flags).status.success());
     node.restart();
     assert_eq!((id_of(&node), config_count(&node).await), (id, 1));
 }
 
-// A worker that was removed by mistake reconnects automatically once readmitted.
+/// A worker that was removed by mistake reconnects automatically once readmitted.
 #[test]
 fn removed_worker_is_readmitted() {
     let manager = Swarmd::start(NO_EXECUTOR);
@@ -113,23 +107,23 @@ fn removed_worker_is_readmitted() {
     );
 }
 
-/// Starts a worker with its clock offset by `clock_secs`.
-fn start_worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
+/// Starts a worker with its clock offset by `offset_secs`.
+fn start_worker(manager: &Swarmd, token: &str, offset_secs: i64) -> Swarmd {
     let address = manager.remote();
     let join = ["--join-addr", &address, "--join-token", token];
     let mut node = Swarmd::prepare(&[NO_EXECUTOR, &join].concat());
     node.enable_test_clock();
-    node.set_clock(clock_secs);
+    node.set_clock(offset_secs);
     node.restart();
     node
 }
 
-// Follows `docs/operations.md`. The managers' node IDs, the root CA and tokens are kept; workers
-// must join as new nodes.
+/// Follows `docs/operations.md`. The managers' node IDs, the root CA and tokens are kept; workers
+/// must join as new nodes.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn cluster_restarts_after_a_year() {
-    const DOWNTIME: i64 = 400 * DAY;
+    const DOWNTIME_SECS: i64 = 400 * DAY_SECS;
     let mut group = Group::start(3).await;
     create_config(&group.nodes[0], "kept").await;
     let ca_and_tokens = |node: &Swarmd| {
@@ -137,18 +131,27 @@ async fn cluster_restarts_after_a_year() {
         (ca, node.token("worker"), node.token("manager"))
     };
     let before = ca_and_tokens(&group.nodes[0]);
+    let (_, worker_token, _) = &before;
     let ids: Vec<String> = group.nodes.iter().map(id_of).collect();
-    let mut workers = [0, 1].map(|index| start_worker(&group.nodes[index], &before.1, 0));
-    let old = id_of(&workers[0]);
-    group.nodes[0].ctl(&["node", "update", &old, "--label-add", "zone=a"]);
+    let mut workers = [0, 1].map(|index| start_worker(&group.nodes[index], worker_token, 0));
+    let old_worker_id = id_of(&workers[0]);
+    group.nodes[0].ctl(&["node", "update", &old_worker_id, "--label-add", "zone=a"]);
     for node in group.nodes.iter_mut().chain(&mut workers) {
         node.stop();
-        node.set_clock(DOWNTIME);
+        node.set_clock(DOWNTIME_SECS);
     }
 
-    assert!(start_error(&mut workers[0]).contains("A worker must rejoin"));
+    assert!(
+        workers[0]
+            .start_expecting_failure()
+            .contains("A worker must rejoin")
+    );
     assert!(failure_stderr(&renew_certs(&workers[0], &[])).contains("is a worker"));
-    assert!(start_error(&mut group.nodes[0]).contains("swarm-db renew-certs"));
+    assert!(
+        group.nodes[0]
+            .start_expecting_failure()
+            .contains("swarm-db renew-certs")
+    );
     for node in &group.nodes {
         run_recipe("expired", node, &[]);
     }
@@ -161,11 +164,19 @@ async fn cluster_restarts_after_a_year() {
         assert_eq!(ca_and_tokens(node), before);
     }
 
-    let new_workers = [1, 2].map(|index| start_worker(&group.nodes[index], &before.1, DOWNTIME));
-    let new = id_of(&new_workers[0]);
-    let node_ids = [("FORMER", old.clone()), ("NODE", new.clone())];
+    let new_workers =
+        [1, 2].map(|index| start_worker(&group.nodes[index], worker_token, DOWNTIME_SECS));
+    let new_worker_id = id_of(&new_workers[0]);
+    let node_ids = [
+        ("FORMER", old_worker_id.clone()),
+        ("NODE", new_worker_id.clone()),
+    ];
     run_recipe("replace-worker", &group.nodes[1], &node_ids);
-    let node = group.nodes[0].ctl_json(&["node", "inspect", "--raw", &new]);
+    let node = group.nodes[0].ctl_json(&["node", "inspect", "--raw", &new_worker_id]);
     assert_eq!(node["spec"]["annotations"]["labels"]["zone"], "a", "{node}");
-    assert!(!group.nodes[0].ctl(&["node", "ls", "-q"]).contains(&old));
+    assert!(
+        !group.nodes[0]
+            .ctl(&["node", "ls", "-q"])
+            .contains(&old_worker_id)
+    );
 }

@@ -3,7 +3,7 @@
 use crate::harness::members::{start_managers, status};
 use crate::harness::{TIMEOUT, wait_for};
 
-// Followers forward the request to the leader.
+/// Followers forward the request to the leader.
 #[test]
 fn any_manager_explains_pending_tasks() {
     let managers = start_managers(2);
@@ -12,7 +12,7 @@ fn any_manager_explains_pending_tasks() {
         .find(|node| status(node)["isLeader"] != true);
     let follower = follower.expect("one manager is a follower");
     // The managers have no executor, so these tasks stay pending.
-    let spec = ["host", "sleep", "1000"];
+    let image_and_command = ["host", "sleep", "1000"];
     let create = [
         "service",
         "create",
@@ -22,7 +22,7 @@ fn any_manager_explains_pending_tasks() {
         "--replicas",
         "2",
     ];
-    follower.ctl(&[&create[..], &spec].concat());
+    follower.ctl(&[&create[..], &image_and_command].concat());
     let report = wait_for("the task waits for scheduling", TIMEOUT, || {
         let report = follower.ctl_json(&["task", "explain", "web.1"]);
         if report["stage"] == "scheduling" {
@@ -40,15 +40,15 @@ fn any_manager_explains_pending_tasks() {
     );
 
     let simulate = ["service", "simulate", "--replicas", "3"];
-    let report = follower.ctl_json(&[&simulate[..], &spec].concat());
+    let report = follower.ctl_json(&[&simulate[..], &image_and_command].concat());
     assert_eq!(report["tried"], 3, "{report}");
     // The simulation created no service.
     let services = follower.ctl_json(&["service", "ls"]);
     assert_eq!(services.as_array().map(Vec::len), Some(1), "{services}");
 
-    let typo = follower.ctl_output(&["service", "explain", "webb"]);
-    let typo = String::from_utf8_lossy(&typo.stderr).into_owned();
-    assert!(typo.contains("did you mean web?"), "{typo}");
+    let output = follower.ctl_output(&["service", "explain", "webb"]);
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(error.contains("did you mean web?"), "{error}");
     // The node has no tasks, so the drain returns immediately.
     follower.ctl(&["node", "drain", "self", "--wait"]);
 }

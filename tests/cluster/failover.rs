@@ -2,18 +2,20 @@
 
 use super::nodes::{create_sleep_service, join_worker, wait_state};
 use crate::harness::members::{
-    NO_EXECUTOR, id_of, kill_together, leader_of, wait_acknowledged, wait_converged,
+    NO_EXECUTOR, config_spec, id_of, kill_together, leader_of, reachable_voters, start_joiner,
+    status, wait_acknowledged, wait_converged,
 };
-use crate::harness::swarmd::Swarmd;
+use crate::harness::swarmd::{EXIT_NO_LEADER, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, eventually, pace_writer, scaled, wait_for};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, ListConfigsRequest};
+use swarm_manager::api::types::{ConfigSpec, CreateConfigRequest, ListConfigsRequest};
 use tonic::transport::Channel;
 
+/// Starts three managers. Unlike with `start_managers`, they keep their join flags for restarts.
 fn three_managers() -> Vec<Swarmd> {
     let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");
@@ -28,28 +30,22 @@ fn three_managers() -> Vec<Swarmd> {
     nodes
 }
 
-fn reachable_voters(node: &Swarmd) -> usize {
-    let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
-    let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let members = status["members"].as_array().cloned().unwrap_or_default();
-    let up = members
-        .iter()
-        .filter(|member| member["reachable"] == true && member["learner"] != true);
-    up.count()
+/// Waits until `node` sees exactly `expected` reachable voters.
+#[track_caller]
+fn wait_reachable_voters(description: &str, node: &Swarmd, expected: usize) {
+    wait_for(description, TIMEOUT, || {
+        match reachable_voters(&status(node)) {
+            count if count == expected => Ok(()),
+            count => Err(count.to_string()),
+        }
+    });
 }
 
 pub async fn try_create_config(
     control: &mut ControlClient<Channel>,
     name: &str,
 ) -> Result<(), tonic::Status> {
-    let spec = ConfigSpec {
-        annotations: Some(Annotations {
-            name: name.to_owned(),
-            ..Default::default()
-        }),
-        data: vec![1; 64],
-        ..Default::default()
-    };
+    let spec = config_spec(name, vec![1; 64]);
     let mut request = tonic::Request::new(CreateConfigRequest { spec: Some(spec) });
     request.set_timeout(Duration::from_secs(10));
     control.create_config(request).await.map(drop)
@@ -75,34 +71,36 @@ pub async fn config_names(node: &Swarmd) -> BTreeSet<String> {
 /// A background task that creates configs through one control socket, reconnecting as needed.
 pub struct Writer {
     stop: Arc<AtomicBool>,
+    /// Returns the acknowledged names and the errors.
     task: tokio::task::JoinHandle<(Vec<String>, Vec<String>)>,
-    /// Time of the last acknowledgement, in milliseconds since `started`.
+    /// Time of the last acknowledgement, in milliseconds since the `started` of [`Writer::start`].
     last_ack_ms: Arc<AtomicU64>,
 }
 
 impl Writer {
+    /// Starts writing configs whose names begin with `label`. Times are measured from `started`.
     pub fn start(node: &Swarmd, label: &str, started: Instant) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
         let last_ack_ms = Arc::new(AtomicU64::new(0));
         let (socket, label) = (node.socket(), label.to_owned());
-        let (stopping, last) = (stop.clone(), last_ack_ms.clone());
+        let (should_stop, task_last_ack_ms) = (stop.clone(), last_ack_ms.clone());
         let task = tokio::spawn(async move {
             let mut written = Vec::new();
             let (mut number, mut failures) = (0, Vec::new());
-            while !stopping.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 let Ok(channel) = swarm_manager::cli::connect::control_socket(&socket).await else {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     continue;
                 };
                 let mut control = ControlClient::new(channel);
-                while !stopping.load(Ordering::Relaxed) {
+                while !should_stop.load(Ordering::Relaxed) {
                     number += 1;
                     let name = format!("{label}-{number}");
                     match try_create_config(&mut control, &name).await {
                         Ok(()) => {
                             written.push(name);
                             let now = started.elapsed().as_millis() as u64;
-                            last.store(now, Ordering::Relaxed);
+                            task_last_ack_ms.store(now, Ordering::Relaxed);
                             pace_writer(1).await;
                         }
                         Err(status) => {
@@ -133,9 +131,9 @@ impl Writer {
 pub async fn wait_next_write(writer: &Writer, started: Instant, since: Instant) -> Duration {
     let since_ms = since.duration_since(started).as_millis() as u64;
     loop {
-        let last = writer.last_ack_ms.load(Ordering::Relaxed);
-        if last > since_ms {
-            return Duration::from_millis(last - since_ms);
+        let last_ack_ms = writer.last_ack_ms.load(Ordering::Relaxed);
+        if last_ack_ms > since_ms {
+            return Duration::from_millis(last_ack_ms - since_ms);
         }
         assert!(
             since.elapsed() < TIMEOUT,
@@ -163,16 +161,20 @@ async fn killed_members_lose_nothing() {
             _ => leader,
         };
         let survivor = (victim + 1) % 3;
-        let killed = Instant::now();
+        let killed_at = Instant::now();
         nodes[victim].kill();
-        write_gaps.push(wait_next_write(&writers[survivor], started, killed).await);
+        write_gaps.push(wait_next_write(&writers[survivor], started, killed_at).await);
         nodes[victim].restart_manager();
         wait_for(
             "the restarted manager is reachable",
             TIMEOUT,
-            || match nodes.iter().map(reachable_voters).collect::<Vec<_>>() {
-                up if up == [3, 3, 3] => Ok(()),
-                up => Err(format!("{up:?}")),
+            || match nodes
+                .iter()
+                .map(|node| reachable_voters(&status(node)))
+                .collect::<Vec<_>>()
+            {
+                counts if counts == [3, 3, 3] => Ok(()),
+                counts => Err(format!("{counts:?}")),
             },
         );
     }
@@ -185,10 +187,10 @@ async fn killed_members_lose_nothing() {
         acknowledged.len()
     );
     for node in &nodes {
-        let found = config_names(node).await;
+        let names = config_names(node).await;
         let lost: Vec<&String> = acknowledged
             .iter()
-            .filter(|name| !found.contains(*name))
+            .filter(|name| !names.contains(*name))
             .collect();
         assert!(lost.is_empty(), "lost: {lost:?}");
     }
@@ -201,19 +203,19 @@ async fn graceful_leader_shutdown_fails_no_write() {
     let mut nodes = three_managers();
     let leader = leader_of(&nodes);
     let started = Instant::now();
-    let others: Vec<Writer> = (0..3)
+    let follower_writers: Vec<Writer> = (0..3)
         .filter(|index| *index != leader)
         .map(|index| Writer::start(&nodes[index], &format!("w{index}"), started))
         .collect();
-    wait_next_write(&others[0], started, started).await;
+    wait_next_write(&follower_writers[0], started, started).await;
     let (status, elapsed) = nodes[leader].stop();
     assert!(status.success(), "{status}");
     assert_within(elapsed, Duration::from_secs(10));
-    let stopped = Instant::now();
-    for writer in &others {
-        wait_next_write(writer, started, stopped).await;
+    let stopped_at = Instant::now();
+    for writer in &follower_writers {
+        wait_next_write(writer, started, stopped_at).await;
     }
-    for writer in others {
+    for writer in follower_writers {
         let (written, failures) = writer.finish().await;
         assert!(!written.is_empty());
         assert!(failures.is_empty(), "{failures:?}");
@@ -227,21 +229,11 @@ fn quorum_loss_error_lists_missing_members() {
     let survivor = nodes.remove(0);
     let stopped_addrs: Vec<String> = nodes.iter().map(Swarmd::remote).collect();
     nodes[0].kill();
-    wait_for(
-        "the killed manager is unreachable",
-        TIMEOUT,
-        || match reachable_voters(&nodes[1]) {
-            2 => Ok(()),
-            up => Err(up.to_string()),
-        },
-    );
+    wait_reachable_voters("the killed manager is unreachable", &nodes[1], 2);
     // Stopping this manager loses quorum, so it logs a warning first.
     nodes[1].stop();
-    let printed = nodes[1].read_log().join("\n");
-    assert!(
-        printed.contains("3 managers, 1 reachable, 2 needed"),
-        "{printed}"
-    );
+    let log = nodes[1].read_log().join("\n");
+    assert!(log.contains("3 managers, 1 reachable, 2 needed"), "{log}");
     let mut text = String::new();
     wait_for("the loss is noticed", TIMEOUT, || {
         let started = Instant::now();
@@ -253,10 +245,9 @@ fn quorum_loss_error_lists_missing_members() {
             "does not have a leader",
             "1 of 3 managers reachable, 2 needed",
         ];
-        // `swarmctl` exits with code 3 if there is no leader.
         if !report.iter().all(|part| text.contains(part)) {
             Err(text.clone())
-        } else if output.status.code() == Some(3) {
+        } else if output.status.code() == Some(EXIT_NO_LEADER) {
             Ok(())
         } else {
             Err(output.status.to_string())
@@ -276,18 +267,11 @@ fn quorum_loss_error_lists_missing_members() {
     for node in &mut nodes {
         node.restart_manager();
     }
-    wait_for(
-        "the group has converged again",
-        TIMEOUT,
-        || match reachable_voters(&survivor) {
-            3 => Ok(()),
-            up => Err(up.to_string()),
-        },
-    );
+    wait_reachable_voters("the group has converged again", &survivor, 3);
 }
 
-// The survivor keeps its state, workers reconnect, and `--force-new-cluster` takes effect only
-// once.
+/// The survivor keeps its state, workers reconnect, and `--force-new-cluster` takes effect only
+/// once.
 #[tokio::test(flavor = "multi_thread")]
 async fn last_survivor_forces_new_cluster() {
     let mut nodes = three_managers();
@@ -300,9 +284,9 @@ async fn last_survivor_forces_new_cluster() {
     }
     let worker = join_worker(&nodes[leader], &[]);
     create_sleep_service(&nodes[leader], "3");
-    let tasks = ["service", "ps", "web", "--quiet"];
-    let before = nodes[leader].ctl(&tasks);
-    // The other two form a quorum, so the survivor may lag. Let it catch up.
+    let list_tasks = ["service", "ps", "web", "--quiet"];
+    let tasks_before = nodes[leader].ctl(&list_tasks);
+    // Entries commit without the manager that will survive, so it may lag. Let it catch up.
     wait_acknowledged(&nodes);
     let mut survivor = nodes.remove((leader + 1) % 3);
     survivor.freeze();
@@ -316,8 +300,9 @@ async fn last_survivor_forces_new_cluster() {
         .await
         .expect("create a config");
     assert_within(started.elapsed(), Duration::from_secs(20));
-    let found = config_names(&survivor).await;
-    assert_eq!(found.len(), 21, "{found:?}");
+    let names = config_names(&survivor).await;
+    // The 20 configs from before the failure, and "after".
+    assert_eq!(names.len(), 21, "{names:?}");
     let status = survivor.ctl_json(&["cluster", "status"]);
     assert_eq!(
         status["members"].as_array().map(Vec::len),
@@ -326,34 +311,20 @@ async fn last_survivor_forces_new_cluster() {
     );
 
     wait_state(&survivor, &id_of(&worker), "READY");
-    assert_eq!(survivor.ctl(&tasks), before, "a task was replaced");
+    assert_eq!(
+        survivor.ctl(&list_tasks),
+        tasks_before,
+        "a task was replaced"
+    );
 
     // A newly joined manager remains a member although the flag is still set.
-    let (address, token) = (survivor.remote(), survivor.token("manager"));
-    let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(NO_EXECUTOR);
-    let joiner = Swarmd::start(&flags);
-    wait_for("two managers", TIMEOUT, || {
-        match reachable_voters(&joiner) {
-            2 => Ok(()),
-            up => Err(up.to_string()),
-        }
-    });
+    let joiner = start_joiner(&survivor, "manager", NO_EXECUTOR);
+    wait_reachable_voters("two managers", &joiner, 2);
     survivor.kill();
     survivor.restart();
-    wait_for("still two managers", TIMEOUT, || {
-        match reachable_voters(&survivor) {
-            2 => Ok(()),
-            up => Err(up.to_string()),
-        }
-    });
+    wait_reachable_voters("still two managers", &survivor, 2);
     // One of the killed managers returns. The recovery removed it, so it rejoins as a new member.
     nodes[0].restart_manager();
-    wait_for("three managers", TIMEOUT, || {
-        match reachable_voters(&survivor) {
-            3 => Ok(()),
-            up => Err(up.to_string()),
-        }
-    });
+    wait_reachable_voters("three managers", &survivor, 3);
     assert_eq!(config_names(&nodes[0]).await.len(), 21);
 }

@@ -1,7 +1,7 @@
 //! Crashes at each durable step of append, apply, compaction, data key rotation, backup and
 //! snapshot installation. The state must stay consistent and keep every acknowledged write.
 
-use crate::harness::members::status;
+use crate::harness::members::{assert_store_consistent, config_spec, status};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, pace_writer, scaled, short_or_full, wait_for};
 use std::collections::BTreeSet;
@@ -19,8 +19,8 @@ const ROUNDS: usize = 200;
 const CALLERS: usize = 8;
 /// The most configs that one caller creates, far more than any failpoint needs.
 const CREATES_MAX: usize = 5_000;
-/// A failpoint's name, `max_hits` and trigger. A round crashes the Nth time that it reaches the
-/// failpoint, for an N in `1..=max_hits`.
+/// A failpoint as `(name, max_hits, trigger)`. A *hit* is one time that the manager reaches the
+/// failpoint. Each round of a test picks an N in `1..=max_hits` and crashes the manager at hit N.
 type Failpoint = (&'static str, usize, Trigger);
 const WRITE_POINTS: [Failpoint; 6] = [
     ("log::before_append", 150, Trigger::WritesOnly),
@@ -70,20 +70,13 @@ pub fn kill_at_failpoint(node: &mut Swarmd, point: &str, hit: usize) {
 
 async fn create_until_error(
     mut client: ControlClient<Channel>,
-    creates: usize,
+    create_count: usize,
     prefix: String,
     acknowledged: Arc<Mutex<BTreeSet<String>>>,
 ) {
-    for number in 0..creates {
+    for number in 0..create_count {
         let name = format!("{prefix}-{number}");
-        let spec = ConfigSpec {
-            annotations: Some(Annotations {
-                name: name.clone(),
-                ..Default::default()
-            }),
-            data: vec![7; 200],
-            ..Default::default()
-        };
+        let spec = config_spec(&name, vec![7; 200]);
         let request = CreateConfigRequest { spec: Some(spec) };
         match client.create_config(request).await {
             Ok(_) => acknowledged.lock().unwrap().insert(name),
@@ -106,20 +99,6 @@ async fn config_names(node: &Swarmd) -> BTreeSet<String> {
     configs.into_iter().map(name).collect()
 }
 
-pub fn assert_store_consistent(node: &Swarmd, context: &str) {
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
-        .arg("check")
-        .arg(node.state_dir())
-        .output()
-        .expect("swarm-db runs");
-    assert!(
-        output.status.success(),
-        "{context}: {}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crash_during_write_keeps_acknowledged_writes() {
     kill_at_each(&WRITE_POINTS).await;
@@ -135,14 +114,14 @@ async fn crash_during_backup_keeps_acknowledged_writes() {
     kill_at_each(&BACKUP_POINTS).await;
 }
 
-/// Crashes at each of `points` in turn, with a new manager for each pass.
+/// Crashes at each of `points` in turn. `make soak` repeats this, each time with a new manager.
 async fn kill_at_each(points: &[Failpoint]) {
     let total_points = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
     let rounds = (short_or_full(total_points, ROUNDS) * points.len()).div_ceil(total_points);
-    for first in (0..rounds).step_by(points.len()) {
+    for first_round in (0..rounds).step_by(points.len()) {
         let mut target = CrashTarget::start().await;
         for (offset, point) in points.iter().enumerate() {
-            target.crash_and_check(first + offset, point).await;
+            target.crash_and_check(first_round + offset, point).await;
         }
     }
 }
@@ -181,17 +160,16 @@ impl CrashTarget {
         let status = self.node.wait_exit();
         assert_eq!(
             status.signal(),
-            // SIGKILL.
-            Some(9),
+            Some(libc::SIGKILL),
             "{context}: {:#?}",
             self.node.read_log()
         );
         assert_store_consistent(&self.node, &context);
         self.node.env.clear();
         self.node.restart();
-        let stored = config_names(&self.node).await;
+        let stored_names = config_names(&self.node).await;
         let acknowledged = self.acknowledged.lock().unwrap();
-        let lost = acknowledged.difference(&stored).next();
+        let lost = acknowledged.difference(&stored_names).next();
         assert!(lost.is_none(), "{context}: {lost:?} is lost");
     }
 
@@ -249,7 +227,7 @@ async fn crash_during_snapshot_install_recovers() {
         let status = joiner.wait_exit();
         assert_eq!(
             status.signal(),
-            Some(9),
+            Some(libc::SIGKILL),
             "{point}: {:#?}",
             joiner.read_log()
         );

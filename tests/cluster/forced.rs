@@ -1,17 +1,17 @@
 //! Forced recovery (`--force-new-cluster`), and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
-    NO_EXECUTOR, clone_node, config_count, create_config, id_of, kill_together, leader_of,
-    raft_ids, read_files, rearm, start_managers, status, wait_acknowledged, wait_applied,
-    wait_converged,
+    NO_EXECUTOR, clone_node, config_count, config_spec, create_config, id_of, kill_together,
+    leader_of, raft_ids, read_files, rearm, start_joiner, start_managers, status,
+    wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, assert_within, free_port, scaled, wait_for};
+use crate::harness::{DAY_SECS, TIMEOUT, assert_within, free_port, scaled, wait_for};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{
-    Annotations, ConfigSpec, CreateConfigRequest, CreateSecretRequest, ListSecretsRequest,
-    ListServicesRequest, SecretSpec,
+    Annotations, CreateConfigRequest, CreateSecretRequest, ListSecretsRequest, ListServicesRequest,
+    SecretSpec,
 };
 use tonic::transport::Channel;
 
@@ -92,14 +92,15 @@ async fn recovery_at_a_new_address_survives_kills() {
         lost_ids.iter().all(|id| text.contains(id.as_str())),
         "{text}"
     );
-    // Interrupt the recovery at different times, then let it finish.
+    // Interrupt the recovery at different times, then let it finish. The flag acts only once, so
+    // it must be rearmed after each attempt.
     survivor.port = free_port();
     survivor.flags.push(FORCE.to_owned());
-    let kills = scaled(60).max(6) as u64;
-    for kill in 0..kills {
+    let kill_count = scaled(60).max(6) as u64;
+    for attempt in 0..kill_count {
         survivor.spawn();
         // The recovery takes less than half a second.
-        tokio::time::sleep(Duration::from_millis(kill * 600 / kills)).await;
+        tokio::time::sleep(Duration::from_millis(attempt * 600 / kill_count)).await;
         survivor.kill();
         rearm(&survivor, "force-new-cluster");
     }
@@ -122,10 +123,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     }
     survivor.restart();
     assert_eq!(object_counts(&survivor).await, [3, 3, 1]);
-    let (address, token) = (survivor.remote(), survivor.token("manager"));
-    let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(NO_EXECUTOR);
-    let joiner = Swarmd::start(&flags);
+    let joiner = start_joiner(&survivor, "manager", NO_EXECUTOR);
     wait_converged(&[survivor, joiner]);
 }
 
@@ -135,11 +133,7 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
     create_config(&nodes[0], "committed").await;
     let leader = leader_of(&nodes);
     let mut control = nodes[leader].control().await;
-    let spec = ConfigSpec {
-        annotations: annotations("uncommitted"),
-        data: vec![1; 64],
-        ..Default::default()
-    };
+    let spec = config_spec("uncommitted", vec![1; 64]);
     wait_acknowledged(&nodes);
     for (index, node) in nodes.iter().enumerate() {
         if index != leader {
@@ -172,14 +166,14 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
     survivor.flags.push(FORCE.to_owned());
     copy.flags
         .extend([FORCE.to_owned(), "--discard-uncommitted".to_owned()]);
-    for (node, configs) in [(&mut survivor, 2), (&mut copy, 1)] {
+    for (node, expected_configs) in [(&mut survivor, 2), (&mut copy, 1)] {
         node.restart();
         wait_converged(std::slice::from_ref(node));
-        assert_eq!(config_count(node).await, configs);
+        assert_eq!(config_count(node).await, expected_configs);
         create_config(node, "after").await;
         node.kill();
         node.restart();
-        assert_eq!(config_count(node).await, configs + 1);
+        assert_eq!(config_count(node).await, expected_configs + 1);
         node.kill();
     }
 }
@@ -198,6 +192,7 @@ fn demotion_that_breaks_quorum_needs_force() {
             _ => Err(status.to_string()),
         }
     });
+    // This one is not: of the two remaining members, only `nodes[0]` would be up.
     let output = nodes[0].ctl_output(&["node", "demote", &ids[2]]);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "the demotion was accepted");
@@ -216,18 +211,9 @@ fn demotion_that_breaks_quorum_needs_force() {
     wait_converged(&[first, restarted]);
 }
 
-/// Starts a node, asserts that it fails, and returns its log output.
-pub fn start_error(node: &mut Swarmd) -> String {
-    node.spawn();
-    assert!(!node.wait_ready_or_exit(), "startup should have failed");
-    assert!(!node.wait_exit().success());
-    node.read_log().join("\n")
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn recovery_accepts_and_renews_an_expired_certificate() {
-    const DAY: i64 = 24 * 3600;
     let mut node = Swarmd::prepare(NO_EXECUTOR);
     node.enable_test_clock();
     // The certificate is valid for 90 days from this time.
@@ -238,15 +224,15 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     let file = node.state_dir().join("certificates/swarm-node.crt");
     let certificate = || std::fs::read(&file).expect("read the certificate");
     let before = certificate();
-    node.set_clock(100 * DAY);
-    assert!(start_error(&mut node).contains("expired"));
+    node.set_clock(100 * DAY_SECS);
+    assert!(node.start_expecting_failure().contains("expired"));
     node.flags.push(FORCE.to_owned());
-    // The flag excuses an expired certificate, but not one that is not yet valid.
-    node.set_clock(-DAY);
-    assert!(start_error(&mut node).contains("not valid before"));
+    // The flag accepts an expired certificate, but not one that is not yet valid.
+    node.set_clock(-DAY_SECS);
+    assert!(node.start_expecting_failure().contains("not valid before"));
     assert_eq!(certificate(), before);
     rearm(&node, "force-new-cluster");
-    node.set_clock(100 * DAY);
+    node.set_clock(100 * DAY_SECS);
     node.restart();
     assert_eq!(config_count(&node).await, 1);
     wait_for("the certificate is renewed", TIMEOUT, || {
@@ -289,10 +275,10 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
 
     // A third attempt finds a leader and is refused.
     let raft_log_dir = nodes[2].state_dir().join("raft/log");
-    let before = read_files(&raft_log_dir).len();
-    let output = start_error(&mut nodes[2]);
+    let file_count = read_files(&raft_log_dir).len();
+    let output = nodes[2].start_expecting_failure();
     assert!(output.contains("has a leader"), "{output}");
-    assert_eq!(read_files(&raft_log_dir).len(), before);
+    assert_eq!(read_files(&raft_log_dir).len(), file_count);
 
     create_config(&nodes[0], "after").await;
     // `--rejoin` resolves the split brain.
@@ -307,7 +293,7 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
     nodes[1].restart_manager();
     wait_converged(&nodes[..2]);
     wait_applied(&nodes[..2]);
-    // It has "kept" and "after", and has lost "elsewhere".
+    // The rejoined manager has "kept" and "after", and has lost "elsewhere".
     assert_eq!(config_count(&nodes[1]).await, 2);
     assert!(nodes[1].state_dir().join("quarantine").exists());
 }
@@ -336,8 +322,8 @@ async fn former_members_without_newer_entries_rejoin_automatically() {
     for (index, id) in ids.iter().enumerate() {
         assert_ne!(after[id], before[id], "node {index}");
         assert_eq!(config_count(&nodes[index]).await, 2, "node {index}");
-        let quarantined = nodes[index].state_dir().join("quarantine").exists();
-        assert_eq!(quarantined, index > 0, "node {index}");
+        let has_quarantine = nodes[index].state_dir().join("quarantine").exists();
+        assert_eq!(has_quarantine, index > 0, "node {index}");
     }
     // Restart with the flag still set, as if it had been left in a systemd unit.
     nodes[0].kill();

@@ -1,9 +1,9 @@
 //! Forced recovery (`--force-new-cluster`) with a crash at each durable write.
 
-use crate::failpoints::{assert_store_consistent, kill_at_failpoint};
+use crate::failpoints::kill_at_failpoint;
 use crate::harness::members::{
-    clone_node, config_count, create_config, id_of, rearm, start_managers, wait_applied,
-    wait_converged,
+    assert_store_consistent, clone_node, config_count, create_config, id_of, rearm, start_managers,
+    wait_applied, wait_converged,
 };
 use crate::harness::scaled;
 use std::os::unix::process::ExitStatusExt as _;
@@ -16,8 +16,8 @@ const FAILPOINTS: [&str; 4] = [
     "db::before_write",
     "db::after_write",
 ];
-/// The test crashes at each failpoint's first hit, then at its second, and so on. At full scale it
-/// continues up to this hit.
+/// The test crashes the manager the first time that it reaches (hits) a failpoint, then the second
+/// time, and so on. `make soak` continues up to this hit.
 const HITS_MAX: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,7 +45,7 @@ async fn recovery_is_atomic() {
                 let status = copy.wait_exit();
                 assert_eq!(
                     status.signal(),
-                    Some(9),
+                    Some(libc::SIGKILL),
                     "{context}: {:#?}",
                     copy.read_log()
                 );

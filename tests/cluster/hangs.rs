@@ -60,7 +60,8 @@ async fn serving_status(node: &Swarmd) -> ServingStatus {
     response.expect("health check").into_inner().status()
 }
 
-/// Blocks the leader at a failpoint. `component` is the component it should report as stalled.
+/// Blocks the leader at the failpoint `point`. Asserts that another manager takes over, and that
+/// the old leader reports `component` as stalled until it is unblocked.
 async fn check_stalled_leader(point: &str, component: &str) {
     let metrics_addrs = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut nodes: Vec<Swarmd> = Vec::new();
@@ -83,8 +84,8 @@ async fn check_stalled_leader(point: &str, component: &str) {
     // stall.
     let leader = leader_of(&nodes);
     nodes.swap(0, leader);
-    let metrics = &metrics_addrs[leader];
-    wait_healthy(metrics);
+    let leader_metrics_addr = &metrics_addrs[leader];
+    wait_healthy(leader_metrics_addr);
     assert_eq!(serving_status(&nodes[0]).await, ServingStatus::Serving);
 
     let started = Instant::now();
@@ -101,7 +102,7 @@ async fn check_stalled_leader(point: &str, component: &str) {
             ..Default::default()
         }),
     };
-    let stuck = tokio::spawn(async move { control.create_config(request).await });
+    let stuck_write = tokio::spawn(async move { control.create_config(request).await });
     wait_for("another manager leads", TIMEOUT, || {
         if nodes[1..]
             .iter()
@@ -115,10 +116,10 @@ async fn check_stalled_leader(point: &str, component: &str) {
     println!("{component}: taken over after {:?}", started.elapsed());
     assert_within(started.elapsed(), STALL_THRESHOLD + FAILOVER_TIMEOUT);
     create_config(&nodes[1], "meanwhile").await;
-    stuck.abort();
+    stuck_write.abort();
 
     let prefix = format!("{component}: ");
-    let response = healthz(metrics).expect("health check");
+    let response = healthz(leader_metrics_addr).expect("health check");
     assert!(response.starts_with("HTTP/1.1 503"), "{response}");
     assert!(response.contains(&prefix), "{response}");
     assert_eq!(serving_status(&nodes[0]).await, ServingStatus::NotServing);
@@ -127,7 +128,7 @@ async fn check_stalled_leader(point: &str, component: &str) {
     assert!(line.is_some_and(|line| line.contains(&prefix)), "{text}");
 
     nodes[0].release();
-    wait_healthy(metrics);
+    wait_healthy(leader_metrics_addr);
     wait_applied(&nodes);
 }
 

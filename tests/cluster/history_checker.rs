@@ -28,13 +28,13 @@ const UPDATED: Observed = Observed {
     value: 2,
 };
 const UPDATE: Op = Op::Update {
-    seen: CREATED,
+    expected: CREATED,
     value: 2,
 };
 
 #[test]
 fn accepts_linearizable_histories() {
-    let good: &[&[(Op, OpResult, u64, u64)]] = &[
+    let linearizable: &[&[(Op, OpResult, u64, u64)]] = &[
         // Sequential calls.
         &[
             (CREATE, OpResult::Done, 0, 1),
@@ -63,29 +63,32 @@ fn accepts_linearizable_histories() {
             (Op::Read, OpResult::Found(Some(CREATED)), 3, 4),
         ],
     ];
-    for steps in good {
+    for steps in linearizable {
         assert!(is_linearizable(&calls(steps)), "{steps:?}");
     }
 }
 
-// Six callers that repeatedly lose their leader produce many unknown outcomes.
+/// In each of 20 rounds, six concurrent updates time out and exactly one of them takes effect.
 #[test]
 fn unknown_outcomes_do_not_slow_the_check() {
     let mut steps = vec![(CREATE, OpResult::Done, 0, 1)];
-    let mut seen = CREATED;
+    let mut state = CREATED;
     for round in 0..20 {
         let start_ns = round * 10 + 2;
         for caller in 0..6 {
             // Every write has a value of its own.
             let value = 1_000 + round * 10 + caller;
-            let update = Op::Update { seen, value };
+            let update = Op::Update {
+                expected: state,
+                value,
+            };
             steps.push((update, OpResult::Unknown, start_ns + caller, u64::MAX));
         }
         // One of the writes took effect.
-        seen.value = 1_000 + round * 10 + round % 6;
+        state.value = 1_000 + round * 10 + round % 6;
         steps.push((
             Op::Read,
-            OpResult::Found(Some(seen)),
+            OpResult::Found(Some(state)),
             start_ns + 8,
             start_ns + 9,
         ));
@@ -93,8 +96,8 @@ fn unknown_outcomes_do_not_slow_the_check() {
     let started = Instant::now();
     assert!(is_linearizable(&calls(&steps)));
     // After all rounds, read the value of the first round again.
-    seen.value = 1_000;
-    steps.push((Op::Read, OpResult::Found(Some(seen)), 1_000, 1_001));
+    state.value = 1_000;
+    steps.push((Op::Read, OpResult::Found(Some(state)), 1_000, 1_001));
     assert!(!is_linearizable(&calls(&steps)), "accepted a stale read");
     assert_within(started.elapsed(), Duration::from_secs(5));
 }
@@ -102,7 +105,7 @@ fn unknown_outcomes_do_not_slow_the_check() {
 #[test]
 fn rejects_non_linearizable_histories() {
     let absent = OpResult::Found(None);
-    let bad: &[&[(Op, OpResult, u64, u64)]] = &[
+    let non_linearizable: &[&[(Op, OpResult, u64, u64)]] = &[
         // A lost acknowledged write.
         &[(CREATE, OpResult::Done, 0, 1), (Op::Read, absent, 2, 3)],
         // A stale read.
@@ -130,7 +133,7 @@ fn rejects_non_linearizable_histories() {
             (UPDATE, OpResult::Done, 2, 5),
             (
                 Op::Update {
-                    seen: CREATED,
+                    expected: CREATED,
                     value: 3,
                 },
                 OpResult::Done,
@@ -153,7 +156,7 @@ fn rejects_non_linearizable_histories() {
             (Op::Read, OpResult::Found(Some(CREATED)), 4, 5),
         ],
     ];
-    for steps in bad {
+    for steps in non_linearizable {
         assert!(!is_linearizable(&calls(steps)), "{steps:?}");
     }
 }
@@ -184,16 +187,20 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
         incarnation: 0,
         value: 0,
     }];
+    // Call N writes the value N, and starts and ends within 25 ns of the time 10 * N.
     for index in 1..=rng.random_range(2..8_u64) {
-        let seen = match object {
-            Some(seen) if rng.random_bool(0.6) => seen,
+        let state = match object {
+            Some(state) if rng.random_bool(0.6) => state,
             _ => states[rng.random_range(0..states.len())],
         };
         let op = match rng.random_range(0..5) {
             0 => Op::Create { value: index },
-            1 | 2 => Op::Update { seen, value: index },
+            1 | 2 => Op::Update {
+                expected: state,
+                value: index,
+            },
             3 => Op::Remove {
-                incarnation: seen.incarnation,
+                incarnation: state.incarnation,
             },
             _ => Op::Read,
         };
@@ -219,6 +226,7 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
         }
         calls.push(call);
     }
+    // Falsify one result in 30% of the histories.
     if rng.random_bool(0.3) {
         let index = rng.random_range(0..calls.len());
         calls[index].outcome = match calls[index].outcome {
@@ -233,18 +241,25 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
 
 #[test]
 fn agrees_with_brute_force_search() {
-    let (mut good, mut bad) = (0, 0);
+    let (mut accepted, mut rejected) = (0, 0);
     for seed in 0..10_000 {
         let calls = random_history(&mut StdRng::seed_from_u64(seed));
         let expected = is_linearizable_by_brute_force(&calls, None);
         assert_eq!(is_linearizable(&calls), expected, "seed {seed}: {calls:#?}");
-        *(if expected { &mut good } else { &mut bad }) += 1;
+        if expected {
+            accepted += 1;
+        } else {
+            rejected += 1;
+        }
     }
     // Both results must be common, or the comparison proves little.
-    assert!(good > 1_000 && bad > 1_000, "{good} good, {bad} bad");
+    assert!(
+        accepted > 1_000 && rejected > 1_000,
+        "{accepted} accepted, {rejected} rejected"
+    );
 }
 
-// Many callers share one object, and a fifth of the responses are lost.
+/// Many callers share one object, and a fifth of the responses are lost.
 #[test]
 fn long_history_is_checked_quickly() {
     const CALLERS: u64 = 16;
@@ -263,15 +278,15 @@ fn long_history_is_checked_quickly() {
         if rng.random_bool(0.5) {
             let value = index + 10;
             call.op = Op::Update {
-                seen: object,
+                expected: object,
                 value,
             };
             call.outcome = OpResult::Done;
-            let lost = rng.random_bool(0.4);
-            if lost {
+            let is_response_lost = rng.random_bool(0.4);
+            if is_response_lost {
                 (call.outcome, call.end_ns) = (OpResult::Unknown, u64::MAX);
             }
-            if !lost || rng.random_bool(0.5) {
+            if !is_response_lost || rng.random_bool(0.5) {
                 object.value = value;
             }
         }

@@ -1,4 +1,5 @@
-//! Interrupted joins, and the stage that they report.
+//! Interrupted joins. A manager joins in stages (CA, certificate, raft join, snapshot, promotion),
+//! and must report the stage at which it fails or stalls.
 
 use crate::failpoints::kill_at_failpoint;
 use crate::harness::group::Group;
@@ -24,6 +25,7 @@ fn spawn_joiner(group: &Group, point: &str) -> Swarmd {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_join_names_its_stage_and_can_be_repeated() {
+    // Each stage's failpoint, and its name in log messages.
     const STAGES: [(&str, &str); 3] = [
         ("join::Ca", "CA"),
         ("join::Certificate", "certificate"),
@@ -124,8 +126,8 @@ async fn corrupt_snapshot_is_sent_again() {
         create_config(&nodes[0], &format!("c{number}")).await;
     }
     wait_for("compacted logs", TIMEOUT, || {
-        let first = |node: &Swarmd| status(node)["firstIndex"].as_u64();
-        if nodes.iter().all(|node| first(node) > Some(1)) {
+        let first_index = |node: &Swarmd| status(node)["firstIndex"].as_u64();
+        if nodes.iter().all(|node| first_index(node) > Some(1)) {
             Ok(())
         } else {
             Err("a log still starts at index 1".to_owned())
@@ -137,15 +139,15 @@ async fn corrupt_snapshot_is_sent_again() {
     node.flags.extend(flags.map(str::to_owned));
     node.hold_at("snapshot::after_accept");
     node.spawn();
-    let accepted = node.state_dir().join("raft/incoming/accepted");
+    let accepted_file = node.state_dir().join("raft/incoming/accepted");
     wait_for("the snapshot is received", TIMEOUT, || {
-        if accepted.exists() {
+        if accepted_file.exists() {
             Ok(())
         } else {
             Err("not yet".to_owned())
         }
     });
-    std::fs::write(&accepted, [0; 64]).unwrap();
+    std::fs::write(&accepted_file, [0; 64]).unwrap();
     node.release();
     node.wait_line("snapshot is unusable");
     nodes.push(node);
@@ -154,7 +156,7 @@ async fn corrupt_snapshot_is_sent_again() {
 
 /// After a forced recovery, a manager crashes while it moves from the old group to the new one.
 #[test]
-fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
+fn interrupted_rejoin_never_returns_to_the_old_group() {
     let mut nodes = start_managers(3);
     wait_applied(&nodes);
     kill_together(&mut nodes);

@@ -17,7 +17,7 @@ const CALLERS_PER_MANAGER: usize = 2;
 /// The delay between a caller's requests.
 const CALL_INTERVAL: Duration = Duration::from_millis(20);
 
-// No acknowledged write is lost, and the history is linearizable.
+/// No acknowledged write is lost, and the history is linearizable.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_kills_under_load() {
     let mut group = Group::start(3).await;
@@ -30,17 +30,17 @@ async fn random_kills_under_load() {
             (rng.random_range(0..group.nodes.len()), delay)
         };
         tokio::time::sleep(delay).await;
-        let killed = Instant::now();
+        let killed_at = Instant::now();
         group.kill_and_restart(victim).await;
         group.wait_converged().await;
-        slowest = slowest.max(killed.elapsed());
+        slowest = slowest.max(killed_at.elapsed());
     }
     load.stop();
     println!("slowest recovery: {slowest:?}");
     assert_linearizable(load.finish().await);
 }
 
-// All managers crash at once. Any two elect a leader, and every acknowledged write survives.
+/// All managers crash at once. Any two elect a leader, and every acknowledged write survives.
 #[tokio::test(flavor = "multi_thread")]
 async fn cold_start_in_any_order() {
     const ORDERS: [[usize; 3]; 6] = [
@@ -61,6 +61,7 @@ async fn cold_start_in_any_order() {
             .expect("create a config");
         kill_together(&mut group.nodes);
         group.nodes[first].spawn();
+        // Let the first manager run without a quorum for a while.
         tokio::time::sleep(Duration::from_secs(scaled(10) as u64)).await;
         group.nodes[second].spawn();
         let started = Instant::now();
@@ -69,33 +70,33 @@ async fn cold_start_in_any_order() {
         assert_within(started.elapsed(), Duration::from_secs(10));
         group.nodes[third].spawn();
         group.wait_converged().await;
-        let found = config_names(&group.nodes[third]).await;
-        assert_eq!(found.len(), round + 1, "{found:?}");
+        let names = config_names(&group.nodes[third]).await;
+        assert_eq!(names.len(), round + 1, "{names:?}");
     }
 }
 
-// Excess requests get an explicit error, and the cluster recovers immediately. A follower that was
-// down (for 100,000 entries at full scale) catches up.
+/// Excess requests get an explicit error, and the cluster recovers immediately. A follower that was
+/// down (for 100,000 entries at full scale) catches up.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_overload_causes_no_election() {
     const WRITERS: usize = 400;
     let mut group = Group::start(3).await;
     let leader = group.wait_leader().await;
     let term = group.wait_status(leader).await.term;
-    let stopped = (leader + 1) % 3;
-    group.nodes[stopped].kill();
+    let stopped_follower = (leader + 1) % 3;
+    group.nodes[stopped_follower].kill();
     let control = group.nodes[leader].control().await;
-    let (written, rejections) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (write_count, rejections) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     // Not `scaled`, because even a tenth of the full count takes 30 seconds.
-    let entries = short_or_full(3_000, 100_000);
+    let target_write_count = short_or_full(3_000, 100_000);
     let started = Instant::now();
     let callers = (0..WRITERS).map(|_| {
-        let (mut control, written, rejections) =
-            (control.clone(), written.clone(), rejections.clone());
+        let (mut control, write_count, rejections) =
+            (control.clone(), write_count.clone(), rejections.clone());
         tokio::spawn(async move {
-            while written.load(Ordering::Relaxed) < entries {
+            while write_count.load(Ordering::Relaxed) < target_write_count {
                 match try_create_config(&mut control, &new_id()).await {
-                    Ok(()) => written.fetch_add(1, Ordering::Relaxed),
+                    Ok(()) => write_count.fetch_add(1, Ordering::Relaxed),
                     Err(status) => {
                         let code = status.code();
                         let is_expected =
@@ -111,7 +112,7 @@ async fn write_overload_causes_no_election() {
         caller.await.expect("a writer panicked");
     }
     println!(
-        "{written:?} done, {rejections:?} refused in {:?}",
+        "{write_count:?} done, {rejections:?} refused in {:?}",
         started.elapsed()
     );
     let started = Instant::now();
@@ -123,29 +124,29 @@ async fn write_overload_causes_no_election() {
     assert_eq!((status.is_leader, status.term), (true, term));
 
     let started = Instant::now();
-    group.kill_and_restart(stopped).await;
+    group.kill_and_restart(stopped_follower).await;
     group.wait_converged().await;
     println!("the follower has caught up after {:?}", started.elapsed());
     wait_applied(&group.nodes);
-    let status = group.wait_status(stopped).await;
+    let status = group.wait_status(stopped_follower).await;
     // One more for the config "after".
-    let created = written.load(Ordering::Relaxed) + 1;
+    let created = write_count.load(Ordering::Relaxed) + 1;
     assert_eq!(status.object_counts["config"], created as u64);
     let status = group.wait_status(leader).await;
     assert_eq!((status.is_leader, status.term), (true, term));
 }
 
-// Clients of the other managers see no errors.
+/// Clients of the other managers see no errors.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_fails_no_write() {
     let mut group = Group::start(3).await;
     for index in 0..group.nodes.len() {
         let started = Instant::now();
-        let others: Vec<Writer> = (0..group.nodes.len())
+        let other_writers: Vec<Writer> = (0..group.nodes.len())
             .filter(|other| *other != index)
             .map(|other| Writer::start(&group.nodes[other], &format!("r{index}-{other}"), started))
             .collect();
-        for writer in &others {
+        for writer in &other_writers {
             wait_next_write(writer, started, started).await;
         }
         let node = &mut group.nodes[index];
@@ -154,7 +155,7 @@ async fn rolling_restart_fails_no_write() {
         assert_within(elapsed, Duration::from_secs(10));
         tokio::task::block_in_place(|| node.restart_manager());
         group.wait_converged().await;
-        for writer in others {
+        for writer in other_writers {
             let (written, failures) = writer.finish().await;
             assert!(!written.is_empty());
             assert!(failures.is_empty(), "manager {index} stopped: {failures:?}");

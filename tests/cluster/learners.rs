@@ -94,7 +94,7 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     let path = paths.find(|path| path.extension().is_some_and(|ext| ext == "raftlog"));
     let log = std::fs::File::options().write(true).open(path.unwrap());
     let log = log.unwrap();
-    // These offsets lie in the middle of the sixth and the last config.
+    // Each config takes 200 kB, so these offsets lie inside the sixth and the last one.
     for offset in [1_100_000, 1_900_000] {
         log.write_all_at(b"corrupt", offset).unwrap();
     }

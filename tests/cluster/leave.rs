@@ -3,23 +3,19 @@
 use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, create_config, start_managers, wait_applied};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, wait_for, wait_for_file};
+use crate::harness::{TIMEOUT, failure_stderr, wait_for, wait_for_file};
 use std::path::Path;
 use std::process::{Command, Output};
 
-pub fn leave(node: &Swarmd, extra: &[&str]) -> Output {
+/// Runs `swarmd leave` on the node's state directory.
+pub fn leave(node: &Swarmd, flags: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarmd"))
         .arg("leave")
         .arg("--state-dir")
         .arg(node.state_dir())
-        .args(extra)
+        .args(flags)
         .output()
         .expect("swarmd runs")
-}
-
-pub fn failure_stderr(output: &Output) -> String {
-    assert!(!output.status.success());
-    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Lists the state directory, excluding the lock file.
@@ -97,7 +93,7 @@ fn the_last_manager_leaves_only_by_force() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forced_leave_keeps_the_quorum_of_a_healthy_pair() {
+async fn forced_leave_of_one_of_two_managers_keeps_quorum() {
     let mut group = Group::start_with_slow_elections(2).await;
     let leader = group.wait_converged().await;
     let follower = &mut group.nodes[1 - leader];

@@ -17,24 +17,24 @@ const FAULT_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// Checks each object separately, since linearizability is compositional.
 pub fn assert_linearizable(history: History) {
-    let calls: usize = history.values().map(Vec::len).sum();
+    let call_count: usize = history.values().map(Vec::len).sum();
     let count = |outcome: fn(&OpResult) -> bool| {
         let all = history.values().flatten();
         all.filter(|call| outcome(&call.outcome)).count()
     };
     println!(
-        "{calls} calls on {} names: {} done, {} refused, {} of unknown outcome",
+        "{call_count} calls on {} keys: {} done, {} refused, {} of unknown outcome",
         history.len(),
         count(|outcome| *outcome == OpResult::Done),
         count(|outcome| *outcome == OpResult::Rejected),
         count(|outcome| *outcome == OpResult::Unknown),
     );
     let started = Instant::now();
-    for (name, mut calls) in history {
+    for (key, mut calls) in history {
         if !is_linearizable(&calls) {
             calls.sort_by_key(|call| call.start_ns);
             let lines: Vec<String> = calls.iter().map(|call| format!("{call:?}")).collect();
-            panic!("name {name} is not linearizable:\n{}", lines.join("\n"));
+            panic!("key {key} is not linearizable:\n{}", lines.join("\n"));
         }
     }
     println!("checked in {:?}", started.elapsed());
@@ -42,19 +42,19 @@ pub fn assert_linearizable(history: History) {
 
 /// Injects a random kill, freeze or network fault, and heals it before returning.
 async fn inject_fault(group: &mut Group) {
-    let members = group.nodes.len();
-    let (victim, kind, duration) = {
+    let manager_count = group.nodes.len();
+    let (victim, fault_choice, duration) = {
         let mut rng = rand::rng();
         let duration = Duration::from_millis(rng.random_range(100..1_500));
         (
-            rng.random_range(0..members),
+            rng.random_range(0..manager_count),
             rng.random_range(0..6),
             duration,
         )
     };
     let leader = group.leader().await.unwrap_or(victim);
-    let other = (victim + 1) % members;
-    match kind {
+    let other = (victim + 1) % manager_count;
+    match fault_choice {
         0 => group.kill_and_restart(victim).await,
         1 => group.kill_and_restart(leader).await,
         2 => {
@@ -78,7 +78,7 @@ async fn inject_fault(group: &mut Group) {
             group.network().set_links_of(victim, slow);
             group
                 .network()
-                .set_both_ways(other, (victim + 2) % members, Link::Lost);
+                .set_both_ways(other, (victim + 2) % manager_count, Link::Lost);
             tokio::time::sleep(duration).await;
         }
     }
@@ -86,20 +86,20 @@ async fn inject_fault(group: &mut Group) {
     tokio::time::sleep(FAULT_INTERVAL).await;
 }
 
-async fn assert_linearizable_under_faults(members: usize, calls: usize) {
-    let mut group = Group::start_with_proxies(members).await;
-    let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, calls, CALL_INTERVAL);
+async fn assert_linearizable_under_faults(manager_count: usize, call_limit: usize) {
+    let mut group = Group::start_with_proxies(manager_count).await;
+    let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, call_limit, CALL_INTERVAL);
     let mut faults = 0;
     while load.is_running() {
         inject_fault(&mut group).await;
         faults += 1;
     }
     group.wait_converged().await;
-    println!("{members} managers, {faults} faults");
+    println!("{manager_count} managers, {faults} faults");
     assert_linearizable(load.finish().await);
 }
 
-// No acknowledged write is lost, and no stale read is served as current.
+/// No acknowledged write is lost, and no stale read is served as current.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_managers_are_linearizable() {
     assert_linearizable_under_faults(3, short_or_full(1_500, 30_000)).await;

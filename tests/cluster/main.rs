@@ -55,8 +55,8 @@ mod root_rotation;
 mod secrecy;
 mod service_modes;
 mod split_brain;
-mod stack;
 #[cfg(feature = "failpoints")]
 mod streams;
 mod systemd;
+mod tech_stack;
 mod upgrade;

@@ -3,8 +3,8 @@
 
 use super::failover::Writer;
 use crate::harness::members::{
-    NO_EXECUTOR, config_count, create_config, id_of, raft_ids, rearm, start_managers, status,
-    wait_applied, wait_converged,
+    NO_EXECUTOR, config_count, config_spec, create_config, id_of, raft_ids, rearm, start_joiner,
+    start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, scaled, short_or_full, wait_for};
@@ -13,19 +13,17 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
-use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
+use swarm_manager::api::types::CreateConfigRequest;
 
-/// Join deadlines for one member and for four.
+/// The time limit for one manager to join.
 const JOIN_ONE_WITHIN: Duration = Duration::from_secs(30);
+/// The time limit for four managers to join at once.
 const JOIN_FOUR_WITHIN: Duration = Duration::from_secs(60);
 
 fn join(manager: &Swarmd, role: &str) -> Swarmd {
-    let (address, token) = (manager.remote(), manager.token(role));
-    let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(NO_EXECUTOR);
-    let mut node = Swarmd::start(&flags);
+    let mut node = start_joiner(manager, role, NO_EXECUTOR);
     // Later starts must find the cluster without join flags.
-    node.flags.drain(..4);
+    node.remove_join_flags();
     node
 }
 
@@ -51,8 +49,8 @@ fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
             let record = query(manager, &["node", "inspect", "--raw", id])?;
             let is_manager = record["role"] == "MANAGER";
             let expected_status = if is_manager { "REACHABLE" } else { "" };
-            let is_desired = record["spec"]["desiredRole"] == "MANAGER";
-            if node["manager_status"] != expected_status || is_manager != is_desired {
+            let should_be_manager = record["spec"]["desiredRole"] == "MANAGER";
+            if node["manager_status"] != expected_status || is_manager != should_be_manager {
                 return Err(format!("{node}: {record}"));
             }
             if is_manager {
@@ -69,7 +67,7 @@ fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
     });
 }
 
-// Executor failures are detected before the manager counts toward quorum.
+/// A manager that cannot create its task executor exits before it counts toward quorum.
 #[test]
 fn manager_with_broken_executor_does_not_join() {
     let first = Swarmd::start(NO_EXECUTOR);
@@ -77,7 +75,7 @@ fn manager_with_broken_executor_does_not_join() {
     let mut node = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
     let worker = node.state_dir().join("worker");
     std::fs::create_dir_all(&worker).expect("create the worker directory");
-    // A file blocks the run directory.
+    // The executor cannot create its `run` directory where a file is in the way.
     std::fs::write(worker.join("run"), "").expect("create the blocking file");
     node.spawn();
     assert!(!node.wait_ready_or_exit());
@@ -104,9 +102,9 @@ fn node_objects_converge_with_raft_membership() {
             let mut rng = rand::rng();
             (rng.random_range(0..nodes.len()), rng.random_range(0..4))
         };
-        // Use another manager, because a demoted one cannot respond.
+        // Send commands through another manager, because a demoted one cannot respond.
         let mut others = ids.iter().enumerate();
-        let (via, _) = others
+        let (client_index, _) = others
             .rfind(|(other, id)| *other != index && members.contains(*id))
             .expect("at least two managers remain");
         let is_member = members.contains(&ids[index]);
@@ -126,34 +124,27 @@ fn node_objects_converge_with_raft_membership() {
                 "rejoined"
             }
             (_, true) if members.len() > 2 => {
-                nodes[via].ctl(&["node", "demote", "--wait", &ids[index]]);
+                nodes[client_index].ctl(&["node", "demote", "--wait", &ids[index]]);
                 members.remove(&ids[index]);
                 "demoted"
             }
             (_, false) => {
-                nodes[via].ctl(&["node", "promote", "--wait", &ids[index]]);
+                nodes[client_index].ctl(&["node", "promote", "--wait", &ids[index]]);
                 members.insert(ids[index].clone());
                 "promoted"
             }
             _ => continue,
         };
         println!("{index} was {action}");
-        wait_members(&nodes[via], &members);
+        wait_members(&nodes[client_index], &members);
     }
 }
 
 /// Creates enough data that a new member has to catch up.
-async fn create_large_configs(node: &Swarmd, objects: usize) {
+async fn create_large_configs(node: &Swarmd, count: usize) {
     let mut control = node.control().await;
-    for index in 0..objects {
-        let spec = ConfigSpec {
-            annotations: Some(Annotations {
-                name: format!("filler-{index}"),
-                ..Default::default()
-            }),
-            data: vec![1; 500_000],
-            ..Default::default()
-        };
+    for index in 0..count {
+        let spec = config_spec(&format!("filler-{index}"), vec![1; 500_000]);
         let request = CreateConfigRequest { spec: Some(spec) };
         control
             .create_config(request)
@@ -201,8 +192,8 @@ async fn managers_are_replaced_under_load() {
         nodes[0].ctl(&["node", "rm", "--force", &id]);
         drop(leaving);
         let started = Instant::now();
-        let joined = join(&nodes[1], "manager");
-        nodes.push(joined);
+        let new_manager = join(&nodes[1], "manager");
+        nodes.push(new_manager);
         wait_converged(&nodes);
         slowest = slowest.max(started.elapsed());
     }
@@ -214,8 +205,8 @@ async fn managers_are_replaced_under_load() {
     assert_eq!(config_count(&nodes[2]).await, written.len());
 }
 
-// The disk is rolled back to before a demotion and promotion. The manager learns that its Raft ID
-// was removed and rejoins, without causing an election or a stall.
+/// The disk is rolled back to before a demotion and promotion. The manager learns that its Raft ID
+/// was removed and rejoins, without causing an election or a stall.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolled_back_disk_causes_no_disruption() {
     let mut nodes = start_managers(3);
@@ -225,8 +216,8 @@ async fn rolled_back_disk_causes_no_disruption() {
     nodes[2].stop();
     let disk_copy = nodes[2].dir.path().join("snapshot");
     let copy = |from: &std::path::Path, to: &std::path::Path| {
-        let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
-        assert!(copied.expect("cp runs").success());
+        let status = Command::new("cp").arg("-a").arg(from).arg(to).status();
+        assert!(status.expect("cp runs").success());
     };
     copy(&nodes[2].state_dir(), &disk_copy);
     nodes[2].restart_manager();
@@ -241,7 +232,7 @@ async fn rolled_back_disk_causes_no_disruption() {
     nodes[2].kill();
     std::fs::remove_dir_all(nodes[2].state_dir()).expect("remove the state directory");
     copy(&disk_copy, &nodes[2].state_dir());
-    let before = status(&nodes[0])["term"].clone();
+    let term_before = status(&nodes[0])["term"].clone();
     let started = Instant::now();
     let writer = Writer::start(&nodes[0], "w", started);
     nodes[2].spawn();
@@ -256,9 +247,13 @@ async fn rolled_back_disk_causes_no_disruption() {
     wait_converged(&nodes);
     let (written, failures) = writer.finish().await;
     assert!(!written.is_empty() && failures.is_empty(), "{failures:?}");
-    assert_eq!(status(&nodes[0])["term"], before, "unexpected election");
-    let after = raft_ids(&nodes[0])[&id].clone();
-    assert!(after != old_raft_id, "a removed raft ID was reused");
+    assert_eq!(
+        status(&nodes[0])["term"],
+        term_before,
+        "unexpected election"
+    );
+    let final_raft_id = raft_ids(&nodes[0])[&id].clone();
+    assert!(final_raft_id != old_raft_id, "a removed raft ID was reused");
     wait_applied(&nodes);
     // The two extra configs are "kept" and "later".
     assert_eq!(config_count(&nodes[2]).await, written.len() + 2);
@@ -269,8 +264,8 @@ fn failed_join_and_recovery_never_bootstrap_a_cluster() {
     let dead_addr = format!("127.0.0.1:{}", crate::harness::free_port());
     let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");
-    let joining = ["--join-addr", &dead_addr, "--join-token", &token];
-    for flags in [&joining[..], &["--force-new-cluster"]] {
+    let join_flags = ["--join-addr", &dead_addr, "--join-token", &token];
+    for flags in [&join_flags[..], &["--force-new-cluster"]] {
         let mut node = Swarmd::prepare(NO_EXECUTOR);
         node.flags
             .extend(flags.iter().map(|flag| (*flag).to_owned()));
@@ -278,9 +273,9 @@ fn failed_join_and_recovery_never_bootstrap_a_cluster() {
         assert!(!node.wait_ready_or_exit(), "{flags:?} created a cluster");
         assert!(!node.wait_exit().success());
         let output = node.read_log().join("\n");
-        let reason = ["cannot connect", "nothing to recover"];
+        let reasons = ["cannot connect", "nothing to recover"];
         assert!(
-            reason.iter().any(|reason| output.contains(reason)),
+            reasons.iter().any(|reason| output.contains(reason)),
             "{output}"
         );
         assert!(!node.state_dir().join("raft/MARK").exists(), "{flags:?}");

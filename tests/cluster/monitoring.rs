@@ -10,14 +10,13 @@ use super::autolock::{enable_autolock, write_unlock_key};
 use crate::harness::members::{NO_EXECUTOR, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, free_port, wait_for};
+use crate::harness::{DAY_SECS, TIMEOUT, free_port, wait_for};
 
-const DAY: i64 = 86_400;
 /// The exit codes of `swarmctl doctor`.
 const EXIT_WARNING: i32 = 4;
 const EXIT_CRITICAL: i32 = 5;
 
-/// Prepares a manager with a test clock and both monitoring ports.
+/// Prepares a manager with a test clock, a metrics port and a status page (`ui`) port.
 fn prepare(flags: &[&str]) -> Swarmd {
     let mut node = Swarmd::prepare(flags);
     // Avoid /dev/shm: if it is small, doctor reports `low_disk`.
@@ -50,8 +49,9 @@ fn ctl(node: &Swarmd, command: &str) -> String {
     node.ctl(&command.split_whitespace().collect::<Vec<_>>())
 }
 
-/// Returns the complete HTTP response from the `metrics` or `ui` port.
-fn request(node: &Swarmd, port: &str, request: &str, host: &str) -> String {
+/// Sends `method_and_path` to the `metrics` or `ui` port, with `host` as the `Host` header. Returns
+/// the complete HTTP response.
+fn request(node: &Swarmd, port: &str, method_and_path: &str, host: &str) -> String {
     let prefix = format!("--listen-{port}=");
     let address = node
         .flags
@@ -62,7 +62,7 @@ fn request(node: &Swarmd, port: &str, request: &str, host: &str) -> String {
         TcpStream::connect(address).map_err(|error| error.to_string())
     });
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let head = format!("{request} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    let head = format!("{method_and_path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
@@ -86,12 +86,12 @@ fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
     wait_for(&format!("doctor reports {checks:?}"), TIMEOUT, || {
         let output = node.ctl_output(&["doctor", "--format", "json"]);
         let findings: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let found: BTreeSet<_> = findings
+        let reported_checks: BTreeSet<_> = findings
             .iter()
             .filter_map(|finding| finding["check"].as_str())
             .collect();
         if output.status.code() == Some(code)
-            && found == BTreeSet::from_iter(checks.iter().copied())
+            && reported_checks == BTreeSet::from_iter(checks.iter().copied())
         {
             Ok(findings)
         } else {
@@ -169,7 +169,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         EXIT_CRITICAL,
         &["quorum_lost", "manager_unreachable"],
     );
-    nodes[0].set_clock(85 * DAY);
+    nodes[0].set_clock(85 * DAY_SECS);
     wait_findings(
         &nodes[0],
         EXIT_CRITICAL,
@@ -223,7 +223,7 @@ fn doctor_reports_stale_backup() {
             .and_then(|()| std::fs::write(&backups, ""))
             .map_err(|error| error.to_string())
     });
-    node.set_clock(3 * DAY);
+    node.set_clock(3 * DAY_SECS);
     assert!(!node.ctl_output(&["backup", "create"]).status.success());
     wait_findings(&node, EXIT_WARNING, &["backup_failed", "backup_stale"]);
 
@@ -372,7 +372,7 @@ fn restart_is_quiet_and_keeps_the_heartbeat_period() {
         .iter()
         .filter(|line| line.contains(" INFO ") && !line.contains("::agent::"));
     assert!(info.count() <= 7, "{:#?}", node.log_lines);
-    // The log line for this reset shows that the 30 s period survived.
+    // Setting the default period again logs the previous one, which shows that 30 s survived.
     ctl(&node, "cluster update --dispatcher-heartbeat 5s");
     node.wait_line("resets the heartbeat period previous=30s");
 }

@@ -126,6 +126,7 @@ async fn ipam_status_is_reported_in_engine_format() {
     // Network, broadcast, gateway and node addresses.
     let ingress = wait_addresses_used(&manager, "ingress", 4);
     let mut control = manager.control().await;
+    // An Engine requests the status with options in `appdata`, and reads it from `extra`.
     let mut extra = async |message: &str, value: &[u8]| {
         let request = GetNetworkRequest {
             name: String::new(),
@@ -148,7 +149,7 @@ async fn ipam_status_is_reported_in_engine_format() {
     assert_eq!(extra("Unknown", &[8, 1]).await, None);
     assert_eq!(extra("GetNetworkExtraOptions", &[]).await, None);
     let status = extra("GetNetworkExtraOptions", &[8, 1]).await.unwrap();
-    // 10.0.0.0/24 with 4 addresses in use and 252 available.
+    // The protobuf encoding of 10.0.0.0/24 with 4 addresses in use and 252 available.
     assert_eq!(
         status.value,
         [10, 12, 10, 5, 10, 0, 0, 0, 24, 16, 4, 24, 252, 1]

@@ -1,7 +1,7 @@
 //! Node status across leader changes, network faults and node failures.
 
 use crate::harness::members::{
-    NO_EXECUTOR, id_of, leader_of, start_managers, status, wait_converged,
+    NO_EXECUTOR, id_of, leader_of, start_joiner, start_managers, status, wait_converged,
 };
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
@@ -52,11 +52,8 @@ pub fn wait_all_ready(manager: &Swarmd, count: usize) {
     });
 }
 
-pub fn join_worker(manager: &Swarmd, extra: &[&str]) -> Swarmd {
-    let (address, token) = (manager.remote(), manager.token("worker"));
-    let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(extra);
-    Swarmd::start(&flags)
+pub fn join_worker(manager: &Swarmd, flags: &[&str]) -> Swarmd {
+    start_joiner(manager, "worker", flags)
 }
 
 /// Creates the service `web`, whose tasks are sleeping processes.
@@ -78,7 +75,7 @@ fn tasks(manager: &Swarmd) -> Vec<Value> {
 /// Starts in-process workers.
 async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<Node> {
     let (address, token) = (manager.remote(), manager.token("worker"));
-    let starting = (0..count).map(|number| {
+    let startups = (0..count).map(|number| {
         Node::start(NodeConfig {
             state_dir: dir.join(number.to_string()),
             join_addr: Some(address.clone()),
@@ -107,17 +104,17 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
         })
     });
-    let mut started = Vec::new();
-    for node in starting {
+    let mut workers = Vec::new();
+    for node in startups {
         let node = node.await.expect("the worker starts");
         node.ready().await.expect("the worker becomes ready");
-        started.push(node);
+        workers.push(node);
     }
-    started
+    workers
 }
 
-// No worker is marked DOWN, a worker in state UNKNOWN shows the reason, and all workers are READY
-// within ten seconds of the election.
+/// No worker is marked DOWN, a worker in state UNKNOWN shows the reason, and all workers are READY
+/// within ten seconds of the election.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_are_ready_soon_after_a_failover() {
     let mut managers = start_managers(3);
@@ -137,20 +134,20 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
         wait_for("all are ready", TIMEOUT, || {
             let nodes = nodes(&managers[other])?;
             elected_at.get_or_insert_with(Instant::now);
-            let mut waiting = 0;
+            let mut not_ready_count = 0;
             for node in nodes
                 .iter()
                 .filter(|node| ids.iter().any(|id| node["id"] == *id.as_str()))
             {
                 assert_ne!(node["status"], "DOWN", "{node}");
                 if node["status"] != "READY" {
-                    waiting += 1;
+                    not_ready_count += 1;
                     let message = node["message"].as_str().unwrap_or_default();
                     assert!(message.contains("leadership change"), "{node}");
                     saw_unknown = true;
                 }
             }
-            match waiting {
+            match not_ready_count {
                 0 if saw_unknown => Ok(()),
                 0 => {
                     // No node was seen as unknown: either all re-registered quickly or the new
@@ -176,17 +173,18 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
     }
 }
 
-// Join flags in a unit file often outlive the manager that they name.
+/// Join flags in a unit file often outlive the manager that they name.
 #[test]
 fn a_worker_outlives_the_manager_it_joined_through() {
     let mut managers = start_managers(3);
     let mut worker = join_worker(&managers[2], NO_EXECUTOR);
-    let list = worker.state_dir().join("state.json");
+    let state_file = worker.state_dir().join("state.json");
     wait_for("all managers are remembered", TIMEOUT, || {
-        let list = std::fs::read_to_string(&list).map_err(|error| error.to_string())?;
-        match list.matches("node_id").count() {
+        let manager_list =
+            std::fs::read_to_string(&state_file).map_err(|error| error.to_string())?;
+        match manager_list.matches("node_id").count() {
             3 => Ok(()),
-            _ => Err(list),
+            _ => Err(manager_list),
         }
     });
     worker.kill();
@@ -194,8 +192,8 @@ fn a_worker_outlives_the_manager_it_joined_through() {
     worker.restart();
 }
 
-// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on the
-// heartbeats it missed, so no task is replaced.
+/// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on the
+/// heartbeats it missed, so no task is replaced.
 #[test]
 fn frozen_leader_marks_no_node_down() {
     let mut managers = start_managers(3);
@@ -207,7 +205,7 @@ fn frozen_leader_marks_no_node_down() {
     ];
     create_sleep_service(&managers[0], "5");
     let list_tasks = ["service", "ps", "web", "--quiet"];
-    let before = managers[0].ctl(&list_tasks);
+    let tasks_before = managers[0].ctl(&list_tasks);
     let ids: Vec<String> = workers.iter().map(id_of).collect();
     let assert_up = |manager: &Swarmd| {
         for id in &ids {
@@ -217,61 +215,61 @@ fn frozen_leader_marks_no_node_down() {
         }
     };
     for _ in 0..scaled(10) {
-        let old = leader_of(&managers);
-        managers[old].freeze();
+        let old_leader = leader_of(&managers);
+        managers[old_leader].freeze();
         let frozen_at = Instant::now();
-        let others = [(old + 1) % 3, (old + 2) % 3];
+        let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
         // Outlast three heartbeat periods plus jitter.
         while frozen_at.elapsed() < Duration::from_secs(6) {
             assert_up(&managers[others[0]]);
             std::thread::sleep(Duration::from_millis(100));
         }
-        managers[old].thaw();
+        managers[old_leader].thaw();
         wait_converged(&managers);
         // Stop other leaders until the old one is re-elected.
         for _ in 0..50 {
             let leader = leader_of(&managers);
-            if leader == old {
+            if leader == old_leader {
                 break;
             }
             // With the third manager down, only the old leader can take over.
-            let third = 3 - old - leader; // The three indexes add up to 3.
+            let third = 3 - old_leader - leader; // The three indexes add up to 3.
             managers[third].stop();
             managers[leader].stop();
             managers[third].restart_manager();
             managers[leader].restart_manager();
             wait_converged(&managers);
         }
-        assert_eq!(leader_of(&managers), old);
+        assert_eq!(leader_of(&managers), old_leader);
         let reelected_at = Instant::now();
         while reelected_at.elapsed() < Duration::from_secs(4) {
-            assert_up(&managers[old]);
+            assert_up(&managers[old_leader]);
             std::thread::sleep(Duration::from_millis(100));
         }
         for id in &ids {
-            wait_state(&managers[old], id, "READY");
+            wait_state(&managers[old_leader], id, "READY");
         }
         assert_eq!(
-            managers[old].ctl(&list_tasks),
-            before,
+            managers[old_leader].ctl(&list_tasks),
+            tasks_before,
             "a task was replaced"
         );
     }
 }
 
-// A down node's tasks are replaced, shown as stale and not counted as running. `node ls` warns that
-// the node shares its hostname with a new node. It can still be found by ID prefix, and pruned.
+/// A down node's tasks are replaced, shown as stale and not counted as running. `node ls` warns
+/// that it shares its hostname with a new node. It can still be found by ID prefix, and pruned.
 #[test]
 fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(NO_EXECUTOR);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
-    let host = ["--hostname", "duplicate"];
-    let mut dead = join_worker(&manager, &host);
-    let id = id_of(&dead);
+    let hostname_flag = ["--hostname", "duplicate"];
+    let mut dead_worker = join_worker(&manager, &hostname_flag);
+    let id = id_of(&dead_worker);
     create_sleep_service(&manager, "3");
-    dead.kill();
-    let alive = join_worker(&manager, &host);
-    let alive_id = id_of(&alive);
+    dead_worker.kill();
+    let live_worker = join_worker(&manager, &hostname_flag);
+    let live_id = id_of(&live_worker);
     wait_state(&manager, &id, "DOWN");
     wait_for("the tasks are replaced", TIMEOUT, || {
         let tasks = tasks(&manager);
@@ -285,12 +283,12 @@ fn down_node_is_flagged_and_pruned() {
             _ => Err(format!("{tasks:?}")),
         }
     });
-    let old: Vec<Value> = tasks(&manager)
+    let stale_tasks: Vec<Value> = tasks(&manager)
         .into_iter()
         .filter(|task| task["stale_since"] != "")
         .collect();
-    assert_eq!(old.len(), 3, "{old:?}");
-    for task in &old {
+    assert_eq!(stale_tasks.len(), 3, "{stale_tasks:?}");
+    for task in &stale_tasks {
         assert_eq!(task["desired_state"], "SHUTDOWN", "{task}");
         assert_eq!(task["state"], "RUNNING", "{task}");
     }
@@ -305,16 +303,16 @@ fn down_node_is_flagged_and_pruned() {
     // The CLI does not wait for tasks on a down node.
     manager.ctl(&["service", "scale", "web=4"]);
 
-    let listed = manager.ctl_output(&["node", "ls"]);
-    let hint = String::from_utf8_lossy(&listed.stderr).into_owned();
+    let listing = manager.ctl_output(&["node", "ls"]);
+    let hint = String::from_utf8_lossy(&listing.stderr).into_owned();
     assert!(hint.contains("1 down nodes share"), "{hint}");
-    let found = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
-    assert_eq!(found["id"], id.as_str());
+    let inspection = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
+    assert_eq!(inspection["id"], id.as_str());
     // The errors for a misspelled and for an ambiguous name both list the two candidates.
     for name in ["duplicatee", "duplicate"] {
         let output = manager.ctl_output(&["node", "rm", name]);
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        for id in [&id, &alive_id] {
+        for id in [&id, &live_id] {
             assert!(text.contains(id.as_str()), "{text}");
         }
         assert!(text.contains("DOWN") && text.contains("READY"), "{text}");
@@ -322,16 +320,10 @@ fn down_node_is_flagged_and_pruned() {
 
     // Despite the shared hostname, a node can be selected by a name or label of its own.
     let label = ["--label-add", "alias=alpha"];
-    manager.ctl(
-        &[
-            &["node", "update", &alive_id, "--name", "alpha"],
-            &label[..],
-        ]
-        .concat(),
-    );
+    manager.ctl(&[&["node", "update", &live_id, "--name", "alpha"], &label[..]].concat());
     assert_eq!(
         manager.ctl_json(&["node", "inspect", "--raw", "alpha"])["id"],
-        alive_id.as_str()
+        live_id.as_str()
     );
     assert!(manager.ctl(&["node", "ls"]).contains("alpha"));
     let create = [
@@ -357,13 +349,13 @@ fn down_node_is_flagged_and_pruned() {
         assert_eq!(pruned.as_array().map(Vec::len), Some(1), "{pruned}");
     }
     assert!(state_of(&manager, &id).is_err());
-    assert_eq!(state_of(&manager, &alive_id).as_deref(), Ok("READY"));
+    assert_eq!(state_of(&manager, &live_id).as_deref(), Ok("READY"));
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
 
-// An outage shorter than three heartbeats replaces no task. `make soak` cuts the link for 3.2 s at
-// a 2 s period, the equivalent of 8 s at the default 5 s. Even if a heartbeat was just due, that
-// ends 0.8 s before the 6 s timeout.
+/// A node is marked down after three heartbeat periods of silence, here 3 x 2 s. `make soak` cuts
+/// the link for 3.2 s, which corresponds to 8 s at the default period of 5 s. Even if the last
+/// heartbeat came a full period before the outage, the silence lasts only 5.2 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_outage_replaces_no_task() {
     let network = Network::new();
@@ -381,20 +373,20 @@ async fn short_outage_replaces_no_task() {
     network.add(&worker.state_dir(), worker_addr);
     tokio::task::block_in_place(|| worker.restart());
     create_sleep_service(&manager, "3");
-    let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
+    let tasks_before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     let id = id_of(&worker);
     for _ in 0..short_or_full(1, 20) {
-        // 0 is the manager and 1 the worker.
+        // Network index 0 is the manager and 1 the worker.
         network.set_both_ways(0, 1, Link::Lost);
         tokio::time::sleep(Duration::from_millis(short_or_full(2_200, 3_200))).await;
         network.heal();
         // Wait until three periods have passed since the outage began. The node must stay up.
-        let healed = Instant::now();
-        while healed.elapsed() < Duration::from_secs(4) {
+        let healed_at = Instant::now();
+        while healed_at.elapsed() < Duration::from_secs(4) {
             assert_ne!(state_of(&manager, &id).as_deref(), Ok("DOWN"));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let after = manager.ctl(&["service", "ps", "web", "--quiet"]);
-        assert_eq!(after, before, "a task was replaced");
+        let tasks_after = manager.ctl(&["service", "ps", "web", "--quiet"]);
+        assert_eq!(tasks_after, tasks_before, "a task was replaced");
     }
 }

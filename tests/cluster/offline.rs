@@ -1,5 +1,6 @@
 //! Offline tools never modify a state directory, even after a crash, and work on a read-only one.
 
+use crate::harness::members::config_spec;
 use crate::harness::mounts::run_with_read_only_dir;
 use crate::harness::swarmd::Swarmd;
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ const WRITERS: u64 = 16;
 type Tree = BTreeMap<PathBuf, (Vec<u8>, u32, i64, i64)>;
 
 fn read_tree(dir: &Path) -> Tree {
-    let mut found = Tree::new();
+    let mut tree = Tree::new();
     let mut stack = vec![dir.to_owned()];
     while let Some(dir) = stack.pop() {
         for entry in std::fs::read_dir(&dir).expect("list the directory") {
@@ -38,10 +39,10 @@ fn read_tree(dir: &Path) -> Tree {
                 metadata.mtime(),
                 metadata.mtime_nsec(),
             );
-            found.insert(path, attributes);
+            tree.insert(path, attributes);
         }
     }
-    found
+    tree
 }
 
 /// Kills the node under write load.
@@ -53,14 +54,7 @@ async fn kill_under_load(node: &mut Swarmd) {
             let (mut client, acknowledged) = (client.clone(), acknowledged.clone());
             tokio::spawn(async move {
                 for number in 0u64.. {
-                    let spec = ConfigSpec {
-                        annotations: Some(Annotations {
-                            name: format!("config-{writer}-{number}"),
-                            ..Default::default()
-                        }),
-                        data: vec![7; 300],
-                        ..Default::default()
-                    };
+                    let spec = config_spec(&format!("config-{writer}-{number}"), vec![7; 300]);
                     let request = CreateConfigRequest { spec: Some(spec) };
                     if client.create_config(request).await.is_err() {
                         return;
@@ -95,9 +89,9 @@ fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
     ];
     let mut subcommands: Vec<Vec<String>> = stdout_only
         .iter()
-        .map(|verb| {
-            let mut args = vec![verb[0].to_owned(), dir.to_owned()];
-            args.extend(verb[1..].iter().map(|word| word.to_string()));
+        .map(|words| {
+            let mut args = vec![words[0].to_owned(), dir.to_owned()];
+            args.extend(words[1..].iter().map(|word| word.to_string()));
             args
         })
         .collect();
@@ -123,8 +117,8 @@ async fn subcommands_do_not_modify_crashed_state() {
     let dir = state.to_str().expect("a UTF-8 path");
     let before = read_tree(&state);
     let check = |output: &Output, args: &[String]| {
-        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{args:?}: {printed}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{args:?}: {stderr}");
         assert!(!output.stdout.is_empty(), "{args:?}");
         assert!(
             read_tree(&state) == before,
@@ -158,11 +152,11 @@ fn subcommands_refuse_a_running_node() {
     let out = tempfile::tempdir().expect("create the output directory");
     for args in subcommands(dir, out.path()) {
         let output = swarm_db(&args);
-        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{args:?}: {printed}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {stderr}");
         assert!(
-            printed.contains("is in use by process"),
-            "{args:?}: {printed}"
+            stderr.contains("is in use by process"),
+            "{args:?}: {stderr}"
         );
     }
     assert_eq!(

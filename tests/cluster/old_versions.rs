@@ -10,13 +10,13 @@ use swarm_manager::identity::Clock;
 
 /// Unix time at which the fixtures were written. Managers run with their clock set to it, so the
 /// certificates never expire.
-const WRITTEN_AT: i64 = 1_798_157_586;
+const WRITTEN_AT_UNIX_SECS: i64 = 1_798_157_586;
 
 /// Returns a stopped node whose directory contains the unpacked archive `name`.
 pub fn unpack(name: &str) -> Swarmd {
     let mut node = Swarmd::prepare(NO_EXECUTOR);
     node.enable_test_clock();
-    node.set_clock(WRITTEN_AT - Clock::system().unix_secs());
+    node.set_clock(WRITTEN_AT_UNIX_SECS - Clock::system().unix_secs());
     let archive = format!("tests/data/v0.1/{name}.tar.gz");
     let mut tar = Command::new("tar");
     tar.args(["-xzf", &archive, "-C"]).arg(node.dir.path());

@@ -63,10 +63,11 @@ fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
 /// longer run; see `make churn`.
 #[test]
 fn churn_cycles_complete() {
+    // The report has one row for each resource whose growth the benchmark tracks.
     let trends =
         run_benchmark("churn --duration 0s --interval 0s --stacks 1 --nodes 2 --max-growth 100000");
     assert_eq!(trends[0]["resource"], "memory (MB)");
-    // There is one peak for each third of the run.
+    // `peaks` holds the highest value of each third of the run.
     assert!(trends[0]["peaks"][2].as_u64().unwrap() > 0);
 }
 
@@ -101,7 +102,7 @@ fn interrupted_benchmark_cleans_up() {
     assert_eq!(first_entry(), None);
 }
 
-/// Kills the simulated nodes on drop.
+/// The `swarm-bench agents` process, which runs the simulated nodes. It is killed on drop.
 struct Agents(Child);
 
 impl Drop for Agents {
@@ -155,9 +156,9 @@ fn simulated_nodes_join_and_leave() {
             .iter()
             .map(|task| task["state"].clone())
             .collect();
-        let running = states.iter().filter(|state| *state == "RUNNING").count();
-        let failed = states.iter().any(|state| *state == "FAILED");
-        (running == 5 && failed)
+        let running_count = states.iter().filter(|state| *state == "RUNNING").count();
+        let has_failed = states.iter().any(|state| *state == "FAILED");
+        (running_count == 5 && has_failed)
             .then_some(())
             .ok_or(format!("{states:?}"))
     });

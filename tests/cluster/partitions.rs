@@ -24,7 +24,10 @@ async fn list_configs(
         let response = response.map_err(|status| status.to_string())?;
         let configs = response.into_inner().configs.into_iter();
         let annotations = |config: swarm_manager::api::types::Config| config.spec?.annotations;
-        Ok(configs.filter_map(annotations).map(|it| it.name).collect())
+        Ok(configs
+            .filter_map(annotations)
+            .map(|annotations| annotations.name)
+            .collect())
     };
     let result = tokio::time::timeout(timeout * 2, call).await;
     result.unwrap_or_else(|_| Err("no answer".into()))
@@ -67,7 +70,7 @@ async fn wait_deposed(group: &Group, index: usize) -> Duration {
     }
 }
 
-/// The two members that are not `index`.
+/// Returns the other two members of a group of three.
 fn others(index: usize) -> [usize; 2] {
     [(index + 1) % 3, (index + 2) % 3]
 }
@@ -75,31 +78,31 @@ fn others(index: usize) -> [usize; 2] {
 #[tokio::test(flavor = "multi_thread")]
 async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     let group = Group::start_with_proxies(3).await;
-    let old = group.wait_leader().await;
-    write(&group, old, "before").await;
-    group.network().set_links_of(old, Link::Lost);
+    let old_leader = group.wait_leader().await;
+    write(&group, old_leader, "before").await;
+    group.network().set_links_of(old_leader, Link::Lost);
     let cut_at = Instant::now();
-    let new = group.wait_leader_among(&others(old)).await;
-    write(&group, new, "after").await;
+    let new_leader = group.wait_leader_among(&others(old_leader)).await;
+    write(&group, new_leader, "after").await;
     assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
     for _ in 0..3 {
-        if let Ok(found) = list_configs(&group, old, Duration::from_secs(3)).await {
-            panic!("the old leader answered {found:?}");
+        if let Ok(names) = list_configs(&group, old_leader, Duration::from_secs(3)).await {
+            panic!("the old leader answered {names:?}");
         }
     }
-    wait_deposed(&group, old).await;
+    wait_deposed(&group, old_leader).await;
     // Writes through the old leader fail too.
-    let mut control = group.nodes[old].control().await;
+    let mut control = group.nodes[old_leader].control().await;
     let result = tokio::time::timeout(TIMEOUT, try_create_config(&mut control, "alone")).await;
     assert!(matches!(result, Ok(Err(_))), "{result:?}");
 
     group.network().heal();
     group.wait_converged().await;
     for node in &group.nodes {
-        let found = config_names(node).await;
-        assert!(!found.contains("alone"), "{found:?}");
+        let names = config_names(node).await;
+        assert!(!names.contains("alone"), "{names:?}");
         for name in ["before", "after"] {
-            assert!(found.contains(name), "{found:?}");
+            assert!(names.contains(name), "{names:?}");
         }
     }
 }
@@ -109,8 +112,8 @@ async fn wait_peers_unreachable(group: &Group, index: usize) {
     let started = Instant::now();
     loop {
         let status = group.wait_status(index).await;
-        let reached = status.members.iter().filter(|member| member.reachable);
-        if reached.count() == 1 && status.leader_raft_id != 0 {
+        let reachable = status.members.iter().filter(|member| member.reachable);
+        if reachable.count() == 1 && status.leader_raft_id != 0 {
             return;
         }
         assert!(
@@ -121,40 +124,40 @@ async fn wait_peers_unreachable(group: &Group, index: usize) {
     }
 }
 
-// The leader can only send or only receive. The others elect a new leader, and the old one steps
-// down.
+/// The leader can only send or only receive. The others elect a new leader, and the old one steps
+/// down.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_one_way_links_steps_down() {
     let group = Group::start_with_proxies(3).await;
     for drops_inbound in [true, false] {
-        let old = group.wait_leader().await;
-        for other in others(old) {
+        let old_leader = group.wait_leader().await;
+        for other in others(old_leader) {
             if drops_inbound {
-                group.network().set(other, old, Link::Lost)
+                group.network().set(other, old_leader, Link::Lost)
             } else {
-                group.network().set(old, other, Link::Lost)
+                group.network().set(old_leader, other, Link::Lost)
             }
         }
         let cut_at = Instant::now();
-        let new = group.wait_leader_among(&others(old)).await;
-        write(&group, new, &format!("after-{drops_inbound}")).await;
+        let new_leader = group.wait_leader_among(&others(old_leader)).await;
+        write(&group, new_leader, &format!("after-{drops_inbound}")).await;
         assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
-        wait_deposed(&group, old).await;
+        wait_deposed(&group, old_leader).await;
         if !drops_inbound {
-            wait_peers_unreachable(&group, old).await;
+            wait_peers_unreachable(&group, old_leader).await;
         }
         group.network().heal();
         group.wait_converged().await;
-        write(&group, old, &format!("healed-{drops_inbound}")).await;
+        write(&group, old_leader, &format!("healed-{drops_inbound}")).await;
     }
 }
 
-// Docker Engine's tick settings tolerate repeated two-second network stalls.
+/// Docker Engine's ten-second election timeout tolerates repeated two-second network stalls.
 #[tokio::test(flavor = "multi_thread")]
 async fn network_stalls_cause_no_election() {
     let group = Group::start_with_slow_elections(3).await;
     let leader = group.wait_leader().await;
-    let before = raft_term(&group, leader).await;
+    let term_before = raft_term(&group, leader).await;
     for round in 0..scaled(10) {
         for member in 0..3 {
             group.network().set_links_of(member, Link::Lost);
@@ -165,7 +168,7 @@ async fn network_stalls_cause_no_election() {
         group.wait_converged().await;
     }
     assert_eq!(group.leader().await, Some(leader));
-    assert_eq!(raft_term(&group, leader).await, before);
+    assert_eq!(raft_term(&group, leader).await, term_before);
 }
 
 /// Covers a follower's one-way link in each direction, and slow links.
@@ -179,7 +182,7 @@ async fn degraded_links_cause_no_election() {
 
 async fn check_one_way_links(group: &Group, leader: usize) {
     let [follower, _] = others(leader);
-    let before = raft_term(group, leader).await;
+    let term_before = raft_term(group, leader).await;
     for (index, (from, to)) in [(leader, follower), (follower, leader)]
         .into_iter()
         .enumerate()
@@ -196,18 +199,18 @@ async fn check_one_way_links(group: &Group, leader: usize) {
         group.wait_converged().await;
     }
     assert_eq!(group.leader().await, Some(leader));
-    assert_eq!(raft_term(group, leader).await, before);
+    assert_eq!(raft_term(group, leader).await, term_before);
 }
 
 async fn check_slow_links(group: &Group, leader: usize) {
-    let before = raft_term(group, leader).await;
+    let term_before = raft_term(group, leader).await;
     let slow = Link::Slow(Duration::from_millis(100));
     group.network().set_links_of(leader, slow);
     let [follower, _] = others(leader);
     for number in 0..10 {
         let started = Instant::now();
         write(group, follower, &format!("slow-{number}")).await;
-        // One round trip to the leader, and one from the leader to a quorum.
+        // Two round trips of 200 ms: one to the leader, and one from the leader to a quorum.
         assert!(started.elapsed() >= Duration::from_millis(400));
         assert_within(started.elapsed(), FAILOVER_WITHIN);
     }
@@ -219,7 +222,7 @@ async fn check_slow_links(group: &Group, leader: usize) {
         assert!(list.expect("list configs").len() > 10);
     }
     assert_within(started.elapsed(), Duration::from_secs(3));
-    assert_eq!(raft_term(group, leader).await, before);
+    assert_eq!(raft_term(group, leader).await, term_before);
     group.network().heal();
     group.wait_converged().await;
 }
@@ -229,11 +232,11 @@ async fn check_slow_links(group: &Group, leader: usize) {
 async fn a_flapping_follower_causes_no_election() {
     let group = Group::start_with_proxies(3).await;
     let leader = group.wait_leader().await;
-    let [flapping, _] = others(leader);
-    let before = raft_term(&group, leader).await;
+    let [flapping_follower, _] = others(leader);
+    let term_before = raft_term(&group, leader).await;
     let rounds = scaled(30);
     for round in 0..rounds {
-        group.network().set_links_of(flapping, Link::Lost);
+        group.network().set_links_of(flapping_follower, Link::Lost);
         // Outlast the shortest election timeout, so that the follower can campaign.
         let until = Instant::now() + Duration::from_millis(1_500);
         write(&group, leader, &format!("cut-{round}")).await;
@@ -243,7 +246,11 @@ async fn a_flapping_follower_causes_no_election() {
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     group.wait_converged().await;
-    assert_eq!(raft_term(&group, leader).await, before, "the term changed");
+    assert_eq!(
+        raft_term(&group, leader).await,
+        term_before,
+        "the term changed"
+    );
     for node in &group.nodes {
         assert_eq!(config_names(node).await.len(), rounds * 2);
     }

@@ -21,7 +21,7 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
         "sleep",
         "100000",
     ]);
-    let before = node.ctl(&["service", "ps", "web", "--quiet"]);
+    let tasks_before = node.ctl(&["service", "ps", "web", "--quiet"]);
     let (status, elapsed) = node.stop();
     assert!(status.success(), "{status}");
     assert_within(elapsed, Duration::from_secs(10));
@@ -35,17 +35,23 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
             Err(service.to_string())
         }
     });
-    assert_eq!(node.ctl(&["service", "ps", "web", "--quiet"]), before);
+    assert_eq!(node.ctl(&["service", "ps", "web", "--quiet"]), tasks_before);
 }
 
 #[test]
 fn node_advertises_generic_resources() {
     let flag = "--generic-node-resources";
     let node = Swarmd::start(&[flag, "fpga=2,gpu=one,gpu=two"]);
-    let shown = node.ctl_json(&["node", "inspect", "--raw", "self"]);
-    let resources = &shown["description"]["resources"]["generic"];
-    assert_eq!(resources[0]["discreteResourceSpec"]["value"], 2, "{shown}");
-    assert_eq!(resources[2]["namedResourceSpec"]["value"], "two", "{shown}");
+    let inspection = node.ctl_json(&["node", "inspect", "--raw", "self"]);
+    let resources = &inspection["description"]["resources"]["generic"];
+    assert_eq!(
+        resources[0]["discreteResourceSpec"]["value"], 2,
+        "{inspection}"
+    );
+    assert_eq!(
+        resources[2]["namedResourceSpec"]["value"], "two",
+        "{inspection}"
+    );
     for invalid in [&[flag, "gpu"][..], &[flag, "gpu=1", "--executor", "none"]] {
         let output = Swarmd::prepare(invalid).command().output();
         let output = output.expect("swarmd runs");
@@ -115,13 +121,13 @@ fn failed_task_is_replaced_and_reports_its_exit_code() {
     ]);
     wait_for("failed tasks of one slot are replaced", TIMEOUT, || {
         let tasks = node.ctl_json(&["service", "ps", "brief"]);
-        let failed = tasks.as_array().map_or(0, |tasks| {
+        let failed_count = tasks.as_array().map_or(0, |tasks| {
             tasks
                 .iter()
                 .filter(|task| task["state"] == "FAILED")
                 .count()
         });
-        if failed >= 2 {
+        if failed_count >= 2 {
             Ok(())
         } else {
             Err(tasks.to_string())

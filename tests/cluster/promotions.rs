@@ -2,26 +2,23 @@
 
 use crate::failover::{Writer, wait_next_write};
 use crate::harness::members::{
-    NO_EXECUTOR, create_config, id_of, leader_of, start_managers, status, wait_converged,
+    NO_EXECUTOR, create_config, id_of, leader_of, reachable_voters, start_joiner, start_managers,
+    status, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, free_port, wait_for};
 use std::time::Instant;
 
 fn join_worker(manager: &Swarmd, extra_flags: &[&str]) -> Swarmd {
-    let (address, token) = (manager.remote(), manager.token("worker"));
-    let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(NO_EXECUTOR);
-    flags.extend_from_slice(extra_flags);
-    Swarmd::start(&flags)
+    start_joiner(manager, "worker", &[NO_EXECUTOR, extra_flags].concat())
 }
 
-// Reachable nodes join one at a time. Unreachable ones are reported and never count toward quorum,
-// so writes continue.
+/// Reachable nodes join one at a time. Unreachable ones are reported and never count toward quorum,
+/// so writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_nodes_do_not_become_voters() {
     let first = Swarmd::start(NO_EXECUTOR);
-    let reachable: Vec<Swarmd> = (0..2).map(|_| join_worker(&first, &[])).collect();
+    let reachable_nodes: Vec<Swarmd> = (0..2).map(|_| join_worker(&first, &[])).collect();
     let mut unreachable_nodes: Vec<Swarmd> = (0..2)
         .map(|_| {
             let dead_addr = format!("127.0.0.1:{}", free_port());
@@ -33,14 +30,14 @@ async fn unreachable_nodes_do_not_become_voters() {
     // Promote the unreachable nodes first.
     let ids: Vec<String> = unreachable_nodes
         .iter()
-        .chain(&reachable)
+        .chain(&reachable_nodes)
         .map(id_of)
         .collect();
     let mut promote = vec!["node", "promote"];
     promote.extend(ids.iter().map(String::as_str));
     first.ctl(&promote);
     let mut voters = vec![first];
-    voters.extend(reachable);
+    voters.extend(reachable_nodes);
     wait_converged(&voters);
     for node in &mut unreachable_nodes {
         node.wait_line("could not connect to prospective new cluster member");
@@ -51,8 +48,8 @@ async fn unreachable_nodes_do_not_become_voters() {
     let members = status(&voters[0])["members"].as_array().map(Vec::len);
     assert_eq!(members, Some(3));
     // The node list shows the two pending promotions as "Unknown".
-    let listed = voters[0].ctl(&["node", "ls"]);
-    assert_eq!(listed.matches("Unknown").count(), 2, "{listed}");
+    let listing = voters[0].ctl(&["node", "ls"]);
+    assert_eq!(listing.matches("Unknown").count(), 2, "{listing}");
     // A single manager still accepts writes while the promotions of unreachable nodes are pending.
     for node in &voters[1..] {
         let id = id_of(node);
@@ -71,7 +68,7 @@ async fn unreachable_nodes_do_not_become_voters() {
     assert!(!written.is_empty() && failures.is_empty(), "{failures:?}");
 }
 
-// Workers do not serve metrics, so the port conflict appears only on promotion.
+/// Workers do not serve metrics, so the port conflict appears only on promotion.
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_port_conflict_does_not_lose_quorum() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -90,18 +87,13 @@ async fn metrics_port_conflict_does_not_lose_quorum() {
     wait_converged(&[first, second]);
 }
 
-// The returning member's raft log lacks the entry that added the current leader.
+/// The returning member's raft log lacks the entry that added the current leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn returning_member_finds_leader_that_joined_meanwhile() {
     let mut nodes = start_managers(3);
-    let mut returning = nodes.pop().expect("there are three managers");
-    returning.kill();
-    let joiner = {
-        let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
-        let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-        flags.extend_from_slice(NO_EXECUTOR);
-        Swarmd::start(&flags)
-    };
+    let mut returning_member = nodes.pop().expect("there are three managers");
+    returning_member.kill();
+    let joiner = start_joiner(&nodes[0], "manager", NO_EXECUTOR);
     nodes.push(joiner);
     // Stop each leader gracefully until the new member, `nodes[2]`, leads.
     for _ in 0..50 {
@@ -112,26 +104,17 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
         nodes[leader].stop();
         nodes[leader].restart_manager();
         wait_for("all three are up", TIMEOUT, || {
-            let up = nodes.iter().map(|node| {
-                let members = status(node)["members"]
-                    .as_array()
-                    .cloned()
-                    .unwrap_or_default();
-                members
-                    .iter()
-                    .filter(|m| m["reachable"] == true && m["learner"] != true)
-                    .count()
-            });
-            match up.min() {
+            let voter_counts = nodes.iter().map(|node| reachable_voters(&status(node)));
+            match voter_counts.min() {
                 Some(3) => Ok(()),
-                up => Err(format!("{up:?}")),
+                count => Err(format!("{count:?}")),
             }
         });
     }
     assert_eq!(status(&nodes[2])["isLeader"], true);
     create_config(&nodes[2], "meanwhile").await;
-    returning.restart_manager();
-    nodes.push(returning);
+    returning_member.restart_manager();
+    nodes.push(returning_member);
     wait_converged(&nodes);
     wait_for("the returning member has caught up", TIMEOUT, || {
         let applied = |node: &Swarmd| status(node)["appliedIndex"].as_u64();
@@ -142,6 +125,9 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
         }
     });
     let log = nodes[3].read_log();
-    let found = log.iter().any(|line| line.contains("unlisted peer"));
-    assert!(found, "the leader was already in its member list");
+    let logged_unlisted_peer = log.iter().any(|line| line.contains("unlisted peer"));
+    assert!(
+        logged_unlisted_peer,
+        "the leader was already in its member list"
+    );
 }

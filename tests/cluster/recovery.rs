@@ -1,5 +1,9 @@
 //! Recovery from operator mistakes, which must lose no acknowledged write. Also covers diagnostics
 //! for keys, tokens and certificates, and disk usage.
+//!
+//! `--force-new-cluster` is a one-shot flag: it acts once, and is then ignored or refused until
+//! `swarm-db rearm` enables it again. This protects a node whose systemd unit still has the flag.
+//! Raft data that a node gives up is moved to its `quarantine` directory instead of being deleted.
 
 use std::io::Read as _;
 use std::os::unix::fs::FileExt as _;
@@ -7,18 +11,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::autolock::{enable_autolock, write_unlock_key};
-use crate::forced::start_error;
 use crate::harness::members::{
     NO_EXECUTOR, config_count, create_config, id_of, kill_together, leader_of, raft_ids, rearm,
     start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, free_port, scaled, stdout, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, free_port, output_text, scaled, stdout, wait_for};
 use swarm_manager::storage::files::disk_usage;
 
 const FORCE: &str = "--force-new-cluster";
 
+/// Replaces the node's flags with `flags` and `--executor none`.
 pub fn set_flags(node: &mut Swarmd, flags: &[&str]) {
     node.flags = NO_EXECUTOR
         .iter()
@@ -27,21 +31,23 @@ pub fn set_flags(node: &mut Swarmd, flags: &[&str]) {
         .collect();
 }
 
-pub fn set_join_flags(node: &mut Swarmd, via: &Swarmd, role: &str) {
+/// Replaces the node's flags with those for joining through `manager` as a `worker` or `manager`.
+pub fn set_join_flags(node: &mut Swarmd, manager: &Swarmd, role: &str) {
     set_flags(
         node,
         &[
             "--join-addr",
-            &via.remote(),
+            &manager.remote(),
             "--join-token",
-            &via.token(role),
+            &manager.token(role),
         ],
     );
 }
 
-pub fn join(via: &Swarmd, role: &str) -> Swarmd {
+/// Starts a node that joins through `manager` as a `worker` or `manager`.
+pub fn join(manager: &Swarmd, role: &str) -> Swarmd {
     let mut node = Swarmd::prepare(&[]);
-    set_join_flags(&mut node, via, role);
+    set_join_flags(&mut node, manager, role);
     node.restart();
     node
 }
@@ -59,6 +65,7 @@ fn wait_output(node: &Swarmd, args: &[&str], expected: &str) -> String {
     })
 }
 
+/// Waits until `swarmctl cluster status` prints `expected`, and returns its output.
 pub fn wait_status(node: &Swarmd, expected: &str) -> String {
     wait_output(node, &["cluster", "status"], expected)
 }
@@ -67,20 +74,16 @@ pub fn wait_config(node: &Swarmd, name: &str) {
     wait_output(node, &["config", "ls"], name);
 }
 
-pub fn output_text(output: &Output) -> String {
-    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
-}
-
-pub fn swarm_db(verb: &str, paths: &[&Path]) -> Output {
+pub fn swarm_db(subcommand: &str, paths: &[&Path]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarm-db"))
-        .arg(verb)
+        .arg(subcommand)
         .args(paths)
         .output()
         .unwrap()
 }
 
 /// Returns the paths in the node's `quarantine` directory.
-pub fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
+pub fn quarantined_copies(node: &Swarmd) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.state_dir().join("quarantine"));
     entries
         .into_iter()
@@ -89,10 +92,7 @@ pub fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
         .collect()
 }
 
-pub fn assert_contains(text: &str, expected: &str) {
-    assert!(text.contains(expected), "expected {expected:?} in: {text}");
-}
-
+/// Creates a backup and returns its path.
 pub fn back_up(node: &Swarmd) -> PathBuf {
     let dir = node.dir.path().join("backups");
     let info = node.ctl_json(&["backup", "create", "--dir", dir.to_str().unwrap()]);
@@ -104,7 +104,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     let mut nodes = start_managers(3);
     // Force a new cluster on a manager that has missed a write, while the majority cannot respond.
     nodes[2].kill();
-    create_config(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acknowledged").await;
     nodes[..2].iter().for_each(Swarmd::freeze);
     set_flags(&mut nodes[2], &[FORCE]);
     nodes[2].restart_manager();
@@ -115,23 +115,23 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     for node in &nodes {
         assert_contains(&wait_status(node, "split brain"), "--rejoin");
     }
-    wait_config(&nodes[0], "acked");
+    wait_config(&nodes[0], "acknowledged");
 
     // Each member restarts without a quorum, while it can reach the forced manager.
     kill_together(&mut nodes[..2]);
     for node in &mut nodes[..2] {
         node.restart_manager();
         assert!(!wait_status(node, "split brain").contains(FORCE));
-        assert!(quarantined(node).is_empty());
+        assert!(quarantined_copies(node).is_empty());
     }
-    wait_config(&nodes[1], "acked");
+    wait_config(&nodes[1], "acknowledged");
 
     nodes[2].kill();
     let majority = nodes[0].remote();
     set_flags(&mut nodes[2], &["--rejoin", "--join-addr", &majority]);
     nodes[2].restart_manager();
     wait_converged(&nodes);
-    wait_config(&nodes[2], "acked");
+    wait_config(&nodes[2], "acknowledged");
     for node in &nodes {
         wait_for("the alarm is cleared", TIMEOUT, || {
             let text = wait_status(node, "3 of 3");
@@ -143,13 +143,13 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
         });
     }
     assert_contains(
-        &output_text(&swarm_db("inspect", &[&quarantined(&nodes[2])[0]])),
+        &output_text(&swarm_db("inspect", &[&quarantined_copies(&nodes[2])[0]])),
         "minority",
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn force_flag_stays_used_after_demotion() {
+async fn used_force_flag_is_still_ignored_after_demotion() {
     let mut first = Swarmd::start(NO_EXECUTOR);
     first.kill();
     set_flags(&mut first, &[FORCE]);
@@ -164,12 +164,12 @@ async fn force_flag_stays_used_after_demotion() {
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
     wait_converged(&nodes);
     nodes[2].kill();
-    create_config(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acknowledged").await;
     kill_together(&mut nodes);
 
     nodes.iter_mut().rev().for_each(Swarmd::restart_manager);
     wait_converged(&nodes);
-    wait_config(&nodes[2], "acked");
+    wait_config(&nodes[2], "acknowledged");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
 
     // A manual start without the flag does not rearm it.
@@ -178,7 +178,7 @@ async fn force_flag_stays_used_after_demotion() {
     nodes[2].restart_manager();
     nodes[2].kill();
     set_flags(&mut nodes[2], &[FORCE]);
-    assert_contains(&start_error(&mut nodes[2]), "swarm-db rearm");
+    assert_contains(&nodes[2].start_expecting_failure(), "swarm-db rearm");
     rearm(&nodes[2], "force-new-cluster");
     nodes[2].restart_manager();
     wait_converged(&nodes[2..]);
@@ -188,7 +188,7 @@ async fn force_flag_stays_used_after_demotion() {
 async fn running_member_rejoins_a_recovered_group_that_has_all_its_entries() {
     let mut nodes = start_managers(3);
     nodes[2].kill();
-    create_config(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acknowledged").await;
     kill_together(&mut nodes);
     nodes.remove(1);
     nodes[1].restart_manager();
@@ -196,7 +196,7 @@ async fn running_member_rejoins_a_recovered_group_that_has_all_its_entries() {
     nodes[0].port = free_port();
     nodes[0].restart_manager();
     wait_converged(&nodes);
-    wait_config(&nodes[1], "acked");
+    wait_config(&nodes[1], "acknowledged");
 }
 
 /// `nodes[1]` is down while `nodes[3]` joins and `nodes[0]` is demoted. It must then form a quorum
@@ -208,19 +208,19 @@ async fn majority_with_an_outdated_member_list_elects_a_leader() {
     nodes.push(join(&nodes[0], "manager"));
     wait_status(&nodes[2], "3 of 4 reachable");
     nodes[2].ctl(&["node", "demote", "--wait", &id_of(&nodes[0])]);
-    create_config(&nodes[3], "acked").await;
+    create_config(&nodes[3], "acknowledged").await;
     wait_applied(&nodes[2..]);
     nodes[0].kill();
     nodes[2].kill();
     wait_status(&nodes[3], "no quorum");
     nodes[1].restart_manager();
-    wait_config(&nodes[1], "acked");
+    wait_config(&nodes[1], "acknowledged");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_known_address_is_enough_after_all_managers_move() {
     let mut nodes = start_managers(3);
-    create_config(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acknowledged").await;
     kill_together(&mut nodes);
     for node in &mut nodes {
         node.port = free_port();
@@ -233,54 +233,67 @@ async fn one_known_address_is_enough_after_all_managers_move() {
     for node in &nodes {
         wait_status(&nodes[1], &node.remote());
     }
-    wait_config(&nodes[1], "acked");
+    wait_config(&nodes[1], "acknowledged");
 }
 
 #[test]
 fn removed_node_with_an_outdated_token_creates_no_cluster() {
     let manager = Swarmd::start(NO_EXECUTOR);
-    let mut removed = join(&manager, "worker");
-    removed.kill();
+    let mut removed_node = join(&manager, "worker");
+    removed_node.kill();
     let manager_id = id_of(&manager);
     let ids = manager.ctl(&["node", "ls", "-q"]);
     let id = ids.lines().find(|id| *id != manager_id).unwrap();
     manager.ctl(&["node", "rm", "--force", id]);
     manager.ctl(&["cluster", "update", "--rotate-join-token", "worker"]);
-    // The check for a removal gives up quickly, so a loaded machine may need several starts.
+    // At startup, the node asks the manager whether it was removed. That request has a short
+    // timeout, so a loaded machine may need several starts.
     wait_for("the removal is detected", TIMEOUT, || {
-        removed.spawn();
-        removed.wait_any_line(&["join token not used", "joining failed"]);
-        removed.kill();
-        quarantined(&removed).pop().ok_or_else(String::new)
+        removed_node.spawn();
+        removed_node.wait_any_line(&["join token not used", "joining failed"]);
+        removed_node.kill();
+        quarantined_copies(&removed_node)
+            .pop()
+            .ok_or_else(String::new)
     });
 
-    set_flags(&mut removed, &[]);
-    assert_contains(&start_error(&mut removed), "has not joined again");
-    assert!(crate::leave::leave(&removed, &["--force"]).status.success());
-    removed.restart();
+    set_flags(&mut removed_node, &[]);
+    assert_contains(
+        &removed_node.start_expecting_failure(),
+        "has not joined again",
+    );
+    assert!(
+        crate::leave::leave(&removed_node, &["--force"])
+            .status
+            .success()
+    );
+    removed_node.restart();
 }
 
 #[test]
 fn removed_manager_reports_its_removal_and_joins_with_a_token() {
     let mut nodes = start_managers(3);
-    let mut removed = nodes.remove(2);
-    let id = id_of(&removed);
-    removed.kill();
+    let mut removed_node = nodes.remove(2);
+    let id = id_of(&removed_node);
+    removed_node.kill();
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[0].ctl(&["node", "rm", "--force", &id]);
     wait_applied(&nodes);
     for flags in [&[][..], &[FORCE], &["--rejoin"]] {
-        set_flags(&mut removed, flags);
-        assert_contains(&start_error(&mut removed), "was removed from the cluster");
-        assert!(quarantined(&removed).is_empty());
+        set_flags(&mut removed_node, flags);
+        assert_contains(
+            &removed_node.start_expecting_failure(),
+            "was removed from the cluster",
+        );
+        assert!(quarantined_copies(&removed_node).is_empty());
     }
 
-    set_join_flags(&mut removed, &nodes[0], "worker");
-    removed.restart();
-    assert_ne!(id_of(&removed), id);
+    set_join_flags(&mut removed_node, &nodes[0], "worker");
+    removed_node.restart();
+    assert_ne!(id_of(&removed_node), id);
     assert_eq!(raft_ids(&nodes[0]).len(), 2);
     assert!(
-        swarm_db("verify", &[&quarantined(&removed)[0]])
+        swarm_db("verify", &[&quarantined_copies(&removed_node)[0]])
             .status
             .success()
     );
@@ -291,7 +304,7 @@ async fn forcing_a_restored_backup_is_refused_while_the_majority_runs() {
     let mut nodes = start_managers(3);
     let backup = back_up(&nodes[2]);
     nodes[2].kill();
-    create_config(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acknowledged").await;
     std::fs::remove_dir_all(nodes[2].state_dir()).unwrap();
     assert!(
         swarm_db("restore", &[&backup, &nodes[2].state_dir()])
@@ -299,23 +312,23 @@ async fn forcing_a_restored_backup_is_refused_while_the_majority_runs() {
             .success()
     );
     set_flags(&mut nodes[2], &[FORCE]);
-    let log = start_error(&mut nodes[2]);
+    let log = nodes[2].start_expecting_failure();
     assert_contains(&log, "has a leader");
     assert_contains(&log, "--rejoin");
 
     set_flags(&mut nodes[2], &["--rejoin"]);
     nodes[2].restart_manager();
     wait_converged(&nodes);
-    wait_config(&nodes[2], "acked");
+    wait_config(&nodes[2], "acknowledged");
 }
 
 #[test]
 fn manager_added_after_the_backup_rejoins_with_a_token() {
     let mut first = Swarmd::start(NO_EXECUTOR);
     let backup = back_up(&first);
-    let mut late = join(&first, "manager");
-    let id = id_of(&late);
-    late.kill();
+    let mut late_manager = join(&first, "manager");
+    let id = id_of(&late_manager);
+    late_manager.kill();
     first.kill();
     std::fs::remove_dir_all(first.state_dir()).unwrap();
     assert!(
@@ -326,35 +339,45 @@ fn manager_added_after_the_backup_rejoins_with_a_token() {
     set_flags(&mut first, &[FORCE]);
     first.restart();
 
-    late.flags.push("--rejoin".to_owned());
-    late.restart();
-    assert_ne!(id_of(&late), id);
-    assert!(quarantined(&late)[0].join("raft/db/ACTIVE").exists());
-    wait_converged(&[first, late]);
+    late_manager.flags.push("--rejoin".to_owned());
+    late_manager.restart();
+    assert_ne!(id_of(&late_manager), id);
+    assert!(
+        quarantined_copies(&late_manager)[0]
+            .join("raft/db/ACTIVE")
+            .exists()
+    );
+    wait_converged(&[first, late_manager]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_is_refused_until_rearmed_if_a_peer_has_a_longer_raft_log() {
     let mut nodes = start_managers(3);
     nodes[2].kill();
-    create_config(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acknowledged").await;
     kill_together(&mut nodes);
     nodes[1].restart_manager();
     set_flags(&mut nodes[2], &[FORCE]);
-    let log = start_error(&mut nodes[2]);
+    let log = nodes[2].start_expecting_failure();
     assert_contains(&log, "has entries that this one lacks");
     assert_contains(&log, "swarm-db rearm");
 
     // The flag stays set, as in a systemd unit. It must not act even once that peer is down.
     nodes[1].kill();
-    assert_contains(&start_error(&mut nodes[2]), "already used or refused");
+    assert_contains(
+        &nodes[2].start_expecting_failure(),
+        "already used or refused",
+    );
     rearm(&nodes[2], "force-new-cluster");
 
-    // A start that fails before it opens the state disarms the flag too.
+    // Even a start that fails before it opens the state uses up the flag.
     set_flags(&mut nodes[2], &[FORCE, "--control-group", "no-such-group"]);
-    start_error(&mut nodes[2]);
+    nodes[2].start_expecting_failure();
     set_flags(&mut nodes[2], &[FORCE]);
-    assert_contains(&start_error(&mut nodes[2]), "already used or refused");
+    assert_contains(
+        &nodes[2].start_expecting_failure(),
+        "already used or refused",
+    );
     rearm(&nodes[2], "force-new-cluster");
     nodes[2].restart_manager();
     wait_converged(&nodes[2..]);
@@ -363,15 +386,18 @@ async fn recovery_is_refused_until_rearmed_if_a_peer_has_a_longer_raft_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn contradictory_identities_never_erase_data() {
     let (other, mut node) = (Swarmd::start(NO_EXECUTOR), Swarmd::start(NO_EXECUTOR));
-    create_config(&node, "acked").await;
+    create_config(&node, "acknowledged").await;
     node.kill();
     set_join_flags(&mut node, &other, "manager");
-    assert_contains(&start_error(&mut node), "belongs to another cluster");
+    assert_contains(
+        &node.start_expecting_failure(),
+        "belongs to another cluster",
+    );
 
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
     let pem = std::fs::read(&certificate).unwrap();
     std::fs::remove_file(&certificate).unwrap();
-    assert_contains(&start_error(&mut node), "renew-certs");
+    assert_contains(&node.start_expecting_failure(), "renew-certs");
     std::fs::write(&certificate, pem).unwrap();
     // An Engine's leftover raft log directory is reported, but does not prevent the start.
     std::fs::create_dir(node.state_dir().join("raft/wal-v3-encrypted")).unwrap();
@@ -390,11 +416,15 @@ async fn contradictory_identities_never_erase_data() {
     .unwrap();
     for flag in [FORCE, "--rejoin", "--accept-log-loss"] {
         set_flags(&mut worker, &[flag]);
-        assert_contains(&start_error(&mut worker), "is a worker");
+        assert_contains(&worker.start_expecting_failure(), "is a worker");
     }
     set_join_flags(&mut worker, &other, "worker");
     worker.restart();
-    assert!(quarantined(&worker)[0].join("raft/db/ACTIVE").exists());
+    assert!(
+        quarantined_copies(&worker)[0]
+            .join("raft/db/ACTIVE")
+            .exists()
+    );
 }
 
 #[test]
@@ -446,7 +476,7 @@ fn locked_peers_are_not_mistaken_for_lost_ones() {
 
     nodes[0].kill();
     set_flags(&mut nodes[0], &[FORCE, &key_flag, &key_file]);
-    assert_contains(&start_error(&mut nodes[0]), "is locked, not lost");
+    assert_contains(&nodes[0].start_expecting_failure(), "is locked, not lost");
     set_flags(&mut nodes[0], &[&key_flag, &key_file]);
     nodes[0].restart_manager();
     nodes[1].ctl(&unlock);
@@ -473,31 +503,39 @@ fn verify_rejects_what_a_start_rejects() {
         "certificates/swarm-root-ca.crt",
         "certificates/swarm-node.crt",
     );
-    let garbage =
+    let garbage_files =
         [root, certificate, "worker/key", "state.json"].map(|file| (file, b"rubbish".to_vec()));
-    let foreign = [root, certificate]
+    let foreign_files = [root, certificate]
         .map(|file| (file, std::fs::read(other.state_dir().join(file)).unwrap()));
-    // The second line of base64 starts inside the private scalar, so the key still parses.
+    // Change the first character of the second base64 line (a line is 64 characters and a
+    // newline). It lies inside the private scalar, so the key is wrong but still parses.
     let key = "certificates/swarm-node.key";
     let mut pem = std::fs::read_to_string(dir.join(key)).unwrap();
-    let at = pem.find("\n\nM").unwrap() + 2 + 65;
-    pem.replace_range(at..=at, if &pem[at..=at] == "A" { "B" } else { "A" });
-    for (file, content) in garbage
+    let position = pem.find("\n\nM").unwrap() + 2 + 65;
+    pem.replace_range(
+        position..=position,
+        if &pem[position..=position] == "A" {
+            "B"
+        } else {
+            "A"
+        },
+    );
+    for (file, content) in garbage_files
         .into_iter()
-        .chain(foreign)
+        .chain(foreign_files)
         .chain([(key, pem.into_bytes())])
     {
         let (path, saved) = (dir.join(file), node.dir.path().join("saved"));
         let existed = std::fs::rename(&path, &saved).is_ok();
         std::fs::write(&path, content).unwrap();
-        for verb in ["verify", "inspect"] {
+        for subcommand in ["verify", "inspect"] {
             assert_eq!(
-                swarm_db(verb, &[&dir]).status.code(),
+                swarm_db(subcommand, &[&dir]).status.code(),
                 Some(2),
-                "{verb} {file}"
+                "{subcommand} {file}"
             );
         }
-        let error = start_error(&mut node);
+        let error = node.start_expecting_failure();
         if file == root {
             assert_contains(&error, "swarm-db renew-certs");
         }
@@ -508,10 +546,10 @@ fn verify_rejects_what_a_start_rejects() {
     }
     assert!(swarm_db("verify", &[&dir]).status.success());
 
-    let preview = output_text(&node.command().args([FORCE, "--dry-run"]).output().unwrap());
-    assert_contains(&preview, "cluster 1");
-    assert_contains(&preview, "Last entry");
-    assert!(!preview.contains("WARN"), "{preview}");
+    let dry_run = output_text(&node.command().args([FORCE, "--dry-run"]).output().unwrap());
+    assert_contains(&dry_run, "cluster 1");
+    assert_contains(&dry_run, "Last entry");
+    assert!(!dry_run.contains("WARN"), "{dry_run}");
 }
 
 #[test]
@@ -549,7 +587,7 @@ fn rotated_token_is_reported_as_replaced() {
     set_join_flags(&mut worker, &manager, "worker");
     manager.ctl(&["cluster", "update", "--rotate-join-token", "worker"]);
     // The "2" is the first digit of a timestamp.
-    assert_contains(&start_error(&mut worker), "was replaced at 2");
+    assert_contains(&worker.start_expecting_failure(), "was replaced at 2");
 }
 
 #[test]
@@ -639,7 +677,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
     disk.remove_filler();
     disk.resize_leaving_free(200 << 20);
     // The raft log and RocksDB preallocate space at different times. Repeat, so that each of them
-    // meets the full disk.
+    // runs into the full disk at least once.
     for round in 0..30 {
         disk.resize_leaving_free(12 << 20);
         disk.fill_leaving(0);
@@ -695,9 +733,11 @@ fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
         .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
         .max_by_key(|path| path.metadata().map_or(0, |file| file.len()));
     let table = std::fs::File::options().write(true).open(table.unwrap());
+    // This offset is in the middle of the three configs.
     table.unwrap().write_all_at(b"corrupt", 600_000).unwrap();
 
-    // The read succeeds at once if leadership has moved in the meantime.
+    // If leadership has moved in the meantime, the new leader serves this read and the corruption
+    // goes unnoticed.
     if output_text(&leader.ctl_output(&["config", "ls"])).contains("corrupt") {
         for node in &nodes {
             wait_status(node, "database is corrupt");
@@ -709,7 +749,7 @@ fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
             .then_some(())
             .ok_or(status.to_string())
     });
-    // A transfer that times out is repeated after a minute.
+    // A leadership transfer that times out is repeated only after a minute.
     wait_for("reads succeed", 2 * TIMEOUT, || {
         stdout(leader.ctl_output(&["config", "ls"]))
     });

@@ -80,10 +80,15 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
 #[test]
 fn a_worker_with_a_wrong_token_is_refused_and_leaves_no_node() {
     let manager = Swarmd::start(&["--executor", "none"]);
-    let valid = manager.token("worker");
-    let (prefix, secret) = valid.rsplit_once('-').expect("split the token");
-    let wrong = format!("{prefix}-{}", secret.chars().rev().collect::<String>());
-    let mut worker = Swarmd::prepare(&["--join-addr", &manager.remote(), "--join-token", &wrong]);
+    let valid_token = manager.token("worker");
+    let (prefix, secret) = valid_token.rsplit_once('-').expect("split the token");
+    let wrong_token = format!("{prefix}-{}", secret.chars().rev().collect::<String>());
+    let mut worker = Swarmd::prepare(&[
+        "--join-addr",
+        &manager.remote(),
+        "--join-token",
+        &wrong_token,
+    ]);
     worker.spawn();
     worker.wait_line("A valid join token is necessary to join this cluster");
     assert_eq!(

@@ -1,12 +1,16 @@
 //! Managers whose raft data is lost, corrupt, rolled back or copied.
+//!
+//! Such a manager *rejoins*: it joins under a new raft ID, receives the group's data, and moves its
+//! own to the `quarantine` directory. A disk is *rolled back* when it reverts to an earlier state,
+//! as after restoring a VM snapshot.
 
 use crate::harness::members::{
     NO_EXECUTOR, clone_node, config_count, create_config, id_of, kill_together, raft_ids,
     read_files, rearm, start_managers, status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, scaled, wait_for};
-use crate::recovery::{output_text, quarantined, swarm_db, wait_config, wait_status};
+use crate::harness::{TIMEOUT, output_text, scaled, wait_for};
+use crate::recovery::{quarantined_copies, swarm_db, wait_config, wait_status};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -31,8 +35,8 @@ fn start_error(node: &Swarmd, flags: &[&str]) -> String {
     text
 }
 
-// The copy can start once the original is gone, but needs a new raft ID, because it lacks
-// acknowledged entries.
+/// The copy can start once the original is gone. It then needs a new raft ID, because it lacks
+/// entries that the original acknowledged.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_of_a_running_manager_is_refused() {
     let mut nodes = start_managers(3);
@@ -71,7 +75,7 @@ async fn outdated_copy_catches_up_under_a_new_leader() {
     let mut nodes = start_managers(3);
     let before = raft_ids(&nodes[0]);
     kill_together(&mut nodes);
-    let (lagging, copy) = (clone_node(&nodes[1]), clone_node(&nodes[2]));
+    let (old_state_of_second, copy) = (clone_node(&nodes[1]), clone_node(&nodes[2]));
     nodes.iter_mut().for_each(Swarmd::restart_manager);
     wait_converged(&nodes);
     create_config(&nodes[2], "kept").await;
@@ -86,7 +90,7 @@ async fn outdated_copy_catches_up_under_a_new_leader() {
     assert_eq!(raft_ids(&nodes[0]), before);
 
     kill_together(&mut nodes);
-    roll_back(&nodes[1], &lagging);
+    roll_back(&nodes[1], &old_state_of_second);
     nodes[1..].iter_mut().for_each(Swarmd::restart_manager);
     wait_config(&nodes[2], "kept");
 }
@@ -105,7 +109,7 @@ fn rejoin_keeps_data_of_another_release() {
     std::fs::write(format, "swarm-manager raft data, format 99\n").unwrap();
     let text = start_error(&nodes[2], &["--rejoin"]);
     assert!(text.contains("says format 99"), "{text}");
-    assert!(quarantined(&nodes[2]).is_empty());
+    assert!(quarantined_copies(&nodes[2]).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,7 +122,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
     let before = raft_ids(&nodes[0]);
     nodes[2].kill();
     corrupt_log(&nodes[2]);
-    let corrupt = read_files(&nodes[2].state_dir().join("raft/log"));
+    let corrupt_files = read_files(&nodes[2].state_dir().join("raft/log"));
     let text = start_error(&nodes[2], &[]);
     assert!(text.contains("--rejoin"), "{text}");
     assert!(!text.contains("panicked"), "{text}");
@@ -132,25 +136,27 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
         after.keys().collect::<Vec<_>>()
     );
     assert_ne!(before[&id], after[&id]);
-    let others = |ids: &BTreeMap<String, String>| {
+    let without_rejoined_node = |ids: &BTreeMap<String, String>| {
         let mut ids = ids.clone();
         ids.remove(&id);
         ids
     };
-    assert_eq!(others(&before), others(&after));
+    assert_eq!(
+        without_rejoined_node(&before),
+        without_rejoined_node(&after)
+    );
     assert_eq!(config_count(&nodes[2]).await, 20);
     // The old data is quarantined unchanged.
-    let copies = quarantined(&nodes[2]);
+    let copies = quarantined_copies(&nodes[2]);
     assert_eq!(copies.len(), 1, "{copies:?}");
-    let moved = read_files(&copies[0].join("raft/log"));
+    let quarantined_files = read_files(&copies[0].join("raft/log"));
     assert_eq!(
-        moved.values().collect::<Vec<_>>(),
-        corrupt.values().collect::<Vec<_>>()
+        quarantined_files.values().collect::<Vec<_>>(),
+        corrupt_files.values().collect::<Vec<_>>()
     );
 
-    // The flag acts once, until `swarm-db rearm` enables it again.
-    // Round 1 keeps the used flag, which is ignored. Round 2 omits it. Round 3 adds it back, which
-    // is refused until it is rearmed.
+    // `--rejoin` acts only once. Round 1 keeps the flag, which is now ignored. Round 2 omits it.
+    // Round 3 adds it back, and the start is refused until `swarm-db rearm` enables the flag again.
     for (with_flag, raft_id_changes) in [(true, false), (false, false), (true, true)] {
         let before = raft_ids(&nodes[0])[&id].clone();
         nodes[2].stop();
@@ -211,7 +217,7 @@ async fn rolled_back_disk_is_reported() {
 async fn manager_rolled_back_to_a_group_of_one_stops_leading() {
     let mut nodes = start_managers(1);
     nodes[0].stop();
-    let alone = clone_node(&nodes[0]);
+    let state_as_sole_manager = clone_node(&nodes[0]);
     nodes[0].restart();
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
     let flags = [
@@ -223,7 +229,7 @@ async fn manager_rolled_back_to_a_group_of_one_stops_leading() {
     wait_converged(&nodes);
     create_config(&nodes[0], "kept").await;
     nodes[0].kill();
-    roll_back(&nodes[0], &alone);
+    roll_back(&nodes[0], &state_as_sole_manager);
     nodes[0].spawn();
     wait_status(&nodes[0], "disk was rolled back");
     wait_status(&nodes[1], "disk was rolled back");
@@ -256,17 +262,17 @@ async fn member_without_raft_data_joins_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_rejoin_changes_nothing() {
     // A sole manager.
-    let mut single = Swarmd::start(NO_EXECUTOR);
-    single.stop();
-    let text = start_error(&single, &["--rejoin"]);
+    let mut sole_manager = Swarmd::start(NO_EXECUTOR);
+    sole_manager.stop();
+    let text = start_error(&sole_manager, &["--rejoin"]);
     assert!(text.contains("the only manager of its group"), "{text}");
     // An empty directory.
     let empty = Swarmd::prepare(NO_EXECUTOR);
     let text = start_error(&empty, &["--rejoin"]);
     assert!(text.contains("--join-token"), "{text}");
     // A worker.
-    single.restart();
-    let (address, token) = (single.remote(), single.token("worker"));
+    sole_manager.restart();
+    let (address, token) = (sole_manager.remote(), sole_manager.token("worker"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
     flags.extend_from_slice(NO_EXECUTOR);
     let mut worker = Swarmd::start(&flags);
@@ -285,7 +291,7 @@ async fn refused_rejoin_changes_nothing() {
     assert!(text.contains("raft data unchanged"), "{text}");
     assert_eq!(read_files(&nodes[1].state_dir().join("raft/log")), before);
     assert_eq!(raft_ids(&nodes[0]), ids);
-    assert!(quarantined(&nodes[1]).is_empty());
+    assert!(quarantined_copies(&nodes[1]).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -302,9 +308,9 @@ async fn rejoin_survives_kills() {
         nodes[2].flags.retain(|arg| arg != "--rejoin");
         nodes[2].flags.push("--rejoin".to_owned());
         // A rejoin takes a second at most; the kills are spread over it.
-        for kill in 0..3 {
+        for attempt in 0..3 {
             nodes[2].spawn();
-            let delay = (round * 3 + kill) * 1000 / (rounds * 3);
+            let delay = (round * 3 + attempt) * 1000 / (rounds * 3);
             tokio::time::sleep(Duration::from_millis(delay)).await;
             nodes[2].kill();
         }
@@ -312,7 +318,7 @@ async fn rejoin_survives_kills() {
         wait_converged(&nodes);
         assert_eq!(config_count(&nodes[2]).await, 1);
         // The limit is `quarantine::COPIES_MAX`.
-        assert!(quarantined(&nodes[2]).len() <= 3);
+        assert!(quarantined_copies(&nodes[2]).len() <= 3);
         // Without the flag, the raft ID stays.
         nodes[2].flags.retain(|arg| arg != "--rejoin");
         let before = raft_ids(&nodes[0]);
@@ -323,8 +329,9 @@ async fn rejoin_survives_kills() {
     }
 }
 
-/// Returns two managers that have lost a write to a disk rollback, the stopped manager that still
-/// holds it, and the name of the config that the write created.
+/// Commits a write on two of three managers while the third is down, then rolls back the disk of
+/// one of the two. Returns the two running managers that lack the write, the stopped manager that
+/// holds its last copy, and the name of the config that the write created.
 async fn lose_write_to_a_rollback() -> (Vec<Swarmd>, Swarmd, String) {
     let mut nodes = start_managers(3);
     nodes[0].compact_often().await;
@@ -362,7 +369,7 @@ fn assert_quarantined(node: &mut Swarmd, config: &str) {
     node.wait_line("state quarantined");
     let inspection = output_text(&swarm_db(
         "inspect",
-        &[&quarantined(node).into_iter().min().unwrap()],
+        &[&quarantined_copies(node).into_iter().min().unwrap()],
     ));
     assert!(inspection.contains(config), "{inspection}");
 }

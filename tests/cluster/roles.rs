@@ -1,28 +1,20 @@
 //! Joining, promotion, demotion, request forwarding and worker failover with real processes.
 
 use crate::harness::authority::Authority;
-use crate::harness::members::{NO_EXECUTOR, id_of, leader_of, raft_ids};
+use crate::harness::members::{NO_EXECUTOR, config_spec, id_of, leader_of, raft_ids, start_joiner};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for, wait_for_file};
 use serde_json::Value;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use swarm_manager::api::roles::Role;
+use swarm_manager::api::types::CreateConfigRequest;
 use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
-
-/// Starts a node that joins through `manager`.
-fn join(manager: &Swarmd, role: &str, extra: &[&str]) -> Swarmd {
-    let (address, token) = (manager.remote(), manager.token(role));
-    let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(extra);
-    Swarmd::start(&flags)
-}
 
 fn three_managers() -> [Swarmd; 3] {
     let first = Swarmd::start(NO_EXECUTOR);
-    let second = join(&first, "manager", NO_EXECUTOR);
-    let third = join(&first, "manager", NO_EXECUTOR);
+    let second = start_joiner(&first, "manager", NO_EXECUTOR);
+    let third = start_joiner(&first, "manager", NO_EXECUTOR);
     for node in [&first, &second, &third] {
         wait_managers(node, 3);
     }
@@ -41,12 +33,12 @@ fn nodes(node: &Swarmd) -> Result<Vec<Value>, String> {
 fn wait_managers(node: &Swarmd, count: usize) {
     wait_for("managers are reachable", TIMEOUT, || {
         let nodes = nodes(node)?;
-        let up = nodes
+        let reachable_count = nodes
             .iter()
             .filter(|node| node["manager_status"] == "REACHABLE")
             .count();
         let leaders = nodes.iter().filter(|node| node["leader"] == true).count();
-        if up == count && leaders == 1 {
+        if reachable_count == count && leaders == 1 {
             Ok(())
         } else {
             Err(format!("{nodes:?}"))
@@ -107,8 +99,8 @@ async fn managers_join_and_forward_calls() {
     authority.install(&first.state_dir());
     first.spawn();
     first.wait_ready();
-    let mut second = join(&first, "manager", NO_EXECUTOR);
-    let third = join(&second, "manager", NO_EXECUTOR);
+    let mut second = start_joiner(&first, "manager", NO_EXECUTOR);
+    let third = start_joiner(&second, "manager", NO_EXECUTOR);
     for node in [&first, &second, &third] {
         wait_managers(node, 3);
     }
@@ -119,24 +111,17 @@ async fn managers_join_and_forward_calls() {
     assert!(third.ctl(&["service", "ls"]).contains("web"));
     let stale = second.ctl_output(&["node", "ls", "--stale"]);
     assert!(stale.status.success());
-    assert!(String::from_utf8_lossy(&stale.stderr).contains("may be old"));
+    assert!(String::from_utf8_lossy(&stale.stderr).contains("may be stale"));
 
     // A write on a follower's remote port is not forwarded.
     let manager = authority.issue(Role::Manager);
     let mut remote = ControlClient::new(authority.dial(&third.remote(), Some(&manager)).await);
-    let spec = ConfigSpec {
-        annotations: Some(Annotations {
-            name: "remote".into(),
-            ..Default::default()
-        }),
-        data: b"x".to_vec(),
-        ..Default::default()
-    };
+    let spec = config_spec("remote", b"x".to_vec());
     let request = CreateConfigRequest { spec: Some(spec) };
-    let refused = remote.create_config(request).await.unwrap_err();
+    let rejection = remote.create_config(request).await.unwrap_err();
     assert!(
-        refused.message().contains("node lost leader status"),
-        "{refused}"
+        rejection.message().contains("node lost leader status"),
+        "{rejection}"
     );
 
     // Every node persists the manager list shortly after receiving it.
@@ -164,10 +149,10 @@ async fn managers_join_and_forward_calls() {
 }
 
 #[test]
-fn promotion_and_demotion_leave_tasks_alone() {
+fn promotion_and_demotion_do_not_restart_tasks() {
     let first = Swarmd::start(NO_EXECUTOR);
-    let second = join(&first, "manager", NO_EXECUTOR);
-    let worker = join(&first, "worker", &[]);
+    let second = start_joiner(&first, "manager", NO_EXECUTOR);
+    let worker = start_joiner(&first, "worker", &[]);
     let id = id_of(&worker);
     let pid_file = worker.dir.path().join("pid");
     let script = format!("echo $$ > {}; exec sleep 100000", pid_file.display());
@@ -228,9 +213,9 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     third.kill();
     wait_manager_status(&second, &third_id, "UNREACHABLE");
     // Demoting the other live manager is rejected with a reason.
-    let refused = second.ctl_output(&["node", "demote", &first_id]);
-    let text = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success());
+    let rejection = second.ctl_output(&["node", "demote", &first_id]);
+    let text = String::from_utf8_lossy(&rejection.stderr).into_owned();
+    assert!(!rejection.status.success());
     assert!(text.contains("loss of quorum"), "{text}");
     assert!(
         text.contains("1 managers are reachable, 2 are needed"),
@@ -243,6 +228,7 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_managers(&second, 2);
 }
 
+/// When `swarmctl` demotes several managers, the one that it is connected to goes last.
 #[test]
 fn connected_manager_is_demoted_last() {
     let mut managers = three_managers();
@@ -256,6 +242,7 @@ fn connected_manager_is_demoted_last() {
     wait_managers(survivor, 1);
 }
 
+/// Promotes `node`, whose ID is `id`, and waits until it sees three managers.
 fn promote_to_third_manager(manager: &Swarmd, node: &Swarmd, id: &str) {
     manager.ctl(&["node", "promote", "--wait", id]);
     wait_managers(node, 3);
@@ -273,7 +260,7 @@ fn wait_address(node: &Swarmd, manager: &Swarmd) {
     });
 }
 
-// The manager keeps its Raft ID, and its peers remember the new address across restarts.
+/// The manager keeps its Raft ID, and its peers remember the new address across restarts.
 #[test]
 fn manager_is_found_at_new_address() {
     let [first, mut second, mut third] = three_managers();
@@ -294,25 +281,25 @@ fn manager_is_found_at_new_address() {
     third.restart_manager();
     wait_address(&third, &second);
     // A single manager updates its own address.
-    let mut single = Swarmd::start(NO_EXECUTOR);
-    single.kill();
-    single.port = crate::harness::free_port();
-    single.restart_manager();
-    wait_address(&single, &single);
+    let mut sole_manager = Swarmd::start(NO_EXECUTOR);
+    sole_manager.kill();
+    sole_manager.port = crate::harness::free_port();
+    sole_manager.restart_manager();
+    wait_address(&sole_manager, &sole_manager);
 }
 
 #[test]
 fn worker_fails_over_to_another_manager() {
     let [mut first, second, third] = three_managers();
-    let worker = join(&first, "worker", NO_EXECUTOR);
+    let worker = start_joiner(&first, "worker", NO_EXECUTOR);
     let id = id_of(&worker);
     wait_node_ready(&third, &id);
     first.kill();
     wait_managers(&second, 2);
     wait_node_ready(&second, &id);
     // A new worker can join through a surviving manager.
-    let late = join(&third, "worker", NO_EXECUTOR);
-    wait_node_ready(&second, &id_of(&late));
+    let new_worker = start_joiner(&third, "worker", NO_EXECUTOR);
+    wait_node_ready(&second, &id_of(&new_worker));
     first.restart_manager();
     wait_managers(&third, 3);
 }
@@ -327,26 +314,19 @@ fn wait_configs(node: &Swarmd, count: u64) {
         let status: Value =
             serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
         match status["objectCounts"]["config"].as_u64() {
-            Some(found) if found == count => Ok(()),
-            found => Err(format!("{found:?} of {count}")),
+            Some(actual) if actual == count => Ok(()),
+            actual => Err(format!("{actual:?} of {count}")),
         }
     });
 }
 
-/// Creates configs sequentially, with retries. Installing a snapshot restarts a manager in-process,
-/// which can happen at any time when the log is compacted often.
+/// Creates the configs numbered `from..to`, one at a time. Retries are needed because a manager
+/// restarts its services to install a snapshot, and frequent compaction can cause that at any time.
 async fn create_configs(node: &Swarmd, from: u64, to: u64) {
     let deadline = std::time::Instant::now() + TIMEOUT;
     let mut control = None;
     for index in from..to {
-        let spec = ConfigSpec {
-            annotations: Some(Annotations {
-                name: format!("config-{index}"),
-                ..Default::default()
-            }),
-            data: vec![1; 20_000],
-            ..Default::default()
-        };
+        let spec = config_spec(&format!("config-{index}"), vec![1; 20_000]);
         loop {
             let failure = match &mut control {
                 None => match swarm_manager::cli::connect::control_socket(&node.socket()).await {
@@ -386,12 +366,12 @@ async fn lagging_members_receive_a_snapshot() {
         "the log is compacted",
         TIMEOUT,
         || match status(&first)["firstIndex"].as_u64() {
-            Some(first) if first > 1 => Ok(()),
-            first => Err(format!("{first:?}")),
+            Some(index) if index > 1 => Ok(()),
+            index => Err(format!("{index:?}")),
         },
     );
-    let mut second = join(&first, "manager", NO_EXECUTOR);
-    let third = join(&first, "manager", NO_EXECUTOR);
+    let mut second = start_joiner(&first, "manager", NO_EXECUTOR);
+    let third = start_joiner(&first, "manager", NO_EXECUTOR);
     for node in [&second, &third] {
         wait_managers(node, 3);
         wait_configs(node, 60);

@@ -24,8 +24,8 @@ fn wait_pending_nodes(manager: &Swarmd, count: usize) {
     wait_for("all other nodes rotated", TIMEOUT, || {
         let output = manager.ctl_output(&["--format", "json", "ca", "show"]);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let shown: serde_json::Value = serde_json::from_str(&text).map_err(|_| text.clone())?;
-        match shown["rotation"]["left"].as_array().map(Vec::len) {
+        let ca_status: serde_json::Value = serde_json::from_str(&text).map_err(|_| text.clone())?;
+        match ca_status["rotation"]["left"].as_array().map(Vec::len) {
             Some(pending) if pending == count => Ok(()),
             _ => Err(text),
         }
@@ -42,43 +42,46 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
     });
 }
 
-// A rotation continues under a new leader, waits for offline nodes, and can be aborted. Afterwards,
-// all nodes reconnect under the new root.
+/// A rotation continues under a new leader, waits for offline nodes, and can be aborted.
+/// Afterwards, all nodes reconnect under the new root.
 #[test]
 fn root_rotation_survives_failures() {
     let mut managers = start_managers(3);
     let leader = leader_of(&managers);
     let other = (leader + 1) % 3;
-    let mut offline = join_worker(&managers[other]);
-    let online = join_worker(&managers[other]);
-    let (old, old_token) = (trusted_root_pem(&online), managers[other].token("worker"));
+    let mut offline_worker = join_worker(&managers[other]);
+    let online_worker = join_worker(&managers[other]);
+    let (old_root, old_token) = (
+        trusted_root_pem(&online_worker),
+        managers[other].token("worker"),
+    );
 
     // One node is offline, and the leader dies right after the rotation starts.
-    offline.kill();
+    offline_worker.kill();
     managers[other].ctl(&["ca", "rotate", "--detach"]);
     managers[leader].kill();
     managers[leader].restart();
     wait_pending_nodes(&managers[other], 1);
-    let shown = managers[other].ctl(&["ca", "show"]);
-    let offline_id = id_of(&offline);
+    let ca_status = managers[other].ctl(&["ca", "show"]);
+    let offline_id = id_of(&offline_worker);
     assert!(
-        shown.contains("4 of 5 nodes") && shown.contains(&offline_id),
-        "{shown}"
+        ca_status.contains("4 of 5 nodes") && ca_status.contains(&offline_id),
+        "{ca_status}"
     );
     assert_eq!(
-        trusted_root_pem(&online),
-        old,
+        trusted_root_pem(&online_worker),
+        old_root,
         "the rotation completed without the offline node"
     );
     assert_eq!(managers[other].token("worker"), old_token);
-    let timed_out = managers[other].ctl_output(&["ca", "wait", "--timeout", "1s"]);
-    let timed_out = String::from_utf8_lossy(&timed_out.stderr).into_owned();
-    assert!(timed_out.contains("4 of 5 nodes rotated"), "{timed_out}");
+    let output = managers[other].ctl_output(&["ca", "wait", "--timeout", "1s"]);
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(error.contains("4 of 5 nodes rotated"), "{error}");
 
     // Abort, then rotate to a supplied root. Nodes that already switched must switch again.
     managers[leader].ctl(&["ca", "abort"]);
-    let shown = managers[other].ctl_json(&["ca", "show"]);
-    assert!(shown["rotation"].is_null(), "{shown}");
+    let ca_status = managers[other].ctl_json(&["ca", "show"]);
+    assert!(ca_status["rotation"].is_null(), "{ca_status}");
     let supplied_root = RootCa::generate(SystemTime::now()).expect("generate a root CA");
     let (certificate, key) = supplied_root.signing_pem().expect("the root has a key");
     let write_file = |name: &str, content: &[u8]| {
@@ -88,20 +91,20 @@ fn root_rotation_survives_failures() {
     };
     let (certificate, key) = (write_file("ca.crt", certificate), write_file("ca.key", key));
     let rotate = ["ca", "rotate", "--detach", "--ca-cert", &certificate];
-    let refused = managers[other].ctl_output(&rotate);
-    let refused = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let output = managers[other].ctl_output(&rotate);
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
-        refused.contains("external CA"),
-        "a root without its key needs an external CA: {refused}"
+        error.contains("external CA"),
+        "a root without its key needs an external CA: {error}"
     );
     managers[other].ctl(&[&rotate[..], &["--ca-key", &key]].concat());
     wait_pending_nodes(&managers[other], 1);
-    offline.spawn();
+    offline_worker.spawn();
     managers[leader].ctl(&["ca", "wait", "--timeout", "60s"]);
-    let new = managers[leader].ctl(&["ca", "show", "--pem"]).into_bytes();
-    assert_eq!(new, supplied_root.roots_pem());
-    for node in managers.iter().chain([&offline, &online]) {
-        wait_root(node, &new);
+    let new_root = managers[leader].ctl(&["ca", "show", "--pem"]).into_bytes();
+    assert_eq!(new_root, supplied_root.roots_pem());
+    for node in managers.iter().chain([&offline_worker, &online_worker]) {
+        wait_root(node, &new_root);
     }
     assert_ne!(managers[other].token("worker"), old_token);
 

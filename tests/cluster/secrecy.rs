@@ -3,15 +3,15 @@
 use crate::harness::swarmd::Swarmd;
 use std::path::Path;
 
-/// Appends to `found` each file under `dir` that contains one of the named `needles`.
-fn search(dir: &Path, needles: &[(&str, Vec<u8>)], found: &mut Vec<String>) {
+/// Appends to `leaks` each file under `dir` that contains one of the named `needles`.
+fn search(dir: &Path, needles: &[(&str, Vec<u8>)], leaks: &mut Vec<String>) {
     for entry in std::fs::read_dir(dir)
         .expect("list the directory")
         .flatten()
     {
         let path = entry.path();
         if path.is_dir() {
-            search(&path, needles, found);
+            search(&path, needles, leaks);
             continue;
         }
         let bytes = std::fs::read(&path).unwrap_or_default();
@@ -20,7 +20,7 @@ fn search(dir: &Path, needles: &[(&str, Vec<u8>)], found: &mut Vec<String>) {
                 .windows(needle.len())
                 .any(|window| window == needle.as_slice())
             {
-                found.push(format!("{name} in {}", path.display()));
+                leaks.push(format!("{name} in {}", path.display()));
             }
         }
     }
@@ -76,18 +76,18 @@ fn state_directory_contains_no_plaintext() {
     .collect();
     let (status, _) = node.stop();
     assert!(status.success());
-    let mut found = Vec::new();
-    search(&node.state_dir(), &needles, &mut found);
-    assert!(found.is_empty(), "{found:?}");
+    let mut leaks = Vec::new();
+    search(&node.state_dir(), &needles, &mut leaks);
+    assert!(leaks.is_empty(), "{leaks:?}");
 
     // The CA key must be neither in the raft data as PEM nor in a file of its own.
-    let mut keys = Vec::new();
+    let mut leaked_keys = Vec::new();
     search(
         &node.state_dir().join("raft"),
         &[("a private key", b"PRIVATE KEY".to_vec())],
-        &mut keys,
+        &mut leaked_keys,
     );
-    assert!(keys.is_empty(), "{keys:?}");
+    assert!(leaked_keys.is_empty(), "{leaked_keys:?}");
     assert!(
         !node
             .state_dir()

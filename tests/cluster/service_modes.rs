@@ -19,8 +19,8 @@ fn global_services_and_jobs_from_the_command_line() {
             .as_array()
             .expect("the output is a JSON array")
             .iter();
-        let found = services.find(|service| service["name"] == name);
-        found.expect("the service is listed").clone()
+        let row = services.find(|service| service["name"] == name);
+        row.expect("the service is listed").clone()
     };
 
     let args = [
@@ -67,8 +67,8 @@ fn global_services_and_jobs_from_the_command_line() {
 
     // Flags for another mode are rejected, and nothing is created.
     let args = ["--replicas", "2", "--max-concurrent", "1"];
-    let refused = create("web", &[&args[..], &["host", "true"]].concat());
-    assert!(!refused.status.success());
+    let output = create("web", &[&args[..], &["host", "true"]].concat());
+    assert!(!output.status.success());
     assert!(!node.ctl(&["service", "ls"]).contains("web"));
 }
 

@@ -1,37 +1,41 @@
-//! Starts and calls that could create a split brain, or abandon one of its sides unasked.
+//! Protection against split brain: two raft groups of one cluster that both accept writes.
+//!
+//! `--force-new-cluster` starts a new raft history, called an *epoch*. If the old group survives,
+//! the two epochs are the *sides* of a split brain, and a manager must change sides only at the
+//! operator's request. `--force-new-cluster` and `--rejoin` are one-shot flags: each acts once, and
+//! is then ignored or refused until `swarm-db rearm` enables it again.
 
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 
-use crate::forced::start_error;
 use crate::harness::members::{
     NO_EXECUTOR, clone_node, create_config, id_of, kill_together, rearm, start_managers, status,
     wait_converged,
 };
 use crate::harness::pair::{api_socket, configure_wait_for_init};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, wait_for};
+use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, wait_for};
 use crate::leave::leave;
 use crate::recovery::{
-    assert_contains, join, quarantined, set_flags, set_join_flags, wait_config, wait_status,
+    join, quarantined_copies, set_flags, set_join_flags, wait_config, wait_status,
 };
 
 const FORCE: &str = "--force-new-cluster";
-const DAY: i64 = 24 * 3600;
 
-/// Returns two stopped managers that hold the config "acked", and a running, forced one without it.
+/// Returns two stopped managers that hold the config "acknowledged", and a running manager that
+/// forced a new cluster without that config.
 async fn split_cluster() -> (Vec<Swarmd>, Swarmd) {
     let mut majority = start_managers(3);
-    let mut forced = majority.remove(2);
-    forced.kill();
-    create_config(&majority[0], "acked").await;
+    let mut forced_manager = majority.remove(2);
+    forced_manager.kill();
+    create_config(&majority[0], "acknowledged").await;
     kill_together(&mut majority);
-    set_flags(&mut forced, &[FORCE]);
-    forced.restart_manager();
-    (majority, forced)
+    set_flags(&mut forced_manager, &[FORCE]);
+    forced_manager.restart_manager();
+    (majority, forced_manager)
 }
 
-/// Returns a running manager whose `--force-new-cluster` has acted.
+/// Returns a running manager that has used `--force-new-cluster` and still has the flag set.
 fn recovered_manager() -> Swarmd {
     let mut node = Swarmd::start(NO_EXECUTOR);
     node.kill();
@@ -43,46 +47,51 @@ fn recovered_manager() -> Swarmd {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
-async fn other_epoch_cannot_demote_through_a_renewal() {
-    let (mut majority, forced) = split_cluster().await;
+async fn other_epoch_cannot_demote_through_a_certificate_renewal() {
+    let (mut majority, forced_manager) = split_cluster().await;
     let node = &mut majority[0];
-    forced.ctl(&["node", "demote", "--wait", &id_of(node)]);
-    // The renewal is due, and the forced manager is the only other one that the node knows.
+    forced_manager.ctl(&["node", "demote", "--wait", &id_of(node)]);
+    // Make the node renew its 90-day certificate, with the forced manager as the only other one
+    // that it knows. That manager would issue it a worker's certificate.
     std::fs::write(node.state_dir().join("state.json"), "[]").unwrap();
-    set_flags(node, &["--join-addr", &forced.remote()]);
+    set_flags(node, &["--join-addr", &forced_manager.remote()]);
     node.enable_test_clock();
-    node.set_clock(80 * DAY);
+    node.set_clock(80 * DAY_SECS);
     node.spawn();
     node.wait_line("the manager is on another side of a forced recovery");
     node.set_clock(0);
 
     majority[1].restart_manager();
-    wait_config(&majority[0], "acked");
-    assert!(quarantined(&majority[0]).is_empty());
+    wait_config(&majority[0], "acknowledged");
+    assert!(quarantined_copies(&majority[0]).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejoin_changes_sides_only_when_asked_in_that_start() {
-    let (mut majority, mut forced) = split_cluster().await;
+    let (mut majority, mut forced_manager) = split_cluster().await;
     let mut node = majority.remove(0);
     set_flags(&mut node, &["--rejoin"]);
-    assert_contains(&start_error(&mut node), "another side");
+    assert_contains(&node.start_expecting_failure(), "another side");
 
-    // The flags stay in the unit after a failure, and the other side boots first.
-    forced.kill();
-    set_flags(&mut node, &["--rejoin", "--join-addr", &forced.remote()]);
-    assert_contains(&start_error(&mut node), "cannot connect");
-    forced.restart();
-    assert_contains(&start_error(&mut node), "already used or refused");
-    assert!(quarantined(&node).is_empty());
+    // A rejoin fails while the other side is down. The flags stay set, as in a systemd unit, but
+    // must not take effect once that side is back.
+    forced_manager.kill();
+    set_flags(
+        &mut node,
+        &["--rejoin", "--join-addr", &forced_manager.remote()],
+    );
+    assert_contains(&node.start_expecting_failure(), "cannot connect");
+    forced_manager.restart();
+    assert_contains(&node.start_expecting_failure(), "already used or refused");
+    assert!(quarantined_copies(&node).is_empty());
 
     rearm(&node, "rejoin");
     node.restart_manager();
-    wait_converged(&[forced, node]);
+    wait_converged(&[forced_manager, node]);
 }
 
 #[test]
-fn force_flag_stays_used_after_leaving() {
+fn used_force_flag_is_still_ignored_after_leaving() {
     let mut nodes = [recovered_manager(), Swarmd::start(NO_EXECUTOR)];
     let [node, other] = &mut nodes;
     assert!(leave(node, &["--force"]).status.success());
@@ -104,7 +113,7 @@ fn crash_during_a_forced_init_does_not_rearm_the_flag() {
     let mut nodes = [join(&first, "manager"), first];
     wait_converged(&nodes);
     let [peer, node] = &mut nodes;
-    // A silent peer delays the forced start.
+    // The forced start waits for the frozen peer to respond, which leaves time for the kill.
     peer.freeze();
     let body = r#"{"ListenAddr":"0.0.0.0:2377","ForceNewCluster":true}"#;
     let head = "POST /swarm/init HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json";
@@ -123,7 +132,7 @@ fn crash_during_a_forced_init_does_not_rearm_the_flag() {
 
 #[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs failpoints")]
-fn crash_during_a_forced_start_disarms_the_flag() {
+fn crash_during_a_forced_start_uses_up_the_flag() {
     let mut node = Swarmd::start(NO_EXECUTOR);
     node.kill();
     set_flags(&mut node, &[FORCE]);
@@ -132,17 +141,17 @@ fn crash_during_a_forced_start_disarms_the_flag() {
     node.wait_line("starting raft member");
     node.kill();
     node.release();
-    assert_contains(&start_error(&mut node), "already used or refused");
+    assert_contains(&node.start_expecting_failure(), "already used or refused");
     rearm(&node, "force-new-cluster");
     node.restart_manager();
 }
 
 #[test]
-fn manager_that_missed_a_root_rotation_cannot_force_beside_its_cluster() {
+fn manager_that_missed_a_root_rotation_cannot_force_while_its_cluster_runs() {
     let mut nodes = start_managers(3);
-    let mut outdated = nodes.remove(2);
-    outdated.kill();
-    let id = id_of(&outdated);
+    let mut outdated_manager = nodes.remove(2);
+    outdated_manager.kill();
+    let id = id_of(&outdated_manager);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[0].ctl(&["node", "rm", "--force", &id]);
     let root = |node: &Swarmd| {
@@ -150,28 +159,30 @@ fn manager_that_missed_a_root_rotation_cannot_force_beside_its_cluster() {
     };
     nodes[0].ctl(&["ca", "rotate"]);
     wait_for("the managers drop the old root", TIMEOUT, || {
-        let has_rotated = nodes.iter().all(|node| root(node) != root(&outdated));
+        let has_rotated = nodes
+            .iter()
+            .all(|node| root(node) != root(&outdated_manager));
         has_rotated.then_some(()).ok_or_else(String::new)
     });
 
-    outdated.restart_manager();
-    assert!(!wait_status(&outdated, "TLS fails").contains(FORCE));
-    outdated.kill();
-    set_flags(&mut outdated, &[FORCE]);
-    assert_contains(&start_error(&mut outdated), "TLS fails");
+    outdated_manager.restart_manager();
+    assert!(!wait_status(&outdated_manager, "TLS fails").contains(FORCE));
+    outdated_manager.kill();
+    set_flags(&mut outdated_manager, &[FORCE]);
+    assert_contains(&outdated_manager.start_expecting_failure(), "TLS fails");
 
     // Another cluster that has taken over a member's address is no obstacle.
     kill_together(&mut nodes);
     std::fs::remove_dir_all(nodes[0].state_dir()).unwrap();
     nodes[0].restart();
-    rearm(&outdated, "force-new-cluster");
-    outdated.restart_manager();
-    wait_converged(&[outdated]);
+    rearm(&outdated_manager, "force-new-cluster");
+    outdated_manager.restart_manager();
+    wait_converged(&[outdated_manager]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test hooks")]
-async fn forced_start_is_refused_beside_an_old_version_or_an_expired_certificate() {
+async fn forced_start_is_refused_if_a_peer_runs_an_old_version_or_tls_fails() {
     let mut nodes = start_managers(3);
     nodes[1].kill();
     create_config(&nodes[0], "later").await;
@@ -181,12 +192,12 @@ async fn forced_start_is_refused_beside_an_old_version_or_an_expired_certificate
         .push(("SWARM_TEST_RELEASE".into(), "0.1.0:1".into()));
     nodes[1].restart_manager();
     set_flags(&mut nodes[0], &[FORCE]);
-    assert_contains(&start_error(&mut nodes[0]), "runs version 0.1");
+    assert_contains(&nodes[0].start_expecting_failure(), "runs version 0.1");
 
     rearm(&nodes[0], "force-new-cluster");
     nodes[0].enable_test_clock();
-    nodes[0].set_clock(100 * DAY);
-    assert_contains(&start_error(&mut nodes[0]), "TLS fails");
+    nodes[0].set_clock(100 * DAY_SECS);
+    assert_contains(&nodes[0].start_expecting_failure(), "TLS fails");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,9 +209,9 @@ async fn disk_from_the_time_as_sole_manager_is_refused() {
     let mut nodes = [join(&first, "manager"), join(&first, "manager"), first];
     wait_converged(&nodes);
     nodes[2].kill();
-    create_config(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acknowledged").await;
 
-    // The check needs a leader, so repeat it if an election intervenes.
+    // The copy refuses to start only if it finds a leader, so retry if an election intervenes.
     let mut copy = wait_for("the start is refused", TIMEOUT, || {
         let mut copy = clone_node(&earlier);
         set_flags(&mut copy, &["--join-addr", &nodes[0].remote()]);
@@ -214,5 +225,5 @@ async fn disk_from_the_time_as_sole_manager_is_refused() {
     });
     copy.flags.push("--rejoin".to_owned());
     copy.restart_manager();
-    wait_config(&copy, "acked");
+    wait_config(&copy, "acknowledged");
 }

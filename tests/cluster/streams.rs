@@ -40,9 +40,9 @@ fn create_global_service(manager: &Swarmd, script: &str) {
 fn logs_are_filtered_and_warn_when_a_node_is_down() {
     let mut nodes = start_cluster(&["worker"]);
     create_global_service(&nodes[0], "seq 3; exec sleep 100000");
-    let followed = nodes[0].ctl_lines(&["service", "logs", "--follow", "web"]);
+    let log_stream = nodes[0].ctl_lines(&["service", "logs", "--follow", "web"]);
     // Wait for three lines from each of the two nodes.
-    (0..6).for_each(|_| assert!(followed.next().starts_with("web.")));
+    (0..6).for_each(|_| assert!(log_stream.next().starts_with("web.")));
     for (flag, expected) in [
         ("--tail=2", "2\n3\n"),
         ("--tail=0", ""),
@@ -82,6 +82,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
             "-f",
             "web",
         ]);
+        // Each task prints 1, 2, 3 and so on. This holds the last number read from each.
         let mut counters: BTreeMap<String, u64> = BTreeMap::new();
         let mut read_until_all_nodes_log_again = || {
             let (now, mut nodes) = (std::time::SystemTime::now(), BTreeSet::new());
@@ -129,16 +130,16 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
             "--resume-from",
             &version,
         ]);
-        let mut expect = |name: &str| {
+        let mut expect_create_event = |name: &str| {
             let event: Value = serde_json::from_str(&events.next()).unwrap();
             assert_eq!([&event["action"], &event["name"]], ["create", name]);
             version = event["version"].to_string();
         };
-        expect(&names[0]);
+        expect_create_event(&names[0]);
         managers[leader].kill();
         managers[leader].restart();
         create(&managers[leader], &names[1]);
-        expect(&names[1]);
+        expect_create_event(&names[1]);
     }
 }
 
@@ -159,8 +160,8 @@ fn logs_skip_unscheduled_tasks_with_a_note() {
     ]);
     crate::harness::wait_for("two lines and a note", crate::harness::TIMEOUT, || {
         let output = manager.ctl_output(&["service", "logs", "--raw", "web"]);
-        let noted = output.stderr.starts_with(b"Note: 1 of the tasks");
-        if output.status.success() && noted && output.stdout == b"hello\nhello\n" {
+        let has_note = output.stderr.starts_with(b"Note: 1 of the tasks");
+        if output.status.success() && has_note && output.stdout == b"hello\nhello\n" {
             Ok(())
         } else {
             Err(format!("{output:?}"))

@@ -10,8 +10,8 @@ use swarm_manager::api::types::node_status::State;
 
 /// Releases, as `version:feature level`. A release raises the level when it adds a feature that all
 /// managers must support.
-const OLD: &str = "0.1.0:1";
-const NEW: &str = "0.2.0:2";
+const OLD_RELEASE: &str = "0.1.0:1";
+const NEW_RELEASE: &str = "0.2.0:2";
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
 /// The limit on the median convergence time. Single rounds may take longer on a loaded machine.
 const AGREE_WITHIN: Duration = Duration::from_secs(2);
@@ -25,19 +25,24 @@ fn restart_as(group: &mut Group, index: usize, release: &str) {
     node.restart_manager();
 }
 
-/// A manager's view: the leader, each member's (raft ID, version, feature level), and the active
-/// feature level.
-type View = (u64, Vec<(u64, String, u32)>, u32);
+/// One manager's view of the group.
+#[derive(Debug, PartialEq)]
+struct View {
+    leader_raft_id: u64,
+    /// Each member's raft ID, version and feature level.
+    releases: Vec<(u64, String, u32)>,
+    active_level: u32,
+}
 
 async fn view(group: &Group, index: usize) -> Option<View> {
     let status = group.status(index).await?;
     let releases = status.members.into_iter();
     let releases = releases.map(|member| (member.raft_id, member.version, member.feature_level));
-    Some((
-        status.leader_raft_id,
-        releases.collect(),
-        status.feature_level,
-    ))
+    Some(View {
+        leader_raft_id: status.leader_raft_id,
+        releases: releases.collect(),
+        active_level: status.feature_level,
+    })
 }
 
 /// Waits until all managers agree on the leader and each member's release. Returns the active
@@ -49,27 +54,30 @@ async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, 
         for index in 0..group.nodes.len() {
             views.extend(view(group, index).await);
         }
-        levels.extend(views.iter().map(|(_, _, level)| *level));
+        levels.extend(views.iter().map(|view| view.active_level));
         // 0 means that the leader, or a member's feature level, is not known yet.
-        let is_converged = |(leader, releases, _): &View| {
-            *leader != 0 && releases.iter().all(|(_, _, level)| *level != 0)
+        let is_converged = |view: &View| {
+            view.leader_raft_id != 0 && view.releases.iter().all(|(_, _, level)| *level != 0)
         };
         if views.len() == group.nodes.len()
             && is_converged(&views[0])
-            && views.iter().all(|v| *v == views[0])
+            && views.iter().all(|view| *view == views[0])
         {
-            return (views[0].2, started.elapsed());
+            return (views[0].active_level, started.elapsed());
         }
         assert!(started.elapsed() < TIMEOUT, "{views:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-// Two managers run the new release and one the old, under load and with changing leaders.
+/// Two managers run the new release and one the old, under load and with changing leaders.
 #[tokio::test(flavor = "multi_thread")]
 async fn oldest_release_limits_feature_level() {
     let mut group = Group::start(3).await;
-    for (index, release) in [OLD, NEW, NEW].into_iter().enumerate() {
+    for (index, release) in [OLD_RELEASE, NEW_RELEASE, NEW_RELEASE]
+        .into_iter()
+        .enumerate()
+    {
         restart_as(&mut group, index, release);
         group.wait_converged().await;
     }
@@ -77,12 +85,17 @@ async fn oldest_release_limits_feature_level() {
     let writer = Writer::start(&group.nodes[0], "w", started);
     let term = group.wait_status(0).await.term;
     let mut levels = BTreeSet::new();
-    let (rounds, mut times) = (scaled(100), Vec::new());
+    let (rounds, mut agreement_times) = (scaled(100), Vec::new());
     for _ in 0..rounds {
         let leader = group.wait_leader().await;
-        let release = if leader == 0 { OLD } else { NEW };
+        let release = if leader == 0 {
+            OLD_RELEASE
+        } else {
+            NEW_RELEASE
+        };
         restart_as(&mut group, leader, release);
-        times.push(wait_for_agreement(&group, &mut levels).await.1);
+        let (_, elapsed) = wait_for_agreement(&group, &mut levels).await;
+        agreement_times.push(elapsed);
         let mut control = group.nodes[leader].control().await;
         let nodes = control.list_nodes(ListNodesRequest::default()).await;
         for node in nodes.expect("list nodes").into_inner().nodes {
@@ -91,9 +104,9 @@ async fn oldest_release_limits_feature_level() {
         }
     }
     let terms = group.wait_status(0).await.term - term;
-    println!("{rounds} changes of leader took {terms} terms; agreed after {times:?}");
-    times.sort();
-    assert_within(times[rounds / 2], AGREE_WITHIN);
+    println!("{rounds} changes of leader took {terms} terms; agreed after {agreement_times:?}");
+    agreement_times.sort();
+    assert_within(agreement_times[rounds / 2], AGREE_WITHIN);
     assert_eq!(levels, BTreeSet::from([1]), "feature levels");
     let text = group.nodes[1].ctl(&["cluster", "status"]);
     let line = text.lines().find(|line| line.starts_with("Upgrade:"));
@@ -102,12 +115,13 @@ async fn oldest_release_limits_feature_level() {
         assert!(line.contains(part), "{part}: {text}");
     }
 
-    restart_as(&mut group, 0, NEW);
-    assert_eq!(wait_for_agreement(&group, &mut levels).await.0, 2);
+    restart_as(&mut group, 0, NEW_RELEASE);
+    let (active_level, _) = wait_for_agreement(&group, &mut levels).await;
+    assert_eq!(active_level, 2);
     let text = group.nodes[1].ctl(&["cluster", "status"]);
     assert!(!text.contains("Upgrade:"), "{text}");
     let (written, _) = writer.finish().await;
     group.wait_converged().await;
-    let stored = config_names(&group.nodes[1]).await;
-    assert!(!written.is_empty() && written.iter().all(|name| stored.contains(name)));
+    let stored_names = config_names(&group.nodes[1]).await;
+    assert!(!written.is_empty() && written.iter().all(|name| stored_names.contains(name)));
 }

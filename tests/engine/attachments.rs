@@ -15,7 +15,7 @@ fn worker_uses_attachable_and_predefined_networks() {
         return;
     }
     let lan = Lan::new();
-    let hosts = [lan.host(), lan.host()];
+    let hosts = [lan.add_host(), lan.add_host()];
     let manager = Swarmd::start_on(&hosts[0], &["--executor", "none"]);
     let engine = Engine::start_on(&hosts[1]);
     engine.join(&manager);
@@ -29,10 +29,10 @@ fn worker_uses_attachable_and_predefined_networks() {
     ));
     let ping = docker(&format!("run --rm --network open {IMAGE} ping -c 1 fixed"));
     assert!(ping.contains("from 10.60.0.77"), "{ping}");
-    let denied = engine.docker_output(&["run", "--rm", "--network", "closed", IMAGE, "true"]);
-    let denied = String::from_utf8_lossy(&denied.stderr);
-    // Only "open" is attachable. It cannot be removed while the container "fixed" uses it.
-    assert!(denied.contains("not manually attachable"), "{denied}");
+    let output = engine.docker_output(&["run", "--rm", "--network", "closed", IMAGE, "true"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("not manually attachable"), "{error}");
+    // The network "open" cannot be removed while the container "fixed" uses it.
     assert!(
         !manager
             .ctl_output(&words("network rm open"))

@@ -44,21 +44,21 @@ impl NodeMonitor {
         let sockets: Vec<PathBuf> = managers.iter().map(Swarmd::socket).collect();
         let stop = Arc::new(AtomicBool::new(false));
         let transitions = Arc::new(Mutex::new(Vec::<(String, String)>::new()));
-        let (stopping, recorded, ids) = (stop.clone(), transitions.clone(), ids.to_vec());
+        let (should_stop, history, ids) = (stop.clone(), transitions.clone(), ids.to_vec());
         let thread = std::thread::spawn(move || {
-            while !stopping.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 for socket in &sockets {
                     // The manager may be down or have no leader.
                     let Ok(states) = node_states(socket) else {
                         continue;
                     };
-                    let mut recorded = recorded.lock().expect("not poisoned");
+                    let mut history = history.lock().expect("not poisoned");
                     for id in &ids {
-                        let state = states.iter().find(|(found, _)| found == id);
+                        let state = states.iter().find(|(node_id, _)| node_id == id);
                         let state = state.map_or("GONE", |(_, state)| state);
-                        let last = recorded.iter().rev().find(|(node_id, _)| node_id == id);
-                        if last.is_none_or(|(_, last)| last != state) {
-                            recorded.push((id.clone(), state.to_owned()));
+                        let last_state = history.iter().rev().find(|(node_id, _)| node_id == id);
+                        if last_state.is_none_or(|(_, last_state)| last_state != state) {
+                            history.push((id.clone(), state.to_owned()));
                         }
                     }
                 }
@@ -89,17 +89,17 @@ impl Drop for NodeMonitor {
 }
 
 /// Returns the ID, status, start time and restart count of every container, including stopped ones.
-pub fn containers(engine: &Engine) -> Vec<String> {
+pub fn container_states(engine: &Engine) -> Vec<String> {
     let ids = engine.docker(&["ps", "-aq", "--no-trunc"]);
-    let mut found: Vec<String> = ids
+    let mut descriptions: Vec<String> = ids
         .lines()
         .map(|id| {
             let format = "{{.Id}} {{.State.Status}} {{.State.StartedAt}} {{.RestartCount}}";
             engine.docker(&["inspect", "--format", format, id])
         })
         .collect();
-    found.sort();
-    found
+    descriptions.sort();
+    descriptions
 }
 
 /// Joins the Engine through `manager`, waits until it is ready and returns its node ID.
@@ -116,7 +116,7 @@ pub fn wait_ready(manager: &Swarmd, id: &str) {
         let states = node_states(&manager.socket())?;
         if states
             .iter()
-            .any(|(found, state)| found == id && state == "READY")
+            .any(|(node_id, state)| node_id == id && state == "READY")
         {
             Ok(())
         } else {
@@ -137,14 +137,14 @@ pub fn node_version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     text.parse().map_err(|_| node.to_string())
 }
 
-/// Waits until a new leader has marked the node unknown and then ready. `before` is the node's
+/// Waits until a new leader has marked the node unknown and then ready. `old_version` is the node's
 /// version under the old leader.
-pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
+pub fn wait_reregistered(manager: &Swarmd, id: &str, old_version: u64) {
     wait_for(
         "the Engine has registered again",
         TIMEOUT,
         || match node_version(manager, id)? {
-            current if current > before => Ok(()),
+            current if current > old_version => Ok(()),
             current => Err(format!("version {current}")),
         },
     );
@@ -172,10 +172,11 @@ fn engine_survives_manager_failover() {
     let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
     managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
     engine.wait_running(3, TIMEOUT);
-    let before = containers(&engine);
+    let before = container_states(&engine);
 
     let monitor = NodeMonitor::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
-    let mut times = Vec::new();
+    let mut recovery_times = Vec::new();
+    // Alternate between killing the leader and stopping it gracefully.
     for (round, is_kill) in [true, false]
         .repeat(short_or_full(1, 2))
         .into_iter()
@@ -191,26 +192,26 @@ fn engine_survives_manager_failover() {
             managers[leader].stop();
         }
         wait_reregistered(&managers[other], &id, version);
-        times.push(lost_at.elapsed());
-        assert_eq!(containers(&engine), before, "round {round}");
+        recovery_times.push(lost_at.elapsed());
+        assert_eq!(container_states(&engine), before, "round {round}");
         managers[leader].restart();
         wait_converged(&managers);
-        assert_eq!(containers(&engine), before, "round {round}");
+        assert_eq!(container_states(&engine), before, "round {round}");
     }
     println!(
-        "READY again after {times:?}; states seen: {:?}",
+        "READY again after {recovery_times:?}; states seen: {:?}",
         monitor.states()
     );
-    for time in &times {
+    for time in &recovery_times {
         assert_within(*time, READY_AGAIN_WITHIN);
     }
     // The Engine receives assignments from the new leader.
-    let old = engine.running();
+    let old_containers = engine.running_containers();
     scale(&managers[0], 4);
     let current = engine.wait_running(4, TIMEOUT);
     assert!(
-        old.iter().all(|id| current.contains(id)),
-        "{old:?} {current:?}"
+        old_containers.iter().all(|id| current.contains(id)),
+        "{old_containers:?} {current:?}"
     );
     let states = monitor.states();
     let is_up = |state: &String| state == "READY" || state == "UNKNOWN";

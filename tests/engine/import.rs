@@ -64,9 +64,9 @@ fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
 /// `role`: a worker keeps its container, whereas a manager must leave and join again as a worker.
 fn take_over(role: &str) {
     let lan = Lan::new();
-    let host = lan.host();
+    let host = lan.add_host();
     let manager = init(&host);
-    let other = join(&lan.host(), &manager, role);
+    let second_node = join(&lan.add_host(), &manager, role);
     wait_output(&manager, "docker node ls | grep -c 'host.*Ready'", "2");
     let sh = |script: &str| pair::shell(&manager.socket(), script).unwrap();
     sh(&format!(
@@ -81,7 +81,7 @@ fn take_over(role: &str) {
          create --name db --constraint node.labels.disk==ssd --constraint node.role==manager"
     ));
     wait_output(&manager, "docker service ls | grep -c 1/1", "2");
-    let containers = other.wait_running(1, TIMEOUT);
+    let containers = second_node.wait_running(1, TIMEOUT);
     let print_preserved_state = "docker info -f '{{.Swarm.Cluster.ID}}'
         docker swarm ca
         docker swarm join-token -q worker
@@ -96,10 +96,10 @@ fn take_over(role: &str) {
     if role == "worker" {
         pair.wait_output(print_preserved_state, &before);
     } else {
-        other.docker(&["swarm", "leave", "--force"]);
+        second_node.docker(&["swarm", "leave", "--force"]);
         pair.swarmd.ctl(&["node", "demote", "--wait", "host2"]);
         pair.swarmd.ctl(&["node", "rm", "--force", "host2"]);
-        other.docker(&[
+        second_node.docker(&[
             "swarm",
             "join",
             "--token",
@@ -107,11 +107,13 @@ fn take_over(role: &str) {
             &host.ip.to_string(),
         ]);
     }
-    let nodes = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'";
-    pair.wait_output(nodes, "host1 Ready Leader\nhost2 Ready");
+    let node_query = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'";
+    pair.wait_output(node_query, "host1 Ready Leader\nhost2 Ready");
     pair.sh("docker service scale -d web=2");
     assert_eq!(
-        other.wait_running(2, TIMEOUT).contains(&containers[0]),
+        second_node
+            .wait_running(2, TIMEOUT)
+            .contains(&containers[0]),
         role == "worker"
     );
     pair.wait_output(
@@ -142,9 +144,9 @@ fn in_place_import_replaces_one_of_three_managers() {
         return;
     }
     let lan = Lan::new();
-    let mut first = init(&lan.host());
-    let mut second = join(&lan.host(), &first, "manager");
-    let host = lan.host();
+    let mut first = init(&lan.add_host());
+    let mut second = join(&lan.add_host(), &first, "manager");
+    let host = lan.add_host();
     let third = join(&host, &first, "manager");
     let count_reachable = "docker node ls | grep -c -e Leader -e Reachable";
     wait_output(&third, count_reachable, "3");
@@ -153,20 +155,20 @@ fn in_place_import_replaces_one_of_three_managers() {
 
     let mut pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
     wait_output(&first, count_reachable, "3");
-    // Even under an Engine leader, the host's tasks must go to its Engine instead of `swarmd`.
-    // Two lines match: the active Engine, and `swarmd`, which is drained unless it leads.
-    let nodes = "docker node ls -f node.label=disk=ssd \
+    // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the Engine's
+    // node. The node of `swarmd` is therefore drained unless it leads. Each node matches one line.
+    let node_query = "docker node ls -f node.label=disk=ssd \
         --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
         grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
-    wait_output(&first, nodes, "2");
-    // An Engine that joins again after its node was removed does not inherit that drain.
+    wait_output(&first, node_query, "2");
+    // If the Engine's node is removed and joins again, it must not copy the drain from `swarmd`.
     let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
     pair.swarmd.stop();
     pair.engine.docker(&["swarm", "leave"]);
     let remove = format!("docker node rm -f {id} >&2 || true; docker node ls -q -f id={id}");
     wait_output(&first, &remove, "");
     pair.swarmd.restart();
-    wait_output(&first, nodes, "2");
+    wait_output(&first, node_query, "2");
     wait_output(&first, count_reachable, "3");
     // With `second` down, this write needs the imported member's acknowledgment. Once `first` is
     // down instead, only the imported member has the write and can be elected.

@@ -7,6 +7,7 @@ use crate::harness::{TIMEOUT, engine_available, free_port, wait_for};
 const PRINT_STATE: &str = "docker info -f {{.Swarm.LocalNodeState}}";
 const COUNT_MANAGERS: &str = "docker node ls --format {{.ManagerStatus}} | grep -c .";
 
+/// Starts a node that is not part of a swarm and waits for `init` or `join`.
 fn inactive_node() -> Swarmd {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
     configure_wait_for_init(&mut node);
@@ -43,8 +44,11 @@ fn init_and_leave_repeat_in_one_process() {
         return;
     }
     let node = inactive_node();
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port_in_use = format!("init --listen-addr {}", taken.local_addr().unwrap());
+    let occupied_listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port_in_use = format!(
+        "init --listen-addr {}",
+        occupied_listener.local_addr().unwrap()
+    );
     for (command, error) in [
         ("leave", "This node is not part of a swarm"),
         ("join-token worker", "This node is not a swarm manager"),
@@ -72,9 +76,9 @@ fn init_and_leave_repeat_in_one_process() {
             output.contains(&format!("{} {}", node.token("worker"), node.remote())),
             "{output}"
         );
-        let stored =
+        let print_limit =
             "docker info -f {{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}";
-        assert_eq!(sh(&node, stored), limit);
+        assert_eq!(sh(&node, print_limit), limit);
         // Reusing the name fails if the previous cluster's state has survived the `leave`.
         sh(&node, "echo x | docker secret create same-name -");
         assert_fails(&node, "docker swarm init", "already part of a swarm");
@@ -107,8 +111,8 @@ fn locked_manager_unlocks_with_its_saved_address() {
     assert_fails(&node, "docker swarm leave", "encrypted and locked");
     assert_fails(&node, "echo x | docker swarm unlock", "invalid key string");
     // A well-formed key: 32 bytes are 43 base64 characters.
-    let wrong = format!("echo SWMKEY-1-{} | docker swarm unlock", "A".repeat(43));
-    assert_fails(&node, &wrong, "invalid key provided");
+    let unlock_with_wrong_key = format!("echo SWMKEY-1-{} | docker swarm unlock", "A".repeat(43));
+    assert_fails(&node, &unlock_with_wrong_key, "invalid key provided");
     sh(&node, &format!("echo {key} | docker swarm unlock"));
     wait_output(
         &node,

@@ -10,7 +10,7 @@ fn container_logs_reach_the_client() {
     if !engine_available() {
         return;
     }
-    let host = Lan::new().host();
+    let host = Lan::new().add_host();
     let (manager, engine) = (Swarmd::start_on(&host, &[]), Engine::start_on(&host));
     engine.join(&manager);
     let script = "seq 1000; exec sleep 100000";

@@ -1,4 +1,5 @@
-//! A real Docker Engine as worker, and as the reference for behaviour.
+//! Tests with real Docker Engines: as members of a `swarmd` cluster, and as the reference whose
+//! behaviour `swarmd` must match.
 
 #[path = "../harness/mod.rs"]
 mod harness;

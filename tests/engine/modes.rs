@@ -19,8 +19,8 @@ fn global_service_runs_on_every_engine_and_job_completes() {
     }
     wait_for("both Engines are ready", TIMEOUT, || {
         let nodes = manager.ctl_json(&["node", "ls"]);
-        let mut listed = nodes.as_array().into_iter().flatten();
-        if listed.all(|node| node["status"] == "READY") {
+        let mut rows = nodes.as_array().into_iter().flatten();
+        if rows.all(|node| node["status"] == "READY") {
             Ok(())
         } else {
             Err(nodes.to_string())
@@ -53,7 +53,7 @@ fn global_service_runs_on_every_engine_and_job_completes() {
     let id = engines[0].docker(&["info", "--format", "{{.Swarm.NodeID}}"]);
     manager.ctl(&["node", "drain", &id]);
     engines[0].wait_running(0, TIMEOUT);
-    assert_eq!(engines[1].running(), global_containers[1]);
+    assert_eq!(engines[1].running_containers(), global_containers[1]);
     manager.ctl(&["node", "activate", &id]);
     engines[0].wait_running(1, TIMEOUT);
 }

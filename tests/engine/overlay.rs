@@ -87,7 +87,7 @@ fn rendezvous_connects_engines() {
         return;
     }
     let lan = Lan::new();
-    let (manager_host, hosts) = (lan.host(), [lan.host(), lan.host()]);
+    let (manager_host, hosts) = (lan.add_host(), [lan.add_host(), lan.add_host()]);
     let mut manager = Swarmd::start_on(
         &manager_host,
         &["--listen-metrics=127.0.0.1:9323", "--gossip=off"],
@@ -120,16 +120,17 @@ fn rendezvous_connects_engines() {
             .is_err()
     );
     let metrics = manager_host.get("http://127.0.0.1:9323/metrics").unwrap();
-    let dropped: Vec<_> = metrics
+    let drop_counters: Vec<_> = metrics
         .lines()
         .filter(|line| line.starts_with("swarm_gossip_dropped"))
         .collect();
     assert_eq!(
-        dropped,
+        drop_counters,
         [r#"swarm_gossip_dropped_total{reason="unauthenticated"} 1"#]
     );
 }
 
+/// The manager's rendezvous and an Engine both use port 7946. The manager must give it up.
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn engine_on_the_managers_host_gets_the_gossip_port() {
@@ -137,12 +138,12 @@ fn engine_on_the_managers_host_gets_the_gossip_port() {
         return;
     }
     let lan = Lan::new();
-    let manager_host = lan.host();
+    let manager_host = lan.add_host();
     let mut manager = Swarmd::start_on(&manager_host, &[]);
-    let [remote, local] = [&lan.host(), &manager_host].map(Engine::start_on);
-    remote.join(&manager);
+    let [remote_engine, local_engine] = [&lan.add_host(), &manager_host].map(Engine::start_on);
+    remote_engine.join(&manager);
     manager.wait_line("gossip rendezvous started");
-    local.join(&manager);
+    local_engine.join(&manager);
     wait_for("the Engine listens for gossip", TIMEOUT, || {
         let owner = stdout(
             manager_host
@@ -167,7 +168,7 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     let lan = Lan::new();
     let mut managers: Vec<Swarmd> = Vec::new();
     for _ in 0..3 {
-        let mut node = Swarmd::prepare_on(&lan.host(), &[]);
+        let mut node = Swarmd::prepare_on(&lan.add_host(), &[]);
         node.enable_test_clock();
         if let Some(first) = managers.first() {
             node.flags.push(format!("--join-addr={}", first.remote()));
@@ -178,14 +179,14 @@ fn traffic_survives_leader_kill_and_key_rotations() {
         managers.push(node);
     }
     wait_converged(&managers);
-    let hosts = [lan.host(), lan.host()];
+    let hosts = [lan.add_host(), lan.add_host()];
     let [client_engine, server_engine] = start_engines(&managers[0], &hosts);
     start_client(&client_engine);
     create_web_service(&managers[0], "web", &hosts[1], "vip");
     assert_serves(&client_engine, "tasks.web", "web");
     // The task's address and the service's VIP.
     let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
-    let (before, containers) = (addresses(), server_engine.running());
+    let (before, containers) = (addresses(), server_engine.running_containers());
 
     // Sets all clocks `hours` ahead and sends requests until the keys rotate. Returns the leader's
     // index.
@@ -195,14 +196,14 @@ fn traffic_survives_leader_kill_and_key_rotations() {
             .for_each(|node| node.set_clock(hours * 3600));
         wait_for("a key rotation", TIMEOUT, || {
             assert_eq!(http_get(&client_engine, &before[0]).unwrap(), "web");
-            let rotated = |node: &mut Swarmd| {
+            let has_rotated = |node: &mut Swarmd| {
                 node.read_log()
                     .iter()
                     .any(|line| line.contains("rotated network keys"))
             };
             managers
                 .iter_mut()
-                .position(rotated)
+                .position(has_rotated)
                 .ok_or_else(String::new)
         })
     };
@@ -216,5 +217,5 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
     assert_serves(&client_engine, "second", "second");
     assert_eq!(addresses(), before);
-    assert!(server_engine.running().contains(&containers[0]));
+    assert!(server_engine.running_containers().contains(&containers[0]));
 }

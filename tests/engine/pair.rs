@@ -10,9 +10,10 @@ use crate::harness::lan::Lan;
 use crate::harness::pair::{Pair, shell, spawn};
 
 // Shell commands whose output the tests check.
-const NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
-const NODES: &str = "docker node ls --format {{.Hostname}}:{{.Availability}}:{{.ManagerStatus}}";
-const RUNNING_SERVICES: &str =
+const PRINT_NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
+const LIST_NODES: &str =
+    "docker node ls --format {{.Hostname}}:{{.Availability}}:{{.ManagerStatus}}";
+const LIST_RUNNING_SERVICES: &str =
     r#"docker ps --format '{{.Label "com.docker.swarm.service.name"}}' | sort | xargs"#;
 
 fn create_service(pair: &Pair, name: &str, flags: &str) {
@@ -33,7 +34,7 @@ fn pair_appears_as_one_manager() {
     if !engine_available() {
         return;
     }
-    let mut pair = Pair::prepare(&Lan::new().host());
+    let mut pair = Pair::prepare(&Lan::new().add_host());
     spawn(&mut pair.swarmd);
     pair.engine
         .docker(&["swarm", "init", "--advertise-addr", "eth0"]);
@@ -41,18 +42,18 @@ fn pair_appears_as_one_manager() {
     pair.engine.docker(&["swarm", "leave", "--force"]);
 
     let output = pair.sh("docker swarm init");
-    let id = shell(&pair.engine.socket(), NODE_ID).unwrap();
+    let id = shell(&pair.engine.socket(), PRINT_NODE_ID).unwrap();
     assert!(output.contains(&id), "{output}");
     create_service(
         &pair,
         "pinned",
         &format!("--constraint node.id=={id} --constraint node.role==manager"),
     );
-    pair.wait_output(RUNNING_SERVICES, "pinned");
+    pair.wait_output(LIST_RUNNING_SERVICES, "pinned");
     pair.sh("docker node update --label-add a=b host1");
     for (script, expected) in [
-        (NODE_ID, id.as_str()),
-        (NODES, "host1:Active:Leader"),
+        (PRINT_NODE_ID, id.as_str()),
+        (LIST_NODES, "host1:Active:Leader"),
         ("docker node ls -q --filter role=worker", ""),
         (
             "docker node inspect self -f '{{.Status.Addr}} {{.Spec.Labels}}'",
@@ -76,10 +77,10 @@ fn pair_appears_as_one_manager() {
     check_events(&pair);
 
     pair.sh("docker swarm leave --force");
-    assert_eq!(shell(&pair.engine.socket(), NODE_ID).unwrap(), "");
+    assert_eq!(shell(&pair.engine.socket(), PRINT_NODE_ID).unwrap(), "");
     pair.wait_output("docker ps -q", "");
     pair.sh("docker swarm init");
-    pair.wait_output(NODES, "host1:Active:Leader");
+    pair.wait_output(LIST_NODES, "host1:Active:Leader");
 
     let socket = pair.socket();
     drop(pair.engine);
@@ -105,7 +106,7 @@ fn check_networks(pair: &Pair) {
         "curl -fsS --unix-socket {} --json '{spec}' http://docker/services/create",
         pair.socket().display()
     ));
-    pair.wait_output(RUNNING_SERVICES, "attached onhost pinned");
+    pair.wait_output(LIST_RUNNING_SERVICES, "attached onhost pinned");
     let list = "docker network ls --format {{.Name}} | grep -v gwbridge | xargs";
     assert_eq!(pair.sh(list), "bridge host ingress none plain unused used");
     assert!(
@@ -142,7 +143,7 @@ fn role_constraints_use_the_role_of_the_paired_swarmd() {
         return;
     }
     let lan = Lan::new();
-    let mut first = Pair::start(&lan.host());
+    let mut first = Pair::start(&lan.add_host());
     create_service(&first, "everywhere", "--mode global");
     create_service(
         &first,
@@ -155,22 +156,23 @@ fn role_constraints_use_the_role_of_the_paired_swarmd() {
         "--mode global --constraint node.role==worker",
     );
 
-    let mut second = Pair::prepare(&lan.host());
+    // The second Engine joins as a plain worker, and cannot be promoted until its `swarmd` joins.
+    let mut second = Pair::prepare(&lan.add_host());
     let id = Engine::join(&second.engine, &first.swarmd);
     spawn(&mut second.swarmd);
-    second.wait_output(RUNNING_SERVICES, "everywhere workers");
+    second.wait_output(LIST_RUNNING_SERVICES, "everywhere workers");
     let container = second.sh("docker ps -qf name=everywhere");
     assert_fails(&first, "docker node promote host2", "--pair-engine");
 
     let (token, addr) = (first.swarmd.token("manager"), first.swarmd.remote());
     second.sh(&format!("docker swarm join --token {token} {addr}"));
-    second.wait_output(NODES, "host1:Active:Leader\nhost2:Active:Reachable");
-    second.wait_output(RUNNING_SERVICES, "everywhere managers");
+    second.wait_output(LIST_NODES, "host1:Active:Leader\nhost2:Active:Reachable");
+    second.wait_output(LIST_RUNNING_SERVICES, "everywhere managers");
     first.sh("docker node demote host2");
-    second.wait_output(RUNNING_SERVICES, "everywhere workers");
+    second.wait_output(LIST_RUNNING_SERVICES, "everywhere workers");
     second.wait_output("docker info -f {{.Swarm.ControlAvailable}}", "false");
     first.sh("docker node promote host2");
-    second.wait_output(RUNNING_SERVICES, "everywhere managers");
+    second.wait_output(LIST_RUNNING_SERVICES, "everywhere managers");
     second.wait_output("docker node inspect self -f {{.ID}}", &id);
 
     // Requests that `swarmd` passes to its Engine need no quorum.
@@ -187,7 +189,7 @@ fn pairing_completes_after_a_crash() {
         return;
     }
     let lan = Lan::new();
-    let leader = Swarmd::start_on(&lan.host(), &["--executor", "none"]);
+    let leader = Swarmd::start_on(&lan.add_host(), &["--executor", "none"]);
     let create = ["service", "create", "--name", "workers", "-d"];
     leader.ctl(
         &[
@@ -202,7 +204,7 @@ fn pairing_completes_after_a_crash() {
         ]
         .concat(),
     );
-    let mut pair = Pair::prepare(&lan.host());
+    let mut pair = Pair::prepare(&lan.add_host());
     pair.swarmd
         .env
         // Crash the first time that this failpoint is reached.
@@ -218,11 +220,12 @@ fn pairing_completes_after_a_crash() {
 
     spawn(&mut pair.swarmd);
     pair.wait_output(
-        &format!("{NODES} --filter role=manager | cut -d: -f1,2"),
+        &format!("{LIST_NODES} --filter role=manager | cut -d: -f1,2"),
         "host1:Active\nhost2:Active",
     );
     assert_eq!(pair.sh("docker node ls -q | wc -l"), "2");
-    // The Engine never counted as a worker, not even between the crash and the restart.
+    // No task of the workers-only service was created, so the Engine never counted as a worker,
+    // not even between the crash and the restart.
     assert_eq!(pair.sh("docker service ps -q workers"), "");
 }
 
@@ -231,7 +234,7 @@ fn mounted_socket_works_after_a_restart() {
     if !engine_available() {
         return;
     }
-    let mut pair = Pair::prepare(&Lan::new().host());
+    let mut pair = Pair::prepare(&Lan::new().add_host());
     let listener = UnixListener::bind(pair.socket()).unwrap();
     // Let swarmd inherit the socket, as with systemd's socket activation.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
@@ -250,7 +253,7 @@ fn mounted_socket_works_after_a_restart() {
         &format!("--mount type=bind,src={},dst=/api", pair.socket().display()),
     );
     create_service(&pair, "other", "");
-    pair.wait_output(RUNNING_SERVICES, "client other");
+    pair.wait_output(LIST_RUNNING_SERVICES, "client other");
     let containers = |pair: &Pair| {
         ["client", "other"].map(|name| pair.sh(&format!("docker ps -qf name={name}")))
     };

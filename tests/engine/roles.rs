@@ -7,12 +7,21 @@ use crate::harness::members::{NO_EXECUTOR, id_of, rearm};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
+/// Creates a swarm on a new host. Returns its Engine, its IP address and the manager token.
+fn start_engine_manager(lan: &Lan) -> (Engine, String, String) {
+    let host = lan.add_host();
+    let (engine, ip) = (Engine::start_on(&host), host.ip.to_string());
+    engine.docker(&["swarm", "init", "--advertise-addr", &ip]);
+    let token = engine.docker(&["swarm", "join-token", "-q", "manager"]);
+    (engine, ip, token)
+}
+
 #[test]
 fn engine_cannot_be_promoted() {
     if !engine_available() {
         return;
     }
-    let host = Lan::new().host();
+    let host = Lan::new().add_host();
     let (manager, engine) = (Swarmd::start_on(&host, &[]), Engine::start_on(&host));
     let id = engine.join(&manager);
     let error = stdout(manager.ctl_output(&["node", "promote", &id])).unwrap_err();
@@ -29,23 +38,20 @@ fn swarmd_joins_engine_managers_only_if_allowed() {
         return;
     }
     let lan = Lan::new();
-    let host = lan.host();
-    let (engine, ip) = (Engine::start_on(&host), host.ip.to_string());
-    engine.docker(&["swarm", "init", "--advertise-addr", &ip]);
-    let token = engine.docker(&["swarm", "join-token", "-q", "manager"]);
-    let managers = || engine.docker(&["info", "--format", "{{.Swarm.Managers}}"]);
+    let (engine, ip, token) = start_engine_manager(&lan);
+    let manager_count = || engine.docker(&["info", "--format", "{{.Swarm.Managers}}"]);
     let mut node = Swarmd::prepare_on(
-        &lan.host(),
+        &lan.add_host(),
         &["--join-addr", &ip, "--join-token", &token, "--raft-tick=1s"],
     );
     node.spawn();
     node.wait_line("--allow-engine-managers");
     assert!(!node.wait_exit().success());
-    assert_eq!(managers(), "1");
+    assert_eq!(manager_count(), "1");
 
     node.flags.push("--allow-engine-managers".into());
     node.restart();
-    assert_eq!(managers(), "2");
+    assert_eq!(manager_count(), "2");
 }
 
 #[test]
@@ -55,10 +61,7 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         return;
     }
     let lan = Lan::new();
-    let host = lan.host();
-    let (engine, ip) = (Engine::start_on(&host), host.ip.to_string());
-    engine.docker(&["swarm", "init", "--advertise-addr", &ip]);
-    let token = engine.docker(&["swarm", "join-token", "-q", "manager"]);
+    let (engine, ip, token) = start_engine_manager(&lan);
     let flags = [
         "--allow-engine-managers",
         "--join-addr",
@@ -67,7 +70,7 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         &token,
     ];
     let spawn_held_at = |failpoint| {
-        let mut node = Swarmd::prepare_on(&lan.host(), &[NO_EXECUTOR, &flags].concat());
+        let mut node = Swarmd::prepare_on(&lan.add_host(), &[NO_EXECUTOR, &flags].concat());
         node.hold_at(failpoint);
         node.spawn();
         node
@@ -79,13 +82,14 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
     };
     let list_nodes = || stdout(engine.docker_output(&["node", "ls"]));
 
-    // Two joiners die before they have stored the raft ID that the Engine chose.
-    let [mut second, mut third] = [1, 2].map(|followers| {
+    // Two `swarmd` managers join. Each is killed after the Engine leader has assigned it a raft ID,
+    // but before it has stored that ID, and must complete the join when restarted.
+    let [mut second, mut third] = [1, 2].map(|follower_count| {
         let mut node = spawn_held_at("join::responded");
         wait_for("the Engine adds a voter", TIMEOUT, || {
             let text = list_nodes()?.to_lowercase();
             // Count the followers: each is "reachable" or "unreachable", and the leader is neither.
-            (text.matches("reachable").count() == followers)
+            (text.matches("reachable").count() == follower_count)
                 .then_some(())
                 .ok_or(text)
         });
@@ -93,8 +97,8 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         node
     });
 
-    // `--rejoin` discards the log, so it must refuse the old raft ID that the Engine leader offers,
-    // whether it joins through the Engine or through a `swarmd`.
+    // An Engine leader gives a returning node its old raft ID. `--rejoin` discards the log, which
+    // is unsafe under that ID, so it must fail, both through the Engine and through a `swarmd`.
     third.kill();
     let join_flags = third.flags.clone();
     let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];
@@ -108,7 +112,8 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
     third.flags = join_flags;
     third.restart();
 
-    // A manager dies while a fourth voter joins, so there is no leader without the joiner.
+    // A manager dies while a fourth voter joins. The quorum of three now depends on the joiner,
+    // which must be able to finish its join without a leader.
     let mut fourth = spawn_held_at("join::Snapshot");
     fourth.wait_line("joined the raft group");
     second.kill();
@@ -126,10 +131,7 @@ fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
         return;
     }
     let lan = Lan::new();
-    let host = lan.host();
-    let (engine, ip) = (Engine::start_on(&host), host.ip.to_string());
-    engine.docker(&["swarm", "init", "--advertise-addr", &ip]);
-    let token = engine.docker(&["swarm", "join-token", "-q", "manager"]);
+    let (engine, ip, token) = start_engine_manager(&lan);
     let flags = [
         "--allow-engine-managers",
         "--join-addr",
@@ -137,7 +139,7 @@ fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
         "--join-token",
         &token,
     ];
-    let mut node = Swarmd::prepare_on(&lan.host(), &[NO_EXECUTOR, &flags].concat());
+    let mut node = Swarmd::prepare_on(&lan.add_host(), &[NO_EXECUTOR, &flags].concat());
     node.hold_at("join::responded");
     node.spawn();
     wait_for("the Engine steps down", 3 * TIMEOUT, || {
@@ -158,10 +160,10 @@ fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
         return;
     }
     let lan = Lan::new();
-    let mut manager = Swarmd::prepare_on(&lan.host(), &["--allow-engine-managers"]);
+    let mut manager = Swarmd::prepare_on(&lan.add_host(), &["--allow-engine-managers"]);
     manager.hold_at("join::engine_admitted");
     manager.restart();
-    let engine = Engine::start_on(&lan.host());
+    let engine = Engine::start_on(&lan.add_host());
     let id = engine.join(&manager);
     manager.ctl_output(&["node", "promote", &id]);
     manager.wait_line("admitted Docker Engine manager");

@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, engine_available, scale, stdout, wait_for};
+use crate::harness::{TIMEOUT, engine_available, short_or_full, stdout, wait_for};
 
 const SLEEP: &str = "exec sleep 100000";
 
+/// A manager and one Engine worker.
 struct Cluster {
     engine: Engine,
     manager: Swarmd,
-    /// A file that containers see as `/host/ok`.
+    /// A file that containers see as `/host/ok`. Deleting it makes them exit or become unhealthy.
     ok_file: PathBuf,
 }
 
@@ -61,9 +62,9 @@ fn rollouts_are_safe_and_report_their_state() {
         return;
     }
     let lan = Lan::new();
-    let manager = Swarmd::start_on(&lan.host(), &["--executor", "none"]);
+    let manager = Swarmd::start_on(&lan.add_host(), &["--executor", "none"]);
     let cluster = Cluster {
-        engine: Engine::start_on(&lan.host()),
+        engine: Engine::start_on(&lan.add_host()),
         ok_file: manager.dir.path().join("ok"),
         manager,
     };
@@ -77,15 +78,16 @@ fn rollouts_are_safe_and_report_their_state() {
 fn stop_first_waits_for_a_slow_container(cluster: &Cluster) {
     // As process 1, `sleep` ignores SIGTERM.
     cluster.create_and_wait("db", "--stop-grace-period 1h", SLEEP);
-    let old = cluster.engine.wait_running(1, TIMEOUT);
+    let old_containers = cluster.engine.wait_running(1, TIMEOUT);
     cluster.ctl("service update -d --stop-grace-period 0s db");
     cluster.wait_output("service explain db", "waiting for its predecessor");
-    // In `make soak`, this outlasts the minute after which SwarmKit starts the replacement.
-    let deadline = Instant::now() + Duration::from_secs(if scale() < 1.0 { 1 } else { 70 });
+    // SwarmKit would start the replacement after a minute anyway. `make soak` waits longer than
+    // that, to show that `swarmd` does not.
+    let deadline = Instant::now() + Duration::from_secs(short_or_full(1, 70));
     while Instant::now() < deadline {
-        assert_eq!(cluster.engine.running(), old);
+        assert_eq!(cluster.engine.running_containers(), old_containers);
     }
-    cluster.engine.docker(&["kill", &old[0]]);
+    cluster.engine.docker(&["kill", &old_containers[0]]);
     cluster.wait_output("service explain db", "all 1 tasks are running");
     cluster.ctl("service rm db");
 }

@@ -1,6 +1,6 @@
 //! Docker Engines stay up through token, key, certificate and root CA rotations.
 
-use super::failover::{NodeMonitor, containers, node_version, wait_ready, wait_reregistered};
+use super::failover::{NodeMonitor, container_states, node_version, wait_ready, wait_reregistered};
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::members::{NO_EXECUTOR, leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
@@ -12,20 +12,30 @@ use swarm_manager::identity::UnlockKey;
 const FIRST_RENEWAL_WITHIN: Duration = Duration::from_secs(40 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns a node's certificate and its issuer's public key, both as JSON text.
-fn certificate(manager: &Swarmd, id: &str) -> (String, String) {
+/// A node's certificate and its issuer's public key, both as JSON text.
+#[derive(Debug)]
+struct NodeCertificate {
+    certificate: String,
+    issuer: String,
+}
+
+fn certificate(manager: &Swarmd, id: &str) -> NodeCertificate {
     let node = manager.ctl_json(&["node", "inspect", "--raw", id]);
     let issuer = &node["description"]["tlsInfo"]["certIssuerPublicKey"];
     let certificate = &node["certificate"]["certificate"];
-    (certificate.to_string(), issuer.to_string())
+    NodeCertificate {
+        certificate: certificate.to_string(),
+        issuer: issuer.to_string(),
+    }
 }
 
 /// Waits until all these nodes have renewed their certificates.
-fn wait_renewed(manager: &Swarmd, ids: &[String], before: &[(String, String)], limit: Duration) {
+fn wait_renewed(manager: &Swarmd, ids: &[String], before: &[NodeCertificate], limit: Duration) {
     wait_for("the Engines renew their certificates", limit, || {
-        let is_new = |(id, (old, _)): (&String, &(String, String))| {
-            let (now, _) = certificate(manager, id);
-            now != *old && now != "\"\"" && now != "null"
+        let is_new = |(id, old): (&String, &NodeCertificate)| {
+            let current = certificate(manager, id).certificate;
+            // The field is empty or absent while a renewal is pending.
+            current != old.certificate && current != "\"\"" && current != "null"
         };
         if ids.iter().zip(before).all(is_new) {
             Ok(())
@@ -63,6 +73,7 @@ fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
 struct Fixture {
     managers: Vec<Swarmd>,
     engines: [Engine; 2],
+    /// The Engines' node IDs.
     ids: Vec<String>,
     /// The Engines' initial containers.
     containers: [Vec<String>; 2],
@@ -75,7 +86,7 @@ impl Fixture {
         let (engines, ids) = two_engines(&managers[0]);
         Fixture {
             monitor: NodeMonitor::start(&managers, &ids, Duration::ZERO),
-            containers: engines.each_ref().map(containers),
+            containers: engines.each_ref().map(container_states),
             managers,
             engines,
             ids,
@@ -113,14 +124,14 @@ impl Fixture {
 
     fn assert_undisturbed(&self, step: &str) {
         assert_eq!(
-            self.engines.each_ref().map(containers),
+            self.engines.each_ref().map(container_states),
             self.containers,
             "{step}"
         );
         assert_never_down(&self.monitor, step);
     }
 
-    fn certificates(&self) -> Vec<(String, String)> {
+    fn certificates(&self) -> Vec<NodeCertificate> {
         let certificate_of = |id: &String| certificate(&self.managers[0], id);
         self.ids.iter().map(certificate_of).collect()
     }
@@ -146,8 +157,8 @@ fn write_unlock_keys(managers: &mut [Swarmd], keys: &[&str]) {
 }
 
 fn unlock_key(manager: &Swarmd, args: &[&str]) -> String {
-    let shown = manager.ctl_json(&[&["unlock-key"], args].concat());
-    let key = shown["unlockKey"]
+    let response = manager.ctl_json(&[&["unlock-key"], args].concat());
+    let key = response["unlockKey"]
         .as_str()
         .expect("autolock is on")
         .to_owned();
@@ -155,7 +166,7 @@ fn unlock_key(manager: &Swarmd, args: &[&str]) -> String {
     key
 }
 
-// The leader is killed right after each rotation is requested.
+/// The leader is killed right after each rotation is requested.
 #[test]
 fn engines_stay_up_through_every_rotation() {
     if !engine_available() {
@@ -173,23 +184,30 @@ fn engines_stay_up_through_every_rotation() {
     let renew = ["node", "renew", &ids[0], &ids[1]];
     fixture.with_leader_crash("certificates", |follower| follower.ctl(&renew), |_, _| {});
     wait_renewed(&fixture.managers[0], &fixture.ids, &before, TIMEOUT);
-    assert_eq!(fixture.certificates()[0].1, before[0].1, "the same issuer");
+    assert_eq!(
+        fixture.certificates()[0].issuer,
+        before[0].issuer,
+        "the same issuer"
+    );
 
     fixture.managers[0].ctl(&["cluster", "update", "--autolock"]);
-    let first = unlock_key(&fixture.managers[0], &[]);
-    write_unlock_keys(&mut fixture.managers, &[&first]);
+    let first_key = unlock_key(&fixture.managers[0], &[]);
+    write_unlock_keys(&mut fixture.managers, &[&first_key]);
     let rotate = |follower: &Swarmd| unlock_key(follower, &["--rotate"]);
-    let second = fixture.with_leader_crash("unlock key", rotate, |managers, second| {
-        write_unlock_keys(managers, &[&first, second]);
+    let second_key = fixture.with_leader_crash("unlock key", rotate, |managers, second_key| {
+        write_unlock_keys(managers, &[&first_key, second_key]);
     });
-    assert_ne!(first, second);
+    assert_ne!(first_key, second_key);
 
     let before = fixture.certificates();
     let rotate = ["ca", "rotate", "--detach"];
     fixture.with_leader_crash("root CA", |follower| follower.ctl(&rotate), |_, _| {});
     fixture.managers[0].ctl(&["ca", "wait", "--timeout", "120s"]);
     for (old, new) in before.iter().zip(fixture.certificates()) {
-        assert!(old.0 != new.0 && old.1 != new.1, "{old:?} {new:?}");
+        assert!(
+            old.certificate != new.certificate && old.issuer != new.issuer,
+            "{old:?} {new:?}"
+        );
     }
 
     // Force new connections that trust only the new root.
@@ -208,7 +226,7 @@ fn engines_stay_up_through_every_rotation() {
     }
 }
 
-// Waits for the Engines' own renewal timers, so it runs only in the soak suite.
+/// Waits for the Engines' own renewal timers, so it runs only in the soak suite.
 #[test]
 fn an_engine_renews_by_itself() {
     if scale() < 1.0 || !engine_available() {
@@ -217,17 +235,22 @@ fn an_engine_renews_by_itself() {
     let managers = [Swarmd::start(NO_EXECUTOR)];
     managers[0].ctl(&["ca", "set", "--cert-expiry", "1h"]);
     let (engines, ids) = two_engines(&managers[0]);
-    let before = engines.each_ref().map(containers);
+    let before = engines.each_ref().map(container_states);
     let monitor = NodeMonitor::start(&managers, &ids, POLL_INTERVAL);
-    let first: Vec<_> = ids.iter().map(|id| certificate(&managers[0], id)).collect();
+    let initial_certificates: Vec<_> = ids.iter().map(|id| certificate(&managers[0], id)).collect();
     let started = Instant::now();
-    wait_renewed(&managers[0], &ids, &first, FIRST_RENEWAL_WITHIN);
+    wait_renewed(
+        &managers[0],
+        &ids,
+        &initial_certificates,
+        FIRST_RENEWAL_WITHIN,
+    );
     println!("both have renewed after {:?}", started.elapsed());
     // The nodes must stay up until `FIRST_RENEWAL_WITHIN` has passed.
     std::thread::sleep(FIRST_RENEWAL_WITHIN.saturating_sub(started.elapsed()));
     for id in &ids {
         wait_ready(&managers[0], id);
     }
-    assert_eq!(engines.each_ref().map(containers), before);
+    assert_eq!(engines.each_ref().map(container_states), before);
     assert_never_down(&monitor, "40 minutes");
 }

@@ -17,19 +17,19 @@ fn images(engine: &Engine) -> Vec<String> {
 
 /// Returns the minimum and maximum number of running containers during `f`.
 fn running_range_during(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
-    let done = AtomicBool::new(false);
+    let is_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
             let mut range = (usize::MAX, 0);
-            while !done.load(Ordering::Relaxed) {
-                let count = engine.running().len();
+            while !is_finished.load(Ordering::Relaxed) {
+                let count = engine.running_containers().len();
                 range = (range.0.min(count), range.1.max(count));
             }
             range
         });
         // Stop the watcher even if `f` panics, or the scope would wait for it forever.
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f));
-        done.store(true, Ordering::Relaxed);
+        is_finished.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         watcher.join().expect("the watcher does not panic")
     })
@@ -65,7 +65,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     let engine = Engine::start();
     let token = manager.token("worker");
     engine.docker(&["swarm", "join", "--token", &token, &manager.remote()]);
-    let secret = |verb: &str, value: &str| {
+    let run_secret_command = |verb: &str, value: &str| {
         let file = manager.dir.path().join("value");
         std::fs::write(&file, value).unwrap();
         crate::harness::stdout(manager.ctl_output(&["secret", verb, "pw", file.to_str().unwrap()]))
@@ -78,7 +78,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
             "/run/secrets/pw",
         ])
     };
-    secret("create", "good-1").unwrap();
+    run_secret_command("create", "good-1").unwrap();
     // With a health check, a task with a bad value never counts as running.
     let create = format!(
         "service create --name web --secret pw --update-monitor 1ms --stop-grace-period 0s \
@@ -87,14 +87,14 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     );
     let create = shlex::split(&create).unwrap();
     manager.ctl(&create.iter().map(String::as_str).collect::<Vec<_>>());
-    secret("rotate", "good-2").unwrap();
+    run_secret_command("rotate", "good-2").unwrap();
     assert_eq!(mounted_value(), "good-2");
-    let report = secret("rotate", "bad").unwrap_err();
+    let report = run_secret_command("rotate", "bad").unwrap_err();
     assert!(
         report.contains("stopped at service web") && report.contains("unhealthy"),
         "{report}"
     );
-    secret("rotate", "bad-2").unwrap_err();
+    run_secret_command("rotate", "bad-2").unwrap_err();
     manager.ctl(&["secret", "rotate", "--rollback", "pw"]);
     assert_eq!(mounted_value(), "good-2");
 }
@@ -142,16 +142,16 @@ fn containers_are_updated_and_rolled_back() {
     wait_two_on_original_image(&engine);
 
     // An image that cannot be pulled triggers a rollback, and the reason is reported.
-    let before = engine.running();
-    let missing = "127.0.0.1:1/missing:1";
-    let flags = ["--image", missing, "--update-failure-action=rollback"];
-    let reason = failing_update(&manager, &flags);
+    let before = engine.running_containers();
+    let missing_image = "127.0.0.1:1/missing:1";
+    let flags = ["--image", missing_image, "--update-failure-action=rollback"];
+    let error = failing_update(&manager, &flags);
     assert!(
-        reason.contains("the update was rolled back") && reason.contains("missing"),
-        "{reason}"
+        error.contains("the update was rolled back") && error.contains("missing"),
+        "{error}"
     );
     wait_for("only the old containers run", TIMEOUT, || {
-        let running = engine.running();
+        let running = engine.running_containers();
         if running == before {
             Ok(())
         } else {
@@ -163,15 +163,15 @@ fn containers_are_updated_and_rolled_back() {
 
     // A task is running only once healthy. An unhealthy one pauses the update.
     update(&["--health-cmd=true", "--health-interval=1s"]);
-    let unhealthy = [
+    let failing_health_check = [
         "--health-cmd=exit 1",
         "--health-retries=1",
         "--update-failure-action=pause",
     ];
-    let reason = failing_update(&manager, &unhealthy);
+    let error = failing_update(&manager, &failing_health_check);
     assert!(
-        reason.contains("update paused") && reason.contains("unhealthy"),
-        "{reason}"
+        error.contains("update paused") && error.contains("unhealthy"),
+        "{error}"
     );
     manager.ctl(&["service", "rollback", "web"]);
     wait_two_on_original_image(&engine);

@@ -5,12 +5,8 @@ use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, engine_available, short_or_full, wait_for};
 use std::time::{Duration, Instant};
 
-/// Three heartbeat periods plus jitter: 16.5 s, rounded up.
+/// The time until a silent node is marked down. Three heartbeat periods plus jitter are 16.5 s.
 const DOWN_WITHIN: Duration = Duration::from_secs(17);
-
-fn join(manager: &Swarmd, engine: &Engine) -> Duration {
-    join_with_token(&manager.token("worker"), manager, engine)
-}
 
 /// Joins the Engine to the cluster and returns how long that took.
 fn join_with_token(token: &str, manager: &Swarmd, engine: &Engine) -> Duration {
@@ -105,7 +101,7 @@ fn containers_survive_a_manager_crash() {
     }
     let mut manager = Swarmd::start(&["--executor", "none"]);
     let engine = Engine::start();
-    join(&manager, &engine);
+    join_with_token(&manager.token("worker"), &manager, &engine);
     // The configs exceed gRPC's default message limit. They arrive in several messages at first,
     // and in one complete assignment set after the crash.
     let data = tempfile::NamedTempFile::new().unwrap();
@@ -145,16 +141,20 @@ fn containers_survive_a_manager_crash() {
         engine_node(&manager).expect("the Engine is listed")["id"],
         node["id"]
     );
-    assert_eq!(engine.running(), before, "a container was restarted");
+    assert_eq!(
+        engine.running_containers(),
+        before,
+        "a container was restarted"
+    );
 
     engine.docker(&["kill", &before[0]]);
     wait_for(
         "the killed container is replaced",
         short_or_full(TIMEOUT, Duration::from_secs(6)),
         || {
-            let running = engine.running();
-            let kept = before[1..].iter().all(|id| running.contains(id));
-            if running.len() == 3 && !running.contains(&before[0]) && kept {
+            let running = engine.running_containers();
+            let others_still_run = before[1..].iter().all(|id| running.contains(id));
+            if running.len() == 3 && !running.contains(&before[0]) && others_still_run {
                 Ok(())
             } else {
                 Err(format!("{running:?}"))

@@ -47,6 +47,7 @@ impl Authority {
         self.issue_for(role, &new_id(), &self.cluster_id, SystemTime::now())
     }
 
+    /// Issues a certificate as if the time were `now`. `organization` holds the cluster ID.
     pub fn issue_for(
         &self,
         role: Role,
@@ -68,7 +69,8 @@ impl Authority {
         }
     }
 
-    /// Puts the identity of a first manager, and the CA's key, into a state directory.
+    /// Writes the root certificate, the CA key and a manager's certificate and key to a state
+    /// directory. A `swarmd` that starts there creates a cluster with this CA.
     pub fn install(&self, state_dir: &Path) {
         let dir = certificates_dir(state_dir);
         std::fs::create_dir_all(&dir).expect("create the directory");
@@ -82,7 +84,11 @@ impl Authority {
     }
 
     /// Creates a TLS client configuration that trusts this CA.
-    pub fn client(&self, identity: Option<&Identity>, options: &TlsOptions) -> Arc<ClientConfig> {
+    pub fn client_config(
+        &self,
+        identity: Option<&Identity>,
+        options: &TlsOptions,
+    ) -> Arc<ClientConfig> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(options.versions)
@@ -98,9 +104,10 @@ impl Authority {
         Arc::new(config)
     }
 
-    /// Connects to a manager of this cluster.
+    /// Connects to the remote (TCP) port of a manager of this cluster. With `None`, the client
+    /// presents no certificate.
     pub async fn dial(&self, remote: &str, identity: Option<&Identity>) -> Channel {
-        let config = self.client(identity, &TlsOptions::default());
+        let config = self.client_config(identity, &TlsOptions::default());
         let security = TransportSecurity::Tls(config, PeerName::Manager);
         let channel = connect(&Address::tcp(remote), security).await;
         channel.expect("the remote port accepts the connection")

@@ -1,13 +1,18 @@
 //! A linearizability checker for the history of one object.
 //!
-//! It is a Wing-Gong search with Lowe's memoization. Four observations keep it fast:
+//! The checker searches for a sequential order of the calls that respects real time and explains
+//! every result (the Wing-Gong algorithm, with Lowe's memoization). To *place* or *linearize* a
+//! call is to append it to that order. A call is *determinate* if its outcome is known, and
+//! *indeterminate* if it failed or timed out. An *incarnation* is one life of the object, from a
+//! create to a removal. Four observations keep the search fast:
 //!
-//! - A read or rejected write can be linearized as soon as it is valid, since it affects no other
-//!   call.
-//! - A call with an unknown outcome (*indeterminate*) is linearized only if it takes effect.
+//! - A read or rejected write can be placed as soon as its result matches the object's state,
+//!   since it affects no other call.
+//! - An indeterminate call is placed only if it takes effect.
 //! - Values are unique, so a write that was acknowledged or observed is the only possible successor
 //!   of the value it replaced.
-//! - Unobserved writes with unknown outcomes are interchangeable, so only the earliest is tried.
+//! - Indeterminate writes that have the same precondition, and whose values no caller observed, are
+//!   interchangeable. Only the earliest is tried.
 
 use super::history::{Call, Observed, Op, OpResult};
 use std::collections::{HashMap, HashSet};
@@ -16,29 +21,35 @@ use std::collections::{HashMap, HashSet};
 pub enum Effect {
     /// The call's result contradicts the state.
     Impossible,
+    /// The call's result matches the state, and the call leaves it unchanged.
     Nothing,
+    /// The call changes the state to this one, where `None` means absent.
     Change(Option<Observed>),
 }
 
 /// Returns the effect of linearizing `call` in the state `object`, where `None` means absent.
 pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
-    // The resulting state, or `None` if the call must be rejected.
+    // `Some(new state)` for a write whose precondition holds. `None` for any other call.
     let change = match (call.op, object) {
         (Op::Create { value }, None) => Some(Some(Observed {
             incarnation: value,
             value,
         })),
-        (Op::Update { seen, value }, Some(found)) if found == seen => Some(Some(Observed {
-            incarnation: seen.incarnation,
-            value,
-        })),
-        (Op::Remove { incarnation }, Some(found)) if found.incarnation == incarnation => Some(None),
+        (Op::Update { expected, value }, Some(current)) if current == expected => {
+            Some(Some(Observed {
+                incarnation: expected.incarnation,
+                value,
+            }))
+        }
+        (Op::Remove { incarnation }, Some(current)) if current.incarnation == incarnation => {
+            Some(None)
+        }
         _ => None,
     };
     match (call.outcome, change) {
         (OpResult::Done | OpResult::Unknown, Some(next)) => Effect::Change(next),
         (OpResult::Rejected, None) => Effect::Nothing,
-        (OpResult::Found(found), _) if found == object => Effect::Nothing,
+        (OpResult::Found(observed), _) if observed == object => Effect::Nothing,
         _ => Effect::Impossible,
     }
 }
@@ -48,23 +59,23 @@ fn committed_values(calls: &[Call]) -> HashSet<u64> {
     let (mut committed, mut predecessors) = (HashSet::new(), HashMap::new());
     for call in calls {
         match (call.outcome, call.op) {
-            (OpResult::Found(Some(seen)), _) => committed.extend([seen.incarnation, seen.value]),
+            (OpResult::Found(Some(state)), _) => committed.extend([state.incarnation, state.value]),
             (OpResult::Done, Op::Create { value }) => committed.extend([value]),
             (OpResult::Done, Op::Remove { incarnation }) => committed.extend([incarnation]),
             (OpResult::Done, Op::Update { value, .. }) => committed.extend([value]),
             _ => {}
         }
-        if let (OpResult::Done | OpResult::Unknown, Op::Update { seen, value }) =
+        if let (OpResult::Done | OpResult::Unknown, Op::Update { expected, value }) =
             (call.outcome, call.op)
         {
-            predecessors.insert(value, seen);
+            predecessors.insert(value, expected);
         }
     }
-    // Their predecessors must have been written too.
+    // If an update took effect, so did the write of the state that it replaced.
     let mut stack: Vec<u64> = committed.iter().copied().collect();
     while let Some(value) = stack.pop() {
-        if let Some(seen) = predecessors.get(&value) {
-            let before = [seen.incarnation, seen.value].into_iter();
+        if let Some(expected) = predecessors.get(&value) {
+            let before = [expected.incarnation, expected.value].into_iter();
             stack.extend(before.filter(|value| committed.insert(*value)));
         }
     }
@@ -82,7 +93,7 @@ enum Precondition {
 fn precondition(call: &Call) -> Option<Precondition> {
     match call.op {
         Op::Create { .. } => Some(Precondition::Absent),
-        Op::Update { seen, .. } => Some(Precondition::Equals(seen)),
+        Op::Update { expected, .. } => Some(Precondition::Equals(expected)),
         Op::Remove { incarnation } => Some(Precondition::Incarnation(incarnation)),
         Op::Read => None,
     }
@@ -103,20 +114,21 @@ impl Calls {
         let mut calls = calls.to_vec();
         calls.sort_by_key(|call| call.start_ns);
         let committed = committed_values(&calls);
-        let (mut mentioned, mut removed) = (HashSet::new(), HashSet::new());
+        let (mut values_in_preconditions, mut removed_incarnations) =
+            (HashSet::new(), HashSet::new());
         let mut replaced_by = HashMap::new();
         for call in &calls {
             match call.op {
-                Op::Update { seen, value } => {
-                    mentioned.extend([seen.incarnation, seen.value]);
+                Op::Update { expected, value } => {
+                    values_in_preconditions.extend([expected.incarnation, expected.value]);
                     if call.outcome != OpResult::Rejected && committed.contains(&value) {
-                        replaced_by.insert(seen, call.op);
+                        replaced_by.insert(expected, call.op);
                     }
                 }
                 Op::Remove { incarnation } => {
-                    mentioned.insert(incarnation);
+                    values_in_preconditions.insert(incarnation);
                     if call.outcome == OpResult::Done {
-                        removed.insert(incarnation);
+                        removed_incarnations.insert(incarnation);
                     }
                 }
                 Op::Create { .. } | Op::Read => {}
@@ -133,11 +145,12 @@ impl Calls {
             };
             let is_relevant = match call.op {
                 Op::Create { value } | Op::Update { value, .. } => {
-                    let was_observed = committed.contains(&value) || mentioned.contains(&value);
+                    let was_observed =
+                        committed.contains(&value) || values_in_preconditions.contains(&value);
                     was_observed || preconditions_with_unobserved_write.insert(required)
                 }
                 Op::Remove { incarnation } => {
-                    !removed.contains(&incarnation)
+                    !removed_incarnations.contains(&incarnation)
                         && preconditions_with_unobserved_write.insert(required)
                 }
                 Op::Read => false,
@@ -157,43 +170,46 @@ impl Calls {
     fn applicable_indeterminate(&self, object: Option<Observed>) -> impl Iterator<Item = &Call> {
         let required = match object {
             None => vec![Precondition::Absent],
-            Some(seen) => vec![
-                Precondition::Equals(seen),
-                Precondition::Incarnation(seen.incarnation),
+            Some(state) => vec![
+                Precondition::Equals(state),
+                Precondition::Incarnation(state.incarnation),
             ],
         };
-        let found = required
+        let writes = required
             .into_iter()
             .filter_map(|required| self.indeterminate_writes.get(&required));
-        found.flatten()
+        writes.flatten()
     }
 
-    /// Returns the state after a write, or `None` if it cannot be linearized here.
+    /// Returns `Some(new state)` if the write `call` can be placed in the state `object`. The new
+    /// state is `None` after a removal.
     fn state_after(&self, call: &Call, object: Option<Observed>) -> Option<Option<Observed>> {
-        let next = object.and_then(|object| self.replaced_by.get(&object));
+        let known_successor = object.and_then(|object| self.replaced_by.get(&object));
         match effect(call, object) {
-            Effect::Change(after) if next.is_none_or(|next| *next == call.op) => Some(after),
+            Effect::Change(after) if known_successor.is_none_or(|op| *op == call.op) => Some(after),
             _ => None,
         }
     }
 }
 
-/// A partial linearization. Of the writes with unknown outcomes, it tracks only creates. An update
-/// or removal cannot apply twice, because the state that it requires never returns.
+/// A partial linearization: the calls placed so far, and the resulting state of the object.
+///
+/// No write may be placed twice, so the indeterminate creates that took effect are recorded.
+/// Updates and removals need no record, because the state that they require never returns.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Order {
     object: Option<Observed>,
-    /// All determinate calls before this index are linearized.
+    /// All calls before this index of `Calls::determinate` are placed.
     first_unplaced: usize,
-    /// Linearized calls after `first_unplaced`.
+    /// The sorted indexes of the placed calls after `first_unplaced`.
     placed_later: Vec<usize>,
     /// Values of the indeterminate creates that took effect.
     created: Vec<u64>,
 }
 
 impl Order {
-    /// Returns the calls that may come next and their earliest end time, or `None` if all are
-    /// linearized.
+    /// Returns the indexes of the determinate calls that real time allows to come next, and the
+    /// earliest end time among them. Returns `None` if all determinate calls are placed.
     fn candidates(&self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
         let (mut candidates, mut earliest_end) = (Vec::new(), u64::MAX);
         for (index, call) in calls

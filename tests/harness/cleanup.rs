@@ -12,8 +12,8 @@ const SHIM_ARGUMENT: &str = "__shim";
 const DIR_PREFIX: &str = "swarmd-test-";
 
 /// Unlike `/tmp`, this is not a tmpfs on common distributions.
-const DISK: &str = "/var/tmp";
-const TMPFS: &str = "/dev/shm";
+const DISK_DIR: &str = "/var/tmp";
+const TMPFS_DIR: &str = "/dev/shm";
 const TMPFS_FREE_BYTES_MIN: u64 = 4 << 30;
 
 /// Creates a temporary directory for test nodes.
@@ -22,9 +22,9 @@ const TMPFS_FREE_BYTES_MIN: u64 = 4 << 30;
 /// timeout. A tmpfs prevents that and, like a disk, keeps the writes of a killed process.
 /// The disk is used in `make soak`, and if the tmpfs is short of space.
 pub fn directory() -> TempDir {
-    let free = rustix::fs::statvfs(TMPFS).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
-    if super::scale() < 1.0 && free >= TMPFS_FREE_BYTES_MIN {
-        directory_in(TMPFS)
+    let free_bytes = rustix::fs::statvfs(TMPFS_DIR).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
+    if super::scale() < 1.0 && free_bytes >= TMPFS_FREE_BYTES_MIN {
+        directory_in(TMPFS_DIR)
     } else {
         directory_on_disk()
     }
@@ -32,12 +32,12 @@ pub fn directory() -> TempDir {
 
 /// Like [`directory`], for tests that depend on a real file system.
 pub fn directory_on_disk() -> TempDir {
-    directory_in(DISK)
+    directory_in(DISK_DIR)
 }
 
 fn directory_in(parent: &str) -> TempDir {
     static CLEANED: Once = Once::new();
-    CLEANED.call_once(|| [DISK, TMPFS].into_iter().for_each(remove_abandoned));
+    CLEANED.call_once(|| [DISK_DIR, TMPFS_DIR].into_iter().for_each(remove_abandoned));
     let prefix = format!("{DIR_PREFIX}{}-", std::process::id());
     TempDir::with_prefix_in(prefix, parent).expect("a temporary directory")
 }
@@ -74,7 +74,7 @@ pub fn children(parent: u32) -> Vec<Pid> {
     let is_child = |process: &Pid| {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
         let stat = stat.unwrap_or_default();
-        // The state and parent follow the name, which may contain any character.
+        // The line reads `pid (name) state parent_pid ...`, and the name may contain any character.
         let fields = stat.rsplit(") ").next().unwrap_or_default();
         let parent_pid = fields.split(' ').nth(1);
         parent_pid.is_some_and(|parent_pid| parent_pid == parent.to_string())
@@ -92,7 +92,7 @@ pub fn kill_processes_using(dir: &Path) {
     let dir_text = dir.to_string_lossy().into_owned();
     for process in processes().filter(|process| *process != rustix::process::getpid()) {
         let proc_dir = Path::new("/proc").join(process.as_raw_nonzero().to_string());
-        let text = |file: &str| {
+        let read_proc_file = |file: &str| {
             let bytes = std::fs::read(proc_dir.join(file)).unwrap_or_default();
             String::from_utf8_lossy(&bytes).into_owned()
         };
@@ -102,9 +102,9 @@ pub fn kill_processes_using(dir: &Path) {
             let mut targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());
             targets.any(|target| target.to_string_lossy().contains(&dir_text))
         };
-        let command = text("cmdline");
+        let command = read_proc_file("cmdline");
         if command.contains(&dir_text)
-            || text("environ").contains(&dir_text)
+            || read_proc_file("environ").contains(&dir_text)
             || (command.contains(SHIM_ARGUMENT) && holds_file())
         {
             kill(process);

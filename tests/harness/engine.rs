@@ -25,6 +25,7 @@ fn program(name: &str) -> PathBuf {
 pub struct Engine {
     dir: TempDir,
     child: Option<Child>,
+    /// The test host that the Engine runs on. `None` is the test's own network namespace.
     host: Option<Host>,
 }
 
@@ -160,16 +161,17 @@ impl Engine {
         String::from_utf8_lossy(&output.stdout).trim().to_string()
     }
 
-    /// Joins a cluster from `own_addr`, so that Engines can share a host. Returns the node ID.
-    pub fn join_from(&self, own_addr: &str, token: &str, manager: &str) -> String {
+    /// Joins a cluster, listening on `own_addr` so that several Engines can share a host. Returns
+    /// the node ID.
+    pub fn join_from(&self, own_addr: &str, token: &str, manager_addr: &str) -> String {
         let addr_flags = ["--advertise-addr", own_addr, "--listen-addr", own_addr];
-        let join = ["swarm", "join", "--token", token, manager];
+        let join = ["swarm", "join", "--token", token, manager_addr];
         self.docker(&[&join[..2], &addr_flags, &join[2..]].concat());
         self.docker(&["info", "--format", "{{.Swarm.NodeID}}"])
     }
 
     /// Returns the sorted IDs of the running containers.
-    pub fn running(&self) -> Vec<String> {
+    pub fn running_containers(&self) -> Vec<String> {
         let text = self.docker(&["ps", "-q", "--no-trunc"]);
         let mut ids: Vec<String> = text.lines().map(str::to_string).collect();
         ids.sort();
@@ -179,7 +181,7 @@ impl Engine {
     /// Waits until exactly `count` containers run and returns their IDs.
     pub fn wait_running(&self, count: usize, timeout: Duration) -> Vec<String> {
         wait_for(&format!("{count} containers run"), timeout, || {
-            let ids = self.running();
+            let ids = self.running_containers();
             if ids.len() == count {
                 Ok(ids)
             } else {
@@ -202,9 +204,9 @@ impl Drop for Engine {
         }
         let ids = self.docker_output(&["ps", "-aq"]);
         let ids = String::from_utf8_lossy(&ids.stdout).into_owned();
-        let mut args = vec!["rm", "-f"];
-        args.extend(ids.lines());
-        if args.len() > 2 {
+        if !ids.is_empty() {
+            let mut args = vec!["rm", "-f"];
+            args.extend(ids.lines());
             self.docker_output(&args);
         }
         self.stop();

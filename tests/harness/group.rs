@@ -22,14 +22,16 @@ pub struct Group {
 }
 
 impl Group {
-    /// Starts directly connected managers.
+    /// Starts `count` managers that connect to each other directly.
     pub async fn start(count: usize) -> Group {
-        Group::start_with(count, None, 0).await
+        Group::start_with_clock_offset(count, 0).await
     }
 
     /// Starts managers on a fault-injecting network.
     pub async fn start_with_proxies(count: usize) -> Group {
-        Group::start_with(count, Some(Network::new()), 0).await
+        Group::new(Some(Network::new()))
+            .add_managers(count, 0)
+            .await
     }
 
     /// Starts managers on a fault-injecting network with a ten-second election timeout.
@@ -41,11 +43,7 @@ impl Group {
 
     /// Starts managers with their clocks offset by `offset_secs`.
     pub async fn start_with_clock_offset(count: usize, offset_secs: i64) -> Group {
-        Group::start_with(count, None, offset_secs).await
-    }
-
-    async fn start_with(count: usize, network: Option<Network>, offset_secs: i64) -> Group {
-        Group::new(network).add_managers(count, offset_secs).await
+        Group::new(None).add_managers(count, offset_secs).await
     }
 
     fn new(network: Option<Network>) -> Group {
@@ -56,19 +54,21 @@ impl Group {
         }
     }
 
+    /// Starts `count` managers with their clocks offset by `offset_secs`. The first creates the
+    /// cluster, and the others join it.
     async fn add_managers(mut self, count: usize, offset_secs: i64) -> Group {
-        let mut join: Option<(String, String)> = None;
+        let mut address_and_token: Option<(String, String)> = None;
         for _ in 0..count {
             let mut node = self.prepare();
             node.set_clock(offset_secs);
-            if let Some((address, token)) = &join {
+            if let Some((address, token)) = &address_and_token {
                 let flags = ["--join-addr", address, "--join-token", token];
                 node.flags.extend(flags.map(str::to_string));
             }
             node.spawn();
             node.wait_ready();
-            if join.is_none() {
-                join = Some((self.address(&node), node.token("manager")));
+            if address_and_token.is_none() {
+                address_and_token = Some((self.address(&node), node.token("manager")));
             }
             self.nodes.push(node);
         }
@@ -120,7 +120,8 @@ impl Group {
         eventually("get a manager's status", probe).await
     }
 
-    /// Returns the ready leader with the highest raft term.
+    /// Returns the index of the manager that reports itself as leader. If several do, picks the one
+    /// with the highest raft term.
     pub async fn leader(&self) -> Option<usize> {
         let mut newest = None;
         for index in 0..self.nodes.len() {
@@ -155,8 +156,10 @@ impl Group {
         }
     }
 
-    /// Waits until all members are reachable voters and have reached the first commit index that a
-    /// leader reports during this call. Returns the leader's position in `nodes`.
+    /// Waits until all members are reachable voters and have caught up. Returns the leader's index.
+    ///
+    /// "Caught up" refers to the first commit index that a leader reports during this call, so that
+    /// ongoing writes do not prolong the wait.
     pub async fn wait_converged(&self) -> usize {
         let started = Instant::now();
         let mut target_index = None;

@@ -1,6 +1,9 @@
 //! A concurrent workload that records each operation, its result and its timing for the
-//! linearizability checker. It creates, updates, removes and reads configs. A `name` is the number
-//! in a config's name, and its value is stored in a label.
+//! linearizability checker.
+//!
+//! Concurrent *callers* create, update, remove and read configs. Each config acts as a register:
+//! its *key* is the number at the end of its name, and its *value* is a number in one of its
+//! labels.
 
 use super::swarmd::Swarmd;
 use rand::Rng as _;
@@ -17,11 +20,11 @@ use swarm_manager::api::types::{
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// Number of names in use at a time. Small, to force conflicts.
-const ACTIVE_NAMES: u64 = 8;
-/// After this many calls, a new name replaces the oldest one in use. This keeps each name's history
+/// Number of keys in use at a time. Small, to force conflicts.
+const ACTIVE_KEYS: u64 = 8;
+/// After this many calls, a new key replaces the oldest one in use. This keeps each key's history
 /// short.
-const CALLS_PER_NAME: u64 = 40;
+const CALLS_PER_KEY: u64 = 40;
 /// A call that times out has an unknown outcome.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before reconnecting.
@@ -42,9 +45,9 @@ pub enum Op {
     Create {
         value: u64,
     },
-    /// Compare-and-swap.
+    /// Writes `value` if the object is still in the state `expected` (compare-and-swap).
     Update {
-        seen: Observed,
+        expected: Observed,
         value: u64,
     },
     /// Removes this incarnation, whatever its value.
@@ -56,9 +59,11 @@ pub enum Op {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpResult {
+    /// The write was acknowledged.
     Done,
     /// Rejected because the object exists, is missing or has changed.
     Rejected,
+    /// The result of a read: `None` if the object was absent.
     Found(Option<Observed>),
     /// An error or timeout. The operation may have taken effect, or may later.
     Unknown,
@@ -74,17 +79,18 @@ pub struct Call {
     pub end_ns: u64,
 }
 
-/// All calls, by the number in the object's name.
+/// All calls, by key.
 pub type History = HashMap<u64, Vec<Call>>;
 
 /// The settings, counters and history that the callers share.
 struct Shared {
     started: Instant,
-    prefix: String,
+    /// The start of every config name, unique to this run.
+    name_prefix: String,
     call_limit: u64,
     /// Pause between the calls of one caller.
     interval: Duration,
-    calls: AtomicU64,
+    calls_started: AtomicU64,
     next_value: AtomicU64,
     history: Mutex<History>,
     stop: AtomicBool,
@@ -110,10 +116,10 @@ impl Load {
         let sockets: Vec<PathBuf> = nodes.iter().map(Swarmd::socket).collect();
         let shared = Arc::new(Shared {
             started: Instant::now(),
-            prefix: swarm_manager::api::ids::new_id(),
+            name_prefix: swarm_manager::api::ids::new_id(),
             call_limit: call_limit as u64,
             interval,
-            calls: AtomicU64::new(0),
+            calls_started: AtomicU64::new(0),
             next_value: AtomicU64::new(0),
             history: Mutex::default(),
             stop: AtomicBool::new(false),
@@ -143,17 +149,17 @@ impl Load {
         self.shared.acknowledged[manager].load(Ordering::Relaxed)
     }
 
-    /// Waits for the callers, then reads every name through every manager. Needs a quorum.
+    /// Waits for the callers, then reads every key through every manager. Needs a quorum.
     pub async fn finish(mut self) -> History {
         for caller in std::mem::take(&mut self.callers) {
             caller.await.expect("join caller task");
         }
-        let names: Vec<u64> = self.history().keys().copied().collect();
+        let keys: Vec<u64> = self.history().keys().copied().collect();
         for (manager, socket) in self.sockets.iter().enumerate() {
             let mut reader = Caller::new(self.shared.clone(), manager, socket.clone());
-            for name in &names {
+            for key in &keys {
                 let start = Instant::now();
-                while reader.read(*name).await.is_none() {
+                while reader.read(*key).await.is_none() {
                     assert!(
                         start.elapsed() < super::TIMEOUT,
                         "manager {manager} serves no reads"
@@ -181,7 +187,8 @@ struct Caller {
     manager: usize,
     socket: PathBuf,
     control: Option<ControlClient<Channel>>,
-    /// The last observed state of each name. Deliberately allowed to go stale.
+    /// The last observed state of each key, `None` if the config was absent. Other callers make
+    /// it stale, which produces the conflicts that the test needs.
     last_seen: HashMap<u64, Option<(Observed, IdAndVersion)>>,
 }
 
@@ -208,13 +215,13 @@ impl Caller {
                 tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             }
-            let call = self.shared.calls.fetch_add(1, Ordering::Relaxed);
+            let call = self.shared.calls_started.fetch_add(1, Ordering::Relaxed);
             if call >= self.shared.call_limit {
                 return;
             }
-            let name = call / CALLS_PER_NAME + rand::rng().random_range(0..ACTIVE_NAMES);
-            self.last_seen.retain(|old, _| old + ACTIVE_NAMES > name);
-            self.random_call(name).await;
+            let key = call / CALLS_PER_KEY + rand::rng().random_range(0..ACTIVE_KEYS);
+            self.last_seen.retain(|old, _| old + ACTIVE_KEYS > key);
+            self.random_call(key).await;
             tokio::time::sleep(self.shared.interval).await;
         }
     }
@@ -228,76 +235,76 @@ impl Caller {
 
     /// Updates (60%) or removes (10%) a config that was last seen present, or creates (80%) one
     /// that was last seen absent. Otherwise reads it.
-    async fn random_call(&mut self, name: u64) {
+    async fn random_call(&mut self, key: u64) {
         let roll = rand::rng().random_range(0..10);
-        match self.last_seen.get(&name).cloned() {
-            Some(Some((seen, target))) if roll < 6 => self.update(name, seen, target).await,
-            Some(Some((seen, target))) if roll < 7 => {
-                self.remove(name, seen.incarnation, target).await
+        match self.last_seen.get(&key).cloned() {
+            Some(Some((state, target))) if roll < 6 => self.update(key, state, target).await,
+            Some(Some((state, target))) if roll < 7 => {
+                self.remove(key, state.incarnation, target).await
             }
-            Some(None) if roll < 8 => self.create(name).await,
+            Some(None) if roll < 8 => self.create(key).await,
             _ => {
-                self.read(name).await;
+                self.read(key).await;
             }
         }
     }
 
-    async fn create(&mut self, name: u64) {
+    async fn create(&mut self, key: u64) {
         let value = self.shared.next_value.fetch_add(1, Ordering::Relaxed);
-        let seen = Observed {
+        let state = Observed {
             incarnation: value,
             value,
         };
         let request = CreateConfigRequest {
-            spec: Some(self.spec(name, seen)),
+            spec: Some(self.spec(key, state)),
         };
         let op = Op::Create { value };
-        let response = self.write(name, op, async |control| {
+        let response = self.write(key, op, async |control| {
             control.create_config(with_timeout(request)).await
         });
         if let Some(response) = response.await {
-            self.remember(name, response.config);
+            self.remember(key, response.config);
         }
     }
 
-    async fn update(&mut self, name: u64, seen: Observed, target: IdAndVersion) {
+    async fn update(&mut self, key: u64, expected: Observed, target: IdAndVersion) {
         let value = self.shared.next_value.fetch_add(1, Ordering::Relaxed);
-        let incarnation = seen.incarnation;
+        let incarnation = expected.incarnation;
         let request = UpdateConfigRequest {
             config_id: target.id,
             config_version: target.version,
-            spec: Some(self.spec(name, Observed { incarnation, value })),
+            spec: Some(self.spec(key, Observed { incarnation, value })),
         };
-        let op = Op::Update { seen, value };
-        self.last_seen.remove(&name);
-        let response = self.write(name, op, async |control| {
+        let op = Op::Update { expected, value };
+        self.last_seen.remove(&key);
+        let response = self.write(key, op, async |control| {
             control.update_config(with_timeout(request)).await
         });
         if let Some(response) = response.await {
-            self.remember(name, response.config);
+            self.remember(key, response.config);
         }
     }
 
-    async fn remove(&mut self, name: u64, incarnation: u64, target: IdAndVersion) {
+    async fn remove(&mut self, key: u64, incarnation: u64, target: IdAndVersion) {
         let request = RemoveConfigRequest {
             config_id: target.id,
         };
-        self.last_seen.remove(&name);
+        self.last_seen.remove(&key);
         let op = Op::Remove { incarnation };
-        let response = self.write(name, op, async |control| {
+        let response = self.write(key, op, async |control| {
             control.remove_config(with_timeout(request)).await
         });
         response.await;
     }
 
-    /// Reads an object by name. Returns `None` if the read failed, `Some(None)` if it is absent.
-    async fn read(&mut self, name: u64) -> Option<Option<Observed>> {
+    /// Reads a config. Returns `None` if the read failed, `Some(None)` if it is absent.
+    async fn read(&mut self, key: u64) -> Option<Option<Observed>> {
         if self.control.is_none() && !self.connect().await {
             return None;
         }
         let request = ListConfigsRequest {
             filters: Some(list_configs_request::Filters {
-                names: vec![self.name(name)],
+                names: vec![self.config_name(key)],
                 ..Default::default()
             }),
         };
@@ -307,11 +314,11 @@ impl Caller {
             Ok(response) => {
                 let mut configs = response.into_inner().configs;
                 assert!(configs.len() < 2, "one name, two objects: {configs:?}");
-                self.remember(name, configs.pop());
-                let found = self.last_seen.get(&name).cloned().flatten();
-                let found = found.map(|(seen, _)| seen);
-                self.record(name, Op::Read, OpResult::Found(found), start_ns);
-                Some(found)
+                self.remember(key, configs.pop());
+                let observed = self.last_seen.get(&key).cloned().flatten();
+                let observed = observed.map(|(state, _)| state);
+                self.record(key, Op::Read, OpResult::Found(observed), start_ns);
+                Some(observed)
             }
             // A failed read carries no information.
             Err(_) => {
@@ -324,7 +331,7 @@ impl Caller {
     /// Sends a write and records its outcome. Returns the response if it succeeded.
     async fn write<T>(
         &mut self,
-        name: u64,
+        key: u64,
         op: Op,
         send: impl AsyncFnOnce(&mut ControlClient<Channel>) -> Result<tonic::Response<T>, Status>,
     ) -> Option<T> {
@@ -341,11 +348,11 @@ impl Caller {
                 (OpResult::Unknown, None)
             }
         };
-        self.record(name, op, outcome, start_ns);
+        self.record(key, op, outcome, start_ns);
         response
     }
 
-    fn record(&self, name: u64, op: Op, outcome: OpResult, start_ns: u64) {
+    fn record(&self, key: u64, op: Op, outcome: OpResult, start_ns: u64) {
         let call = Call {
             op,
             outcome,
@@ -356,23 +363,23 @@ impl Caller {
             },
         };
         let mut history = self.shared.history.lock().expect("lock history");
-        history.entry(name).or_default().push(call);
+        history.entry(key).or_default().push(call);
     }
 
-    fn remember(&mut self, name: u64, config: Option<Config>) {
-        self.last_seen.insert(name, config.and_then(decode));
+    fn remember(&mut self, key: u64, config: Option<Config>) {
+        self.last_seen.insert(key, config.and_then(decode));
     }
 
-    fn spec(&self, name: u64, seen: Observed) -> ConfigSpec {
+    fn spec(&self, key: u64, state: Observed) -> ConfigSpec {
         let labels = [
-            (INCARNATION_LABEL, seen.incarnation),
-            (VALUE_LABEL, seen.value),
+            (INCARNATION_LABEL, state.incarnation),
+            (VALUE_LABEL, state.value),
         ];
         ConfigSpec {
             annotations: Some(Annotations {
-                name: self.name(name),
+                name: self.config_name(key),
                 labels: labels
-                    .map(|(key, value)| (key.to_owned(), value.to_string()))
+                    .map(|(label, value)| (label.to_owned(), value.to_string()))
                     .into(),
                 ..Default::default()
             }),
@@ -381,8 +388,8 @@ impl Caller {
         }
     }
 
-    fn name(&self, name: u64) -> String {
-        format!("{}-{name}", self.shared.prefix)
+    fn config_name(&self, key: u64) -> String {
+        format!("{}-{key}", self.shared.name_prefix)
     }
 
     fn now_ns(&self) -> u64 {
@@ -407,11 +414,11 @@ fn is_rejection(status: &Status) -> bool {
 fn decode(config: Config) -> Option<(Observed, IdAndVersion)> {
     let version = config.meta.and_then(|meta| meta.version);
     let labels = config.spec?.annotations?.labels;
-    let number = |key: &str| labels.get(key)?.parse().ok();
-    let seen = Observed {
+    let number = |label: &str| labels.get(label)?.parse().ok();
+    let state = Observed {
         incarnation: number(INCARNATION_LABEL)?,
         value: number(VALUE_LABEL)?,
     };
     let id = config.id;
-    Some((seen, IdAndVersion { id, version }))
+    Some((state, IdAndVersion { id, version }))
 }

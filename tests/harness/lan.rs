@@ -34,7 +34,7 @@ pub fn is_isolated() -> bool {
     IS_ISOLATED.get()
 }
 
-/// A network and UTS namespace.
+/// A network and UTS (hostname) namespace, represented by the process that keeps it alive.
 struct Namespace(Child);
 
 impl Namespace {
@@ -75,8 +75,9 @@ impl Drop for Namespace {
 
 /// A bridge with the subnet 192.0.2.0/24.
 pub struct Lan {
+    /// The namespace that contains the bridge.
     switch: Arc<Namespace>,
-    next_host: AtomicU8,
+    next_host_number: AtomicU8,
 }
 
 impl Lan {
@@ -85,13 +86,13 @@ impl Lan {
         switch.run("ip link add lan type bridge; ip link set lan up");
         Lan {
             switch,
-            next_host: AtomicU8::new(1),
+            next_host_number: AtomicU8::new(1),
         }
     }
 
     /// Attaches a new host. The Nth is named `hostN` and has the address 192.0.2.N.
-    pub fn host(&self) -> Host {
-        let number = self.next_host.fetch_add(1, Ordering::Relaxed);
+    pub fn add_host(&self) -> Host {
+        let number = self.next_host_number.fetch_add(1, Ordering::Relaxed);
         let (name, ip) = (format!("host{number}"), Ipv4Addr::new(192, 0, 2, number));
         let namespace = Namespace::new();
         self.switch.run(&format!(
@@ -120,6 +121,7 @@ pub struct Host {
     pub name: String,
     pub ip: Ipv4Addr,
     namespace: Arc<Namespace>,
+    /// Keeps the bridge alive after the `Lan` is dropped.
     _switch: Arc<Namespace>,
 }
 

@@ -1,7 +1,7 @@
 //! Helpers for multi-manager clusters.
 
 use super::swarmd::Swarmd;
-use super::{TIMEOUT, eventually, wait_for};
+use super::{TIMEOUT, eventually, output_text, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,22 +11,27 @@ use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, Li
 /// Flags of a node that runs no tasks.
 pub const NO_EXECUTOR: &[&str] = &["--executor", "none"];
 
-/// Starts a cluster with this many managers.
-pub fn start_managers(managers: usize) -> Vec<Swarmd> {
+/// Starts a cluster of `count` managers. They restart without their join flags.
+pub fn start_managers(count: usize) -> Vec<Swarmd> {
     let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");
     let address = first.remote();
     let mut nodes = vec![first];
-    for _ in 1..managers {
+    for _ in 1..count {
         let mut flags = vec!["--join-addr", &address, "--join-token", &token];
         flags.extend_from_slice(NO_EXECUTOR);
         let mut node = Swarmd::start(&flags);
-        // Restarts must work without the join flags.
-        node.flags.drain(..4);
+        node.remove_join_flags();
         nodes.push(node);
     }
     wait_converged(&nodes);
     nodes
+}
+
+/// Starts a node that joins through `manager` as a `worker` or `manager`, with extra `flags`.
+pub fn start_joiner(manager: &Swarmd, role: &str, flags: &[&str]) -> Swarmd {
+    let (address, token) = (manager.remote(), manager.token(role));
+    Swarmd::start(&[&["--join-addr", &address, "--join-token", &token], flags].concat())
 }
 
 /// Prepares a node with a copy of the state directory of `node`.
@@ -41,7 +46,8 @@ pub fn clone_node(node: &Swarmd) -> Swarmd {
     copy
 }
 
-/// Lets a one-shot flag, such as `rejoin`, act again on a stopped node.
+/// Runs `swarm-db rearm` on a stopped node. A one-shot flag such as `--rejoin` acts once and is
+/// then ignored, until this enables it again. `flag` is the name without the dashes.
 pub fn rearm(node: &Swarmd, flag: &str) {
     let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("rearm")
@@ -79,6 +85,14 @@ pub fn kill_together(nodes: &mut [Swarmd]) {
     nodes.iter_mut().for_each(Swarmd::kill);
 }
 
+/// Counts the reachable voters in the output of [`status`].
+pub fn reachable_voters(status: &Value) -> usize {
+    let members = status["members"].as_array().into_iter().flatten();
+    members
+        .filter(|member| member["reachable"] == true && member["learner"] != true)
+        .count()
+}
+
 /// Returns the raft IDs of the members by node ID.
 pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
     let status = status(node);
@@ -96,12 +110,8 @@ pub fn wait_converged(nodes: &[Swarmd]) {
         let statuses: Vec<Value> = nodes.iter().map(status).collect();
         for status in &statuses {
             let members = status["members"].as_array().cloned().unwrap_or_default();
-            let up = members
-                .iter()
-                .filter(|m| m["reachable"] == true && m["learner"] != true)
-                .count();
             if members.len() != nodes.len()
-                || up != nodes.len()
+                || reachable_voters(status) != nodes.len()
                 || status["leaderRaftId"] != statuses[0]["leaderRaftId"]
             {
                 return Err(status.to_string());
@@ -160,16 +170,20 @@ pub fn id_of(node: &Swarmd) -> String {
     subject.node_id
 }
 
-/// Creates a config, retrying across leader changes.
-pub async fn create_config(node: &Swarmd, name: &str) {
-    let spec = ConfigSpec {
+pub fn config_spec(name: &str, data: Vec<u8>) -> ConfigSpec {
+    ConfigSpec {
         annotations: Some(Annotations {
             name: name.to_owned(),
             ..Default::default()
         }),
-        data: vec![1; 64],
+        data,
         ..Default::default()
-    };
+    }
+}
+
+/// Creates a config, retrying across leader changes.
+pub async fn create_config(node: &Swarmd, name: &str) {
+    let spec = config_spec(name, vec![1; 64]);
     let mut attempts = 0;
     eventually("create a config", || {
         attempts += 1;
@@ -197,6 +211,20 @@ pub async fn config_count(node: &Swarmd) -> usize {
         response.map_err(|status| status.to_string())
     });
     response.await.into_inner().configs.len()
+}
+
+/// Asserts that `swarm-db check` accepts the state of a stopped node.
+pub fn assert_store_consistent(node: &Swarmd, context: &str) {
+    let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+        .arg("check")
+        .arg(node.state_dir())
+        .output()
+        .expect("swarm-db runs");
+    assert!(
+        output.status.success(),
+        "{context}: {}",
+        output_text(&output)
+    );
 }
 
 /// Reads every file under a directory.

@@ -22,14 +22,16 @@ use std::net::TcpListener;
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The default timeout, generous enough for a loaded two-core machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the test scale: 0.1 in `make test` and 1.0 in `make soak`.
+pub const DAY_SECS: i64 = 24 * 3600;
+
+/// Returns the factor for iteration counts and sizes: 0.1 in `make test` and 1.0 in `make soak`.
 pub fn scale() -> f64 {
     std::env::var("SWARM_TEST_SCALE")
         .ok()
@@ -55,15 +57,17 @@ pub fn assert_within(elapsed: Duration, target: Duration) {
     assert!(elapsed < limit, "took {elapsed:?}; the limit is {limit:?}");
 }
 
-/// Pauses a background writer, except in `make soak`. Unpaced writers starve the other tests, and
-/// create more state for their own test to check. Together, the `writers` get about 100 writes/s.
-pub async fn pace_writer(writers: usize) {
+/// Sleeps between two writes of a background writer, so that `writer_count` such writers make about
+/// 100 writes per second in total. Faster writers would starve the other tests and leave more data
+/// to verify. Does nothing in `make soak`.
+pub async fn pace_writer(writer_count: usize) {
     if scale() < 1.0 {
-        tokio::time::sleep(Duration::from_millis(10 * writers as u64)).await;
+        tokio::time::sleep(Duration::from_millis(10 * writer_count as u64)).await;
     }
 }
 
-/// Returns a command that is killed if it hangs, so that the test fails with its nodes' logs.
+/// Returns a command that is killed if it hangs. The test then panics and prints its nodes' logs,
+/// which it could not do if the test runner's timeout killed it.
 pub fn bounded_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
     command.args([
@@ -166,23 +170,39 @@ const PORTS: Range<u16> = 10_000..30_000;
 
 /// Reserves a loopback port until this process exits.
 pub fn free_port() -> u16 {
-    static CLAIMS: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
+    static RESERVATIONS: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
     loop {
         let port = rand::random_range(PORTS);
         // An abstract socket acts as a cross-process lock on the port number.
         let name = SocketAddr::from_abstract_name(format!("swarmd-test-port-{port}"));
-        let claim = UnixListener::bind_addr(&name.expect("the name fits a socket address"));
-        if let Ok(claim) = claim
+        let reservation = UnixListener::bind_addr(&name.expect("the name fits a socket address"));
+        if let Ok(reservation) = reservation
             && TcpListener::bind(("127.0.0.1", port)).is_ok()
         {
-            CLAIMS.lock().expect("not poisoned").push(claim);
+            RESERVATIONS.lock().expect("not poisoned").push(reservation);
             return port;
         }
     }
 }
 
+/// Returns a command's standard output followed by its standard error.
+pub fn output_text(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
+}
+
+/// Asserts that a command failed, and returns its standard error.
+pub fn failure_stderr(output: &Output) -> String {
+    assert!(!output.status.success());
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "expected {expected:?} in: {text}");
+}
+
 /// Returns the trimmed standard output of a successful command, or all output of a failed one.
-pub fn stdout(output: std::process::Output) -> Result<String, String> {
+pub fn stdout(output: Output) -> Result<String, String> {
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     if output.status.success() {
         Ok(text)

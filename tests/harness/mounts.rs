@@ -1,4 +1,5 @@
-//! Per-test mounts. Without mount privileges a test is skipped, or fails in CI.
+//! Read-only directories and small disks for single tests. Without mount privileges a test is
+//! skipped, or fails in CI.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -6,9 +7,11 @@ use std::process::{Command, Output};
 
 /// Reports a skipped test, or fails if all tests are required.
 pub fn skip(reason: &str) {
-    let required = ["SWARM_TEST_REQUIRE_ALL", "CI"];
+    let variables_forbidding_skips = ["SWARM_TEST_REQUIRE_ALL", "CI"];
     assert!(
-        !required.iter().any(|name| std::env::var_os(name).is_some()),
+        !variables_forbidding_skips
+            .iter()
+            .any(|name| std::env::var_os(name).is_some()),
         "this test has to run here, but cannot: {reason}"
     );
     eprintln!("SKIPPED: {reason}");
@@ -46,7 +49,11 @@ pub fn run_with_read_only_dir(dir: &Path, command: &[&str]) -> Option<Output> {
     };
     match output {
         Ok(output) if !lacks_privileges(&output) => {
-            assert_ne!(output.status.code(), Some(EXIT_WRITABLE), "it is writable");
+            assert_ne!(
+                output.status.code(),
+                Some(EXIT_WRITABLE),
+                "the directory is still writable"
+            );
             Some(output)
         }
         _ => {
@@ -60,10 +67,10 @@ pub fn run_with_read_only_dir(dir: &Path, command: &[&str]) -> Option<Output> {
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Resizes the file system so that about `free` bytes are free. Faster than filling it.
-    pub fn resize_leaving_free(&self, free: u64) {
+    /// Resizes the file system so that about `free_bytes` bytes are free. Faster than filling it.
+    pub fn resize_leaving_free(&self, free_bytes: u64) {
         let stat = rustix::fs::statvfs(&self.0).unwrap();
-        let size = (stat.f_blocks - stat.f_bfree) * stat.f_frsize + free;
+        let size = (stat.f_blocks - stat.f_bfree) * stat.f_frsize + free_bytes;
         let mut mount = Command::new("mount");
         mount
             .args(["-o", &format!("remount,size={size}")])
@@ -87,9 +94,9 @@ impl SmallDisk {
         }
     }
 
-    /// Fills the disk, leaving `free` bytes.
-    pub fn fill_leaving(&self, free: u64) {
-        fill(&self.0, free);
+    /// Fills the disk, leaving `free_bytes` bytes.
+    pub fn fill_leaving(&self, free_bytes: u64) {
+        fill(&self.0, free_bytes);
     }
 
     /// Frees the space that [`SmallDisk::fill_leaving`] took.
@@ -98,20 +105,26 @@ impl SmallDisk {
     }
 }
 
+/// The name of the file that takes up a disk's free space.
 const FILLER: &str = "filler";
 
-/// Grows a filler file until `free` bytes remain on the file system mounted at `disk`.
-pub fn fill(disk: &Path, free: u64) {
+/// Grows a filler file until `free_bytes` bytes remain on the file system mounted at `disk`.
+pub fn fill(disk: &Path, free_bytes: u64) {
     let stat = rustix::fs::statvfs(disk).expect("stat the file system");
-    let bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(free);
+    let bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(free_bytes);
     let file = std::fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(disk.join(FILLER))
         .expect("open the filler");
-    let end = file.metadata().expect("stat the filler").len() + bytes;
-    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, end.max(1))
-        .expect("grow the filler");
+    let new_len = file.metadata().expect("stat the filler").len() + bytes;
+    rustix::fs::fallocate(
+        &file,
+        rustix::fs::FallocateFlags::empty(),
+        0,
+        new_len.max(1),
+    )
+    .expect("grow the filler");
 }
 
 impl Drop for SmallDisk {

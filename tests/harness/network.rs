@@ -1,8 +1,8 @@
 //! A fault-injecting network between local managers that needs no privileges.
 //!
-//! Each manager advertises a proxy in the test process, which identifies the dialling manager by
-//! the owner of its socket. A `Lost` link behaves like packet loss: connections stay open and
-//! buffered data arrives if the link recovers in time.
+//! Each member of the network advertises the address of a TCP proxy that runs in the test process.
+//! To learn which link a connection uses, the proxy looks up in `/proc` which member's process owns
+//! the other end. It then forwards, delays or closes the connection as that [`Link`] requires.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ pub enum Link {
     Open,
     /// Data is delayed.
     Slow(Duration),
-    /// Connections stay open, but data is held back until the link recovers.
+    /// Like packet loss: connections stay open, but data is held back until the link recovers.
     Lost,
     /// Existing and new connections are closed.
     Cut,
@@ -42,6 +42,7 @@ pub struct Network {
     links: watch::Sender<Links>,
     members: Members,
     owners: Arc<SocketOwners>,
+    /// Runs the proxies. `None` only during drop.
     runtime: Option<tokio::runtime::Runtime>,
 }
 
@@ -133,10 +134,10 @@ struct Proxy {
 
 impl Proxy {
     async fn serve(self, client: TcpStream, source: SocketAddr) {
-        let to = client.local_addr().expect("socket is bound");
+        let proxy_addr = client.local_addr().expect("socket is bound");
         let owner = self
             .owners
-            .find(&self.members, (source.port(), to.port()))
+            .find(&self.members, (source.port(), proxy_addr.port()))
             .await;
         // Closed connections and those from the test itself have no owner. They use the member's
         // link to itself, which stays open.
@@ -209,9 +210,9 @@ impl Direction {
         mut chunks: mpsc::Receiver<(Instant, Vec<u8>)>,
         mut to: OwnedWriteHalf,
     ) {
-        while let Some((sent, chunk)) = chunks.recv().await {
+        while let Some((sent_at, chunk)) = chunks.recv().await {
             if let Some(delay) = self.wait_while_lost().await {
-                tokio::time::sleep_until(sent + delay).await;
+                tokio::time::sleep_until(sent_at + delay).await;
             }
             if to.write_all(&chunk).await.is_err() {
                 return;
@@ -235,16 +236,19 @@ impl Direction {
 /// The local and remote port of a loopback connection.
 type Ports = (u16, u16);
 
-/// The last scan of the members' connections.
+/// A cache of which member owns which connection, filled by scanning `/proc`.
 ///
-/// Connections that arrive during a scan share the next one. With one scan each, a slow machine
-/// falls behind the managers' dial timeout, and their retries then keep it from ever catching up.
+/// All connections that arrive during one scan share the next scan. With a scan per connection, a
+/// slow machine would exceed the managers' dial timeout, and their retries would then queue up
+/// scans faster than it completes them.
 #[derive(Default)]
 struct SocketOwners(tokio::sync::Mutex<Scan>);
 
 #[derive(Default)]
 struct Scan {
+    /// `None` before the first scan.
     started: Option<Instant>,
+    /// The index of the member that owns each connection.
     owners: HashMap<Ports, usize>,
 }
 
@@ -255,15 +259,15 @@ impl SocketOwners {
         // connection without an owner would bypass every partition.
         for _ in 0..5 {
             let requested_at = Some(Instant::now());
-            let mut last = self.0.lock().await;
-            if last.started < requested_at {
-                last.started = Some(Instant::now());
+            let mut last_scan = self.0.lock().await;
+            if last_scan.started < requested_at {
+                last_scan.started = Some(Instant::now());
                 let members = members.lock().expect("lock is not poisoned").clone();
-                last.owners = tokio::task::spawn_blocking(move || scan(&members))
+                last_scan.owners = tokio::task::spawn_blocking(move || scan(&members))
                     .await
                     .ok()?;
             }
-            if let Some(owner) = last.owners.get(&ports) {
+            if let Some(owner) = last_scan.owners.get(&ports) {
                 return Some(*owner);
             }
         }

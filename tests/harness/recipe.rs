@@ -29,7 +29,7 @@ pub fn first_block(text: &str) -> String {
 
 /// A finished block's output, and a guard that kills its background processes on drop.
 pub struct BackgroundJobs {
-    group: rustix::process::Pid,
+    process_group: rustix::process::Pid,
     pub output: String,
 }
 
@@ -51,7 +51,7 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
     let mut child = Command::new("bash")
         .args(["-e", "-o", "pipefail", "-c", commands])
         .current_dir(dir)
-        // Lets cleanup identify the background processes.
+        // `cleanup::kill_processes_using` finds the background processes by this variable.
         .env("PWD", dir)
         .env("PATH", std::env::join_paths(path).expect("PATH is valid"))
         .envs(variables.iter().map(|(name, value)| (name, value)))
@@ -61,9 +61,9 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
         .process_group(0)
         .spawn()
         .expect("bash runs");
-    let group = rustix::process::Pid::from_child(&child);
+    let process_group = rustix::process::Pid::from_child(&child);
     let mut jobs = BackgroundJobs {
-        group,
+        process_group,
         output: String::new(),
     };
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
@@ -82,6 +82,6 @@ impl Drop for BackgroundJobs {
     fn drop(&mut self) {
         let kill = rustix::process::Signal::KILL;
         // An error means that all of the processes have already exited.
-        let _ = rustix::process::kill_process_group(self.group, kill);
+        let _ = rustix::process::kill_process_group(self.process_group, kill);
     }
 }

@@ -18,18 +18,22 @@ use tonic::transport::Channel;
 const READY_LINE: &str = "node is ready";
 
 /// The exit code of `swarmctl` while the cluster has no leader.
-const EXIT_NO_LEADER: i32 = 3;
+pub const EXIT_NO_LEADER: i32 = 3;
 
 /// A restartable `swarmd` process.
 pub struct Swarmd {
+    /// Holds the state directory, the control socket and any files that the test adds.
     pub dir: TempDir,
+    /// The TCP port on which the node listens for other nodes.
     pub port: u16,
     /// Additional command-line flags for the next start.
     pub flags: Vec<String>,
     /// Environment variables of the process.
     pub env: Vec<(String, String)>,
     child: Option<Child>,
+    /// The test host that the node runs on. `None` is the test's own network namespace.
     host: Option<Host>,
+    /// The log lines that have not been read yet. `None` before the first start.
     log: Option<mpsc::Receiver<String>>,
     /// The log lines that have been read since the last start.
     pub log_lines: Vec<String>,
@@ -90,6 +94,13 @@ impl Swarmd {
         format!("{ip}:{}", self.port)
     }
 
+    /// Removes `--join-addr`, `--join-token` and their values, which must be the first flags. Later
+    /// starts then depend on the addresses that the node has stored.
+    pub fn remove_join_flags(&mut self) {
+        self.flags.drain(..4);
+    }
+
+    /// Returns the command that starts this node.
     pub fn command(&self) -> Command {
         let mut command = command_on(self.host.as_ref(), env!("CARGO_BIN_EXE_swarmd"));
         command
@@ -121,16 +132,17 @@ impl Swarmd {
         self.hold();
     }
 
-    /// Makes threads block again at the failpoint that was passed to `hold_at`.
+    /// Makes threads block again at the failpoint that was passed to [`Swarmd::hold_at`].
     pub fn hold(&self) {
         std::fs::write(self.hold_file(), "").expect("create the hold file");
     }
 
-    /// Lets threads pass the failpoint that was given to `hold_at`.
+    /// Unblocks the failpoint that was passed to [`Swarmd::hold_at`].
     pub fn release(&self) {
         std::fs::remove_file(self.hold_file()).expect("remove the hold file");
     }
 
+    /// Returns the file whose existence blocks the failpoint.
     fn hold_file(&self) -> PathBuf {
         self.dir.path().join("hold")
     }
@@ -182,9 +194,9 @@ impl Swarmd {
             let remaining = deadline.saturating_duration_since(std::time::Instant::now());
             match log.recv_timeout(remaining) {
                 Ok(line) => {
-                    let found = texts.iter().any(|text| line.contains(text));
+                    let is_match = texts.iter().any(|text| line.contains(text));
                     self.log_lines.push(line);
-                    if found {
+                    if is_match {
                         return;
                     }
                 }
@@ -251,8 +263,9 @@ impl Swarmd {
         self.wait_ready();
     }
 
-    /// Restarts a manager and waits until it responds. Does not wait for its agent, which the
-    /// dispatcher lets register only three times in eight seconds.
+    /// Starts a stopped manager and waits until its control socket responds. Unlike
+    /// [`Swarmd::restart`], this does not wait for the node's agent to register: that needs a
+    /// leader, and the dispatcher limits each node to three registrations in eight seconds.
     pub fn restart_manager(&mut self) {
         self.spawn();
         super::wait_for("the manager answers", TIMEOUT, || {
@@ -291,6 +304,14 @@ impl Swarmd {
         }
     }
 
+    /// Starts the node, asserts that it fails, and returns its log.
+    pub fn start_expecting_failure(&mut self) -> String {
+        self.spawn();
+        assert!(!self.wait_ready_or_exit(), "startup should have failed");
+        assert!(!self.wait_exit().success());
+        self.read_log().join("\n")
+    }
+
     /// Waits for the process to exit.
     pub fn wait_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("the node is running");
@@ -314,8 +335,8 @@ impl Swarmd {
         swarmctl(&self.socket(), args)
     }
 
-    /// Runs `swarmctl`, which must succeed; returns what it printed. Retries during an election
-    /// and while the control socket is unreachable.
+    /// Runs `swarmctl`, which must succeed, and returns its standard output. Retries during an
+    /// election and while the control socket is unreachable.
     #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
         let output = super::wait_for(&format!("swarmctl {args:?}"), TIMEOUT, || {
@@ -419,10 +440,10 @@ impl Drop for Swarmd {
             if let Some(log) = &self.log {
                 self.log_lines.extend(log.try_iter());
             }
-            let from = self.log_lines.len().saturating_sub(80);
+            let tail_start = self.log_lines.len().saturating_sub(80);
             eprintln!(
                 "last lines of swarmd:\n{}",
-                self.log_lines[from..].join("\n")
+                self.log_lines[tail_start..].join("\n")
             );
         }
         // Tasks would outlive the node. Freeze it first so that it starts no more.

@@ -1,5 +1,6 @@
-//! Test cases that run against both sides, an Engine's manager and ours, and the objects carried
-//! from one case to the next.
+//! The machinery of the comparison. A [`Case`] is one Control API call, which is sent to two
+//! [`Side`]s: an Engine's manager and ours. Each side has its own IDs and versions, so a case
+//! builds its request from the objects that the side returned earlier ([`LastObjects`]).
 
 use super::summary;
 use futures::future::BoxFuture;
@@ -117,6 +118,7 @@ pub trait Request: Sized + Send + 'static {
     fn summarize(response: Self::Response, objects: &mut LastObjects) -> String;
 }
 
+/// Implements [`Request`] for each `Client method: Request => Response, summarize_function;` entry.
 macro_rules! requests {
     ($($client:ident $method:ident: $request:ty => $response:ty, $summarize:expr;)+) => {$(
         impl Request for $request {
@@ -208,13 +210,15 @@ requests! {
         |response, _| format!("{:?}", response.status());
 }
 
+/// A function that sends a case's request to one side and returns the response's summary.
 type Run = dyn Fn(Side) -> BoxFuture<'static, Result<String, Status>>;
 
-/// One test case.
+/// One call whose result must be the same on both sides.
 pub struct Case {
     pub name: &'static str,
     run: Box<Run>,
-    /// A substring required in both sides' errors.
+    /// A substring required in both sides' errors. With `None`, error messages are not compared,
+    /// and the call may succeed or fail as long as both sides agree.
     pub expected_error: Option<&'static str>,
     /// True if version conflicts are retried, because the manager's control loops can cause them.
     retries_conflicts: bool,
@@ -222,7 +226,7 @@ pub struct Case {
     awaited_summary: Option<&'static str>,
 }
 
-/// Creates a case whose request is built from the side's known objects.
+/// Creates a case. `build` makes its request from the objects that a side last returned.
 pub fn case<Q: Request>(name: &'static str, build: impl Fn(&LastObjects) -> Q + 'static) -> Case {
     let run = move |side: Side| -> BoxFuture<'static, Result<String, Status>> {
         let request = side.with_objects(|objects| build(objects));

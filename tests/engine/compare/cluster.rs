@@ -1,4 +1,5 @@
-//! Comparison cases for nodes and the cluster object.
+//! Comparison cases for nodes and the cluster object. Each [`Case`] is one call that must have the
+//! same result on an Engine's manager and on ours.
 
 use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
@@ -10,6 +11,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
+/// Returns a case that applies `change` to the spec of the cluster's only node.
 fn update_node(name: &'static str, change: fn(&mut NodeSpec)) -> Case {
     case(name, move |objects| {
         let mut spec = objects.node.spec.clone().unwrap_or_default();
@@ -34,11 +36,16 @@ fn nodes() -> Vec<Case> {
             filters: Some(filters()),
         })
     };
-    // The last argument of `remove` is the request's `force` flag.
-    let remove = |name, id: fn(&LastObjects) -> String, force| {
+    let remove = |name, id: fn(&LastObjects) -> String| {
         case(name, move |objects| RemoveNodeRequest {
             node_id: id(objects),
-            force,
+            force: false,
+        })
+    };
+    let force_remove = |name, id: fn(&LastObjects) -> String| {
+        case(name, move |objects| RemoveNodeRequest {
+            node_id: id(objects),
+            force: true,
         })
     };
     vec![
@@ -107,24 +114,14 @@ fn nodes() -> Vec<Case> {
             spec: objects.node.spec.clone(),
         })
         .expect_error("not found"),
-        remove("remove node without ID", |_| String::new(), false).expect_error("invalid argument"),
-        remove(
-            "remove node that is missing",
-            |_| MISSING_ID.to_owned(),
-            true,
-        )
-        .expect_error("not found"),
-        remove(
-            "remove the manager",
-            |objects| objects.node.id.clone(),
-            false,
-        )
-        .expect_error("must be demoted to worker before removal"),
-        remove(
-            "force out the manager",
-            |objects| objects.node.id.clone(),
-            true,
-        )
+        remove("remove node without ID", |_| String::new()).expect_error("invalid argument"),
+        force_remove("remove node that is missing", |_| MISSING_ID.to_owned())
+            .expect_error("not found"),
+        remove("remove the manager", |objects| objects.node.id.clone())
+            .expect_error("must be demoted to worker before removal"),
+        force_remove("force-remove the manager", |objects| {
+            objects.node.id.clone()
+        })
         .expect_error("must be demoted to worker before removal"),
         update_node("unknown availability", |spec| spec.availability = 99),
         update_node("a known availability again", |spec| {
@@ -137,6 +134,7 @@ fn update_cluster(name: &'static str, change: fn(&mut ClusterSpec)) -> Case {
     update_with_rotation(name, KeyRotation::default(), change)
 }
 
+/// Returns a case that applies `change` to the cluster's spec and requests a key `rotation`.
 fn update_with_rotation(
     name: &'static str,
     rotation: KeyRotation,
@@ -225,7 +223,7 @@ fn cluster() -> Vec<Case> {
             let raft = spec.raft.get_or_insert_default();
             (raft.heartbeat_tick, raft.election_tick) = (10, 1);
         }),
-        update_cluster("sane ticks again", |spec| {
+        update_cluster("valid ticks again", |spec| {
             let raft = spec.raft.get_or_insert_default();
             (raft.heartbeat_tick, raft.election_tick) = (1, 10);
         }),
@@ -249,9 +247,8 @@ fn cluster() -> Vec<Case> {
             },
             |_| {},
         ),
-        // "Unlocked" means that autolock is off.
         update_with_rotation(
-            "rotate the unlock key while unlocked",
+            "rotate the unlock key while autolock is off",
             KeyRotation {
                 manager_unlock_key: true,
                 ..Default::default()

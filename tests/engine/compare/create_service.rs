@@ -1,4 +1,7 @@
 //! Comparison cases for `CreateService`: each validation rule, in the order in which it is checked.
+//!
+//! Each [`Case`] is one call that must have the same result on an Engine's manager and on ours. The
+//! first argument of a `with_*` builder is the service's name, such as `s1` or `e5`.
 
 use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
@@ -254,7 +257,7 @@ fn runtimes() -> Vec<Case> {
 }
 
 fn containers() -> Vec<Case> {
-    let env = |name: &str, text: &str| {
+    let with_env = |name: &str, text: &str| {
         let mut spec = with_container(name, |container| container.env = vec![text.to_owned()]);
         let annotations = spec.annotations.get_or_insert_default();
         annotations.labels.insert("color".into(), "blue".into());
@@ -283,17 +286,19 @@ fn containers() -> Vec<Case> {
             with_container("i5", |container| container.image = "a".repeat(64))
         }),
         create("valid template", move |_| {
-            env("t1", "A={{.Service.Name}}-{{.Task.Slot}}")
+            with_env("t1", "A={{.Service.Name}}-{{.Task.Slot}}")
         }),
         create("template with unknown field", move |_| {
-            env("t2", "A={{.Nothing.here}}")
+            with_env("t2", "A={{.Nothing.here}}")
         }),
-        create("template that does not parse", move |_| env("t3", "A={{")),
+        create("template that does not parse", move |_| {
+            with_env("t3", "A={{")
+        }),
         create("template with a label of the spec", move |_| {
-            env("t4", "A={{.Service.Labels.color}}")
+            with_env("t4", "A={{.Service.Labels.color}}")
         }),
         create("template as an environment key", move |_| {
-            env("t5", "{{.Nothing}}=a")
+            with_env("t5", "{{.Nothing}}=a")
         }),
         create("two mounts at one target", |_| {
             with_container("m1", |container| {
@@ -336,7 +341,8 @@ fn containers() -> Vec<Case> {
 }
 
 fn modes_and_updates() -> Vec<Case> {
-    let negative = -4_i64 as u64;
+    // The unsigned value that arrives when a client sends -4.
+    let minus_four = -4_i64 as u64;
     let job = |max_concurrent, total_completions| {
         Some(Mode::ReplicatedJob(ReplicatedJob {
             max_concurrent,
@@ -353,13 +359,13 @@ fn modes_and_updates() -> Vec<Case> {
     vec![
         create("no mode", |_| with_mode("n1", None)),
         create("replicas -4", move |_| {
-            with_mode("n2", replicated(negative))
+            with_mode("n2", replicated(minus_four))
         }),
         create("max concurrent -4", move |_| {
-            with_mode("n3", job(negative, 1))
+            with_mode("n3", job(minus_four, 1))
         }),
         create("total completions -4", move |_| {
-            with_mode("n4", job(1, negative))
+            with_mode("n4", job(1, minus_four))
         }),
         create("job", move |_| with_mode("job", job(0, 0))),
         create("job with update config", move |_| ServiceSpec {
@@ -409,7 +415,7 @@ fn modes_and_updates() -> Vec<Case> {
 }
 
 fn endpoints() -> Vec<Case> {
-    let dnsrr = |name: &str, mode| {
+    let with_dnsrr = |name: &str, mode| {
         let mut spec = with_ports(name, vec![port(8080, mode, Tcp)]);
         let endpoint = spec.endpoint.get_or_insert_default();
         endpoint.mode = endpoint_spec::ResolutionMode::Dnsrr as i32;
@@ -421,8 +427,10 @@ fn endpoints() -> Vec<Case> {
         vec![port]
     };
     vec![
-        create("DNSRR with an ingress port", move |_| dnsrr("e1", Ingress)),
-        create("DNSRR with a host port", move |_| dnsrr("e2", Host)),
+        create("DNSRR with an ingress port", move |_| {
+            with_dnsrr("e1", Ingress)
+        }),
+        create("DNSRR with a host port", move |_| with_dnsrr("e2", Host)),
         create("one published port twice", |_| {
             with_ports("e3", vec![port(8081, Ingress, Tcp); 2])
         }),

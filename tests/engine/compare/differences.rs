@@ -6,9 +6,10 @@ use tonic::Code;
 
 /// A case for which the Engine and our manager return different gRPC status codes.
 pub struct Difference {
+    /// The name of the case.
     pub case: &'static str,
-    pub engine: Code,
-    pub ours: Code,
+    pub engine_code: Code,
+    pub our_code: Code,
     pub reason: Reason,
 }
 
@@ -30,25 +31,29 @@ impl fmt::Display for Reason {
     }
 }
 
-const fn differs(case: &'static str, engine: Code, ours: Code, reason: Reason) -> Difference {
+const fn differs(
+    case: &'static str,
+    engine_code: Code,
+    our_code: Code,
+    reason: Reason,
+) -> Difference {
     Difference {
         case,
-        engine,
-        ours,
+        engine_code,
+        our_code,
         reason,
     }
 }
 
-// In these texts, "is Unknown" means that SwarmKit returns the gRPC code `Unknown`.
-const CONSTRAINT: Reason = SwarmKitBug("a malformed constraint is Unknown");
-const DURATION: Reason = SwarmKitBug("a malformed duration is Unknown");
+const CONSTRAINT: Reason = SwarmKitBug("a malformed constraint returns the code Unknown");
+const DURATION: Reason = SwarmKitBug("a malformed duration returns the code Unknown");
 const UPDATE_CONFIG: Reason =
     SwarmKitBug("the rollback config is not checked, and NaN passes as a ratio");
 const TEMPLATE_LABEL: Reason = SwarmKitBug("a template may not use the labels of its own spec");
 const ENUM: Reason = SwarmKitBug("unknown values of enumerations are stored");
 const PORT: Reason = SwarmKitBug("ports above 65535 are stored");
 const TICKS: Reason = SwarmKitBug("raft ticks that allow no election are accepted");
-const NAME_CONFLICT: Reason = SwarmKitBug("a network name conflict is Unknown");
+const NAME_CONFLICT: Reason = SwarmKitBug("a network name conflict returns the code Unknown");
 
 const NO_VOLUMES: Reason = OlderEngine("Docker Engine 20.10 has no cluster volumes");
 

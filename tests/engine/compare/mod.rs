@@ -48,7 +48,7 @@ fn message(result: &Result<String, Status>) -> &str {
     }
 }
 
-async fn engine_side(engine: &Engine) -> Side {
+async fn connect_to_engine(engine: &Engine) -> Side {
     let address = Address::Unix(engine.control_socket());
     let security = TransportSecurity::unverified(&Clock::system()).expect("configure TLS");
     let channel = connect(&address, security).await;
@@ -57,27 +57,29 @@ async fn engine_side(engine: &Engine) -> Side {
 
 /// Runs a case on both sides and describes the mismatch, if any.
 async fn compare(case: &Case, engine: &Side, ours: &Side) -> Option<String> {
-    let (theirs, ours) = (case.run(engine).await, case.run(ours).await);
-    let (their_code, our_code) = (code(&theirs), code(&ours));
-    let texts = [message(&theirs), message(&ours)].map(str::to_owned);
+    let (engine_result, our_result) = (case.run(engine).await, case.run(ours).await);
+    let (engine_code, our_code) = (code(&engine_result), code(&our_result));
+    let texts = [message(&engine_result), message(&our_result)].map(str::to_owned);
     let details = format!(
         "\n    Engine: {:?} {:?}\n    ours:   {:?} {:?}",
-        their_code, texts[0], our_code, texts[1]
+        engine_code, texts[0], our_code, texts[1]
     );
     assert!(
-        their_code != Code::Unavailable && our_code != Code::Unavailable,
+        engine_code != Code::Unavailable && our_code != Code::Unavailable,
         "{}: a manager is unavailable:{details}",
         case.name
     );
-    let listed = DIFFERENCES
+    let known_difference = DIFFERENCES
         .iter()
         .find(|difference| difference.case == case.name);
-    if let Some(difference) = listed {
-        let as_listed = (their_code, our_code) == (difference.engine, difference.ours);
+    if let Some(difference) = known_difference {
+        let has_listed_codes =
+            (engine_code, our_code) == (difference.engine_code, difference.our_code);
         let reason = difference.reason;
-        return (!as_listed).then(|| format!("{}: not as listed, {reason}:{details}", case.name));
+        return (!has_listed_codes)
+            .then(|| format!("{}: not as listed, {reason}:{details}", case.name));
     }
-    if their_code != our_code || (theirs.is_ok() && theirs.ok() != ours.ok()) {
+    if engine_code != our_code || (engine_result.is_ok() && engine_result.ok() != our_result.ok()) {
         return Some(format!("{}: differs:{details}", case.name));
     }
     let expected = case.expected_error?;
@@ -106,8 +108,8 @@ async fn control_api_matches_docker_engine() {
         "--listen-addr",
         &listen,
     ]);
-    let theirs = engine_side(&engine).await;
-    let ours = Side::new(node.channel().await);
+    let engine_side = connect_to_engine(&engine).await;
+    let our_side = Side::new(node.channel().await);
 
     let cases = cases();
     assert!(cases.len() >= CASES_MIN);
@@ -122,7 +124,7 @@ async fn control_api_matches_docker_engine() {
     }
     let mut mismatches = Vec::new();
     for case in &cases {
-        mismatches.extend(compare(case, &theirs, &ours).await);
+        mismatches.extend(compare(case, &engine_side, &our_side).await);
     }
     assert!(
         mismatches.is_empty(),

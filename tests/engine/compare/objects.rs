@@ -1,10 +1,11 @@
-//! Comparison cases for secrets, configs, networks and the remaining object kinds.
+//! Comparison cases for secrets, configs, networks and the remaining object kinds. Each [`Case`] is
+//! one call that must have the same result on an Engine's manager and on ours.
 
 use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
 use swarm_manager::api::types::*;
 
-/// Maximum payload sizes.
+/// The largest payloads that SwarmKit accepts.
 const SECRET_BYTES_MAX: usize = 511_999;
 const CONFIG_BYTES_MAX: usize = 1_023_999;
 /// Exceeds the gRPC message limit.
@@ -84,7 +85,7 @@ fn create_config(name: &'static str, spec: impl Fn() -> Option<ConfigSpec> + 'st
 fn config_creation_cases() -> Vec<Case> {
     vec![
         create_config("config without spec", || None).expect_error("invalid argument"),
-        create_config("config with a blank", || config("a b", b"x")),
+        create_config("config with a space", || config("a b", b"x")),
         create_config("config without data", || config("empty", b"")),
         create_config("config with 1024000 bytes", || {
             config("big", &vec![7; CONFIG_BYTES_MAX + 1])

@@ -1,4 +1,5 @@
 //! Comparison cases for reading, updating, rolling back and removing services, and for their tasks.
+//! Each [`Case`] is one call that must have the same result on an Engine's manager and on ours.
 //! They use services that earlier cases created, such as `e5` and `c5` in `create_service.rs`.
 
 use super::calls::{Case, LastObjects, MISSING_ID, case};
@@ -55,7 +56,7 @@ fn reading() -> Vec<Case> {
                 ..Default::default()
             }
         }),
-        list("list services by name in another case", |_| {
+        list("list services by name in upper case", |_| {
             list_services_request::Filters {
                 names: strings(&["WEB"]),
                 ..Default::default()
@@ -120,7 +121,7 @@ fn update(
             service_id: service.id,
             service_version: service.meta.unwrap_or_default().version,
             spec: Some(spec),
-            rollback: 0,
+            rollback: Rollback::None as i32,
         }
     })
     .retry_conflicts()
@@ -140,7 +141,7 @@ fn stale_update(
             service_id: service.id,
             service_version: Some(Version { index: 1 }),
             spec: Some(spec),
-            rollback: 0,
+            rollback: Rollback::None as i32,
         }
     })
 }
@@ -180,7 +181,7 @@ fn updating() -> Vec<Case> {
                 service_id: MISSING_ID.to_owned(),
                 service_version: Some(Version { index: 1 }),
                 spec: objects.service("web").spec,
-                rollback: 0,
+                rollback: Rollback::None as i32,
             }
         })
         .expect_error("not found"),

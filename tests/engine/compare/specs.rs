@@ -1,4 +1,5 @@
-//! Builders for the specs, valid and invalid, of the comparison cases.
+//! Builders for the specs, valid and invalid, of the comparison cases. Each `with_*` function
+//! returns a minimal service called `name` with one setting changed.
 
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::task_spec::Runtime;
@@ -137,6 +138,7 @@ pub fn with_ports(name: &str, ports: Vec<PortConfig>) -> ServiceSpec {
     }
 }
 
+/// Builds a generic runtime. `payload` is a type URL and its value.
 pub fn generic(kind: &str, payload: Option<(&str, &[u8])>) -> Option<Runtime> {
     Some(Runtime::Generic(GenericRuntimeSpec {
         kind: kind.to_owned(),

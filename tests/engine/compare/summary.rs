@@ -66,6 +66,7 @@ pub fn statuses(statuses: &[ServiceStatus]) -> String {
     parts.join("; ")
 }
 
+/// Summarizes each task as `service.slot state desired_state`.
 pub fn tasks(tasks: Vec<Task>, objects: &mut LastObjects) -> String {
     let describe = |task: &Task| {
         let service = task.service_annotations.clone().unwrap_or_default();
@@ -86,6 +87,7 @@ pub fn node(node: Option<Node>, objects: &mut LastObjects) -> String {
     nodes(node.into_iter().collect(), objects)
 }
 
+/// Summarizes each node's role, desired role, membership, availability, labels and manager status.
 pub fn nodes(nodes: Vec<Node>, objects: &mut LastObjects) -> String {
     let describe = |node: &Node| {
         let spec = node.spec.clone().unwrap_or_default();

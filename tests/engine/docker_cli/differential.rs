@@ -23,7 +23,9 @@ use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
 use crate::harness::pair::{self, Pair};
 
+/// Lines of `EXIT_CODE SHELL_COMMAND`, or `restart` to restart the server.
 const COMMANDS: &str = include_str!("../../data/docker-api/commands.txt");
+/// Regular expressions that match the intended differences.
 const DIFFERENCES: &str = include_str!("../../data/docker-api/differences.txt");
 /// JSON objects with arbitrary keys, which are not compared.
 const FREE_FORM_MAPS: [&str; 4] = [".Labels", ".Options", ".Containers", ".Services"];
@@ -41,11 +43,11 @@ fn content_lines(file: &str) -> impl Iterator<Item = &str> {
 fn cli_sees_the_same_behaviour_as_on_an_engine() {
     // Each host has its own LAN, so that both get the same name and address.
     let reference = std::thread::spawn(|| {
-        let mut engine = Engine::start_on(&Lan::new().host());
+        let mut engine = Engine::start_on(&Lan::new().add_host());
         engine.docker(&["tag", IMAGE, STACK_IMAGE]);
         observe(&engine.socket(), || engine.restart())
     });
-    let mut ours = Pair::prepare(&Lan::new().host());
+    let mut ours = Pair::prepare(&Lan::new().add_host());
     ours.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
     pair::spawn(&mut ours.swarmd);
     let actual = observe(&ours.socket(), || {
@@ -54,7 +56,7 @@ fn cli_sees_the_same_behaviour_as_on_an_engine() {
     });
     let expected = reference.join().unwrap();
 
-    let intended = regex::RegexSet::new(content_lines(DIFFERENCES)).unwrap();
+    let intended_differences = regex::RegexSet::new(content_lines(DIFFERENCES)).unwrap();
     let side = |line| {
         if actual.contains(line) {
             "swarmd"
@@ -66,7 +68,7 @@ fn cli_sees_the_same_behaviour_as_on_an_engine() {
     let mut differences: Vec<_> = differences
         .map(|line| format!("{}: {line}", side(line)))
         .collect();
-    differences.retain(|line| !intended.is_match(line));
+    differences.retain(|line| !intended_differences.is_match(line));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
@@ -99,8 +101,8 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
         if output.status.code() != expected_code.parse().ok() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             let stderr = stderr.trim().lines().last().unwrap_or_default();
-            // Only differing lines are reported. The socket path makes the line differ even if both
-            // servers fail alike.
+            // The test reports only lines that differ between the two servers. Include the socket
+            // path, so that this line is reported even if both fail in the same way.
             failures.push(format!(
                 "{script}: {} at {socket:?}: {stderr}",
                 output.status
@@ -115,6 +117,7 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
         .collect()
 }
 
+/// Proxies a request to the socket `target`, and records the response's route, status and shape.
 async fn forward(request: Request, target: PathBuf, observations: Observations) -> Response {
     let (_, path) = ApiVersion::split_path(request.uri().path());
     let is_stream = path == "/events" || path.ends_with("/logs");
@@ -148,7 +151,7 @@ async fn forward(request: Request, target: PathBuf, observations: Observations) 
     Response::from_parts(head, body)
 }
 
-/// Records the path and type of every value in a document.
+/// Records the shape of a JSON document: the path and type of every value in it.
 fn record_shape(value: &Value, path: &str, observations: &Observations) {
     let kind = match value {
         Value::Null => "null",

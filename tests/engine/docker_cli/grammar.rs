@@ -1,4 +1,5 @@
-//! Comparison of `swarmctl` with the docker CLI. Each of them drives its own manager.
+//! The same command line must produce the same spec and output in `swarmctl` as in the docker CLI.
+//! Each of the two programs talks to a manager of its own.
 
 use serde_json::Value;
 
@@ -6,6 +7,7 @@ use crate::harness::engine_available;
 use crate::harness::pair::{api_socket, shell, wait_output};
 use crate::harness::swarmd::Swarmd;
 
+/// Lines of `KIND VERB FLAGS`. `$ID` stands for the service or node that a line refers to.
 const COMMANDS: &str = include_str!("../../data/service-commands.txt");
 
 /// A CLI program and the manager that it drives.
@@ -70,7 +72,7 @@ impl Client {
     fn apply(&self, line: &str, service: &str) -> Value {
         let (kind, rest) = line.split_once(' ').unwrap();
         let (verb, flags) = rest.split_once(' ').unwrap();
-        let (object, extra) = match (kind, verb) {
+        let (object, extra_flags) = match (kind, verb) {
             ("node", _) => (self.manager.ctl(&["node", "ls", "-q"]), String::new()),
             (_, "create") => (
                 service.into(),
@@ -81,7 +83,7 @@ impl Client {
         };
         let object = object.trim();
         self.run(&format!(
-            "{kind} {verb} {extra} {}",
+            "{kind} {verb} {extra_flags} {}",
             flags.replace("$ID", object)
         ));
         let mut spec = self
@@ -109,8 +111,8 @@ impl Client {
     }
 }
 
-/// Drops empty objects, except the global service modes, and sorts the lists whose order has no
-/// meaning.
+/// Sorts the lists whose order has no meaning, and drops empty objects. `Global` and `GlobalJob`
+/// are kept, because their presence selects the service mode.
 fn normalize(value: &mut Value) {
     let Value::Object(members) = value else {
         return;
@@ -156,15 +158,15 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
     // An update by the other CLI must keep the task template and endpoint, or tasks would restart.
     for (client, other) in [(&ours, docker.program), (&docker, ours.program)] {
         let template = "{{.spec.task}} {{.spec.endpoint}}";
-        let stored = || {
+        let stored_spec = || {
             client
                 .manager
                 .ctl(&["service", "inspect", "--raw", "-f", template, "mixed"])
         };
         client.run("service create -d --no-resolve-image --name mixed --replicas 0 app");
-        let before = stored();
+        let before = stored_spec();
         client.run_with(other, "service update -d --label-add a=b mixed");
-        assert_eq!(stored(), before, "updated by {other}");
+        assert_eq!(stored_spec(), before, "updated by {other}");
     }
 
     // `sed 1!d` keeps only the header line.

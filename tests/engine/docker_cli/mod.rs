@@ -18,7 +18,7 @@ fn stack_is_deployed_updated_and_removed() {
     if !engine_available() {
         return;
     }
-    let pair = Pair::start(&Lan::new().host());
+    let pair = Pair::start(&Lan::new().add_host());
     pair.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
     let deploy = |file: &str, stack: &str| {
         pair.sh(&format!(

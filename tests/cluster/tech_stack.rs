@@ -29,8 +29,8 @@ fn locked_versions() -> BTreeMap<String, Vec<String>> {
     let mut packages: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut name = String::new();
     for line in text.lines() {
-        if let Some(found) = quoted(line, "name") {
-            name = found;
+        if let Some(package) = quoted(line, "name") {
+            name = package;
         } else if let Some(version) = quoted(line, "version") {
             packages.entry(name.clone()).or_default().push(version);
         }
@@ -44,7 +44,7 @@ fn no_duplicate_core_crates_or_second_crypto_library() {
     for unwanted in ["aws-lc-sys", "openssl-sys", "native-tls"] {
         assert!(!packages.contains_key(unwanted), "{unwanted}");
     }
-    for single in [
+    for core_crate in [
         "tokio",
         "tonic",
         "prost",
@@ -55,8 +55,8 @@ fn no_duplicate_core_crates_or_second_crypto_library() {
         "prometheus",
         "protobuf",
     ] {
-        let versions = packages.get(single).map_or(&[][..], Vec::as_slice);
-        assert_eq!(versions.len(), 1, "{single}: {versions:?}");
+        let versions = packages.get(core_crate).map_or(&[][..], Vec::as_slice);
+        assert_eq!(versions.len(), 1, "{core_crate}: {versions:?}");
     }
 }
 
@@ -75,8 +75,9 @@ fn sample_thread(thread_dir: &Path) -> Option<(String, i64, u64)> {
 /// The thread name and path of an observed sync or write.
 type DiskCall = (String, PathBuf);
 
-/// Samples a process and counts, per thread, all syncs and the writes under `dir`. Samples beyond
-/// `duration` if the raft thread has not been seen yet.
+/// Samples the system calls of a process for `duration`, and counts all syncs and the writes under
+/// `dir`. Continues for longer until it has seen the raft thread do one, which proves that the
+/// sampling works.
 fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u32> {
     const SYNCS: [i64; 3] = [
         libc::SYS_fsync,
@@ -94,7 +95,7 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
         let link = process.join("fd").join(descriptor.to_string());
         std::fs::read_link(link).unwrap_or_default()
     };
-    let mut seen = BTreeMap::new();
+    let mut call_counts = BTreeMap::new();
     let (start, mut has_seen_raft) = (Instant::now(), false);
     while start.elapsed() < if has_seen_raft { duration } else { TIMEOUT } {
         let threads = std::fs::read_dir(process.join("task")).expect("list the threads");
@@ -109,11 +110,11 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
             let file = target(argument);
             if is_sync || file.starts_with(dir) {
                 has_seen_raft |= name == RAFT_THREAD;
-                *seen.entry((name, file)).or_insert(0) += 1;
+                *call_counts.entry((name, file)).or_insert(0) += 1;
             }
         }
     }
-    seen
+    call_counts
 }
 
 fn secret(name: String) -> CreateSecretRequest {
@@ -135,12 +136,12 @@ async fn no_async_worker_waits_for_the_disk() {
     node.dir = crate::harness::cleanup::directory_on_disk();
     node.restart();
     let control = node.control().await;
-    let done = Arc::new(AtomicBool::new(false));
+    let should_stop = Arc::new(AtomicBool::new(false));
     let writers = (0..WRITERS).map(|writer| {
-        let (mut control, done) = (control.clone(), done.clone());
+        let (mut control, should_stop) = (control.clone(), should_stop.clone());
         tokio::spawn(async move {
             let mut count = 0;
-            while !done.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 let created = control.create_secret(secret(format!("s-{writer}-{count}")));
                 created.await.expect("create a secret");
                 count += 1;
@@ -152,8 +153,8 @@ async fn no_async_worker_waits_for_the_disk() {
     let (pid, dir) = (node.pid(), node.state_dir());
     let duration = Duration::from_secs(scaled(LOAD_SECONDS).max(2) as u64);
     let sampling = tokio::task::spawn_blocking(move || disk_calls(pid, &dir, duration));
-    let seen = sampling.await.expect("the sampler panicked");
-    done.store(true, Ordering::Relaxed);
+    let call_counts = sampling.await.expect("the sampler panicked");
+    should_stop.store(true, Ordering::Relaxed);
     let mut count = 0;
     for writer in writers {
         count += writer.await.expect("a writer panicked");
@@ -165,10 +166,13 @@ async fn no_async_worker_waits_for_the_disk() {
         name.is_ok_and(|name| name.trim() == WORKER_THREAD)
     });
     assert!(has_workers, "no thread is named {WORKER_THREAD}");
-    let is_seen = |thread: &str| seen.keys().any(|(name, _)| name == thread);
+    let did_disk_io = |thread: &str| call_counts.keys().any(|(name, _)| name == thread);
     assert!(
-        is_seen(RAFT_THREAD),
-        "no raft disk I/O was sampled: {seen:?} in {count} writes"
+        did_disk_io(RAFT_THREAD),
+        "no raft disk I/O was sampled: {call_counts:?} in {count} writes"
     );
-    assert!(!is_seen(WORKER_THREAD), "{seen:?} in {count} writes");
+    assert!(
+        !did_disk_io(WORKER_THREAD),
+        "{call_counts:?} in {count} writes"
+    );
 }
