@@ -1,14 +1,14 @@
 //! `swarm-db backup` and `restore` of a stopped node.
 
-use crate::member::{Member, create_node_key, read_files, service_name};
-use crate::tools::{UNLOCK_KEY, kek, path_text};
+use crate::inspect::create_manager_with_unapplied_entry;
+use crate::member::{read_files, service_name};
+use crate::tools::{UNLOCK_KEY, assert_contains, kek, path_text};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
-use swarm_manager::storage::state_dir::StateDir;
 
 fn swarm_db(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarm-db"))
@@ -26,30 +26,19 @@ fn output_text(output: &Output) -> String {
 }
 
 /// Creates a stopped manager with services 2 to 6 and an unapplied entry for service 7. Each
-/// service is numbered after the raft log entry that creates it.
+/// service is numbered after the raft log entry that creates it. With a `kek` (unlock key), the
+/// manager is locked.
 fn create_stopped_manager(dir: &Path, kek: Option<&[u8]>) {
-    let dir = StateDir::open(dir).expect("open state dir");
-    let keyring = create_node_key(&dir, kek);
-    let mut member = Member::open(dir, &keyring);
-    // Entry 1 holds the initial membership instead of a service.
-    for _ in 0..6 {
-        member.create_service();
-    }
-    member.append();
-    member
-        .stores
-        .log
-        .update_watermark()
-        .expect("update watermark");
+    create_manager_with_unapplied_entry(dir, 6, kek);
 }
 
 fn only_backup_in(directory: &Path) -> PathBuf {
-    let found: Vec<PathBuf> = fs::read_dir(directory)
+    let paths: Vec<PathBuf> = fs::read_dir(directory)
         .expect("list backups")
         .map(|entry| entry.expect("read directory entry").path())
         .collect();
-    assert_eq!(found.len(), 1, "{found:?}");
-    found[0].clone()
+    assert_eq!(paths.len(), 1, "{paths:?}");
+    paths[0].clone()
 }
 
 #[test]
@@ -60,53 +49,46 @@ fn offline_backup_includes_unapplied_entries() {
     let before = read_files(&dir);
     let output = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
     assert!(output.status.success(), "{}", output_text(&output));
-    assert!(
-        output_text(&output).contains("applied 1 log entries"),
-        "{}",
-        output_text(&output)
-    );
+    assert_contains(&output_text(&output), "applied 1 log entries");
     assert!(read_files(&dir) == before, "the directory was modified");
 
     let backup = only_backup_in(&backups);
     let name = service_name(7);
-    let found = swarm_db(&["get", path_text(&backup), "service", &name]);
-    assert!(found.status.success(), "{}", output_text(&found));
+    let output = swarm_db(&["get", path_text(&backup), "service", &name]);
+    assert!(output.status.success(), "{}", output_text(&output));
     let target = temp.path().join("restored");
     let restored = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
     assert!(restored.status.success(), "{}", output_text(&restored));
-    let shown = swarm_db(&["inspect", path_text(&target), "--format", "json"]);
-    assert!(shown.status.success(), "{}", output_text(&shown));
-    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("JSON");
-    assert_eq!(shown["summary"]["database"]["read"]["applied"], 7);
-    assert_eq!(shown["summary"]["log"]["read"]["commit"], 7);
-    assert_eq!(shown["tables"]["service"]["count"], 6);
-    let again = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
-    assert!(
-        output_text(&again).contains("is not empty"),
-        "{}",
-        output_text(&again)
-    );
+    let inspection = swarm_db(&["inspect", path_text(&target), "--format", "json"]);
+    assert!(inspection.status.success(), "{}", output_text(&inspection));
+    let inspection: serde_json::Value = serde_json::from_slice(&inspection.stdout).expect("JSON");
+    assert_eq!(inspection["summary"]["database"]["read"]["applied"], 7);
+    assert_eq!(inspection["summary"]["log"]["read"]["commit"], 7);
+    assert_eq!(inspection["tables"]["service"]["count"], 6);
+    let second_restore = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
+    assert_contains(&output_text(&second_restore), "is not empty");
 }
 
 #[test]
 fn slow_restore_prints_progress_without_a_terminal() {
     let temp = tempfile::tempdir().expect("create temp dir");
-    let [dir, backups, aside, target] =
+    let [dir, backups, moved_file, target] =
         ["state", "backups", "aside", "restored"].map(|name| temp.path().join(name));
     create_stopped_manager(&dir, None);
     let output = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
     assert!(output.status.success(), "{}", output_text(&output));
     let backup = only_backup_in(&backups);
 
-    // A FIFO makes the first read of one file last for the interval between progress lines.
+    // Replace one file with a FIFO, whose first read takes 5 s. That is the interval between
+    // progress lines.
     let slow_file = backup.join("raft/db/ACTIVE");
     let content = fs::read(&slow_file).expect("read the file");
-    fs::rename(&slow_file, &aside).expect("move the file aside");
+    fs::rename(&slow_file, &moved_file).expect("move the file aside");
     mkfifoat(CWD, &slow_file, Mode::RWXU).expect("create a FIFO");
     std::thread::spawn(move || {
         // Blocks until the restore opens the other end.
         let mut fifo = File::create(&slow_file).expect("open the FIFO");
-        fs::rename(&aside, &slow_file).expect("move the file back");
+        fs::rename(&moved_file, &slow_file).expect("move the file back");
         std::thread::sleep(Duration::from_secs(5));
         fifo.write_all(&content).expect("write to the FIFO");
     });
@@ -126,18 +108,15 @@ fn backup_into_state_directory_is_rejected() {
     let before = read_files(&dir);
     let inside = dir.join("backups");
     for backups in [path_text(&inside), "backups"] {
-        let refused = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+        let rejection = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
             .args(["backup", ".", backups])
             .current_dir(&dir)
             .env_remove("SWARM_BACKUP_PASSPHRASE")
             .output()
             .expect("swarm-db runs");
-        assert!(!refused.status.success(), "{backups}");
-        let printed = output_text(&refused);
-        assert!(
-            printed.contains("is inside the state directory"),
-            "{printed}"
-        );
+        assert!(!rejection.status.success(), "{backups}");
+        let error = output_text(&rejection);
+        assert!(error.contains("is inside the state directory"), "{error}");
         assert!(!inside.exists() && read_files(&dir) == before, "{backups}");
     }
 }
@@ -147,12 +126,8 @@ fn locked_backup_requires_unlock_key() {
     let temp = tempfile::tempdir().expect("create temp dir");
     let (dir, backups) = (temp.path().join("state"), temp.path().join("backups"));
     create_stopped_manager(&dir, Some(&kek()));
-    let locked = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
-    assert!(
-        output_text(&locked).contains("--unlock-key"),
-        "{}",
-        output_text(&locked)
-    );
+    let without_key = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
+    assert_contains(&output_text(&without_key), "--unlock-key");
     assert!(!backups.exists());
     let key = ["--unlock-key", UNLOCK_KEY];
     let output = swarm_db(&[&["backup", path_text(&dir), path_text(&backups)][..], &key].concat());
@@ -160,20 +135,12 @@ fn locked_backup_requires_unlock_key() {
     let backup = only_backup_in(&backups);
     let target = temp.path().join("restored");
     let restore = ["restore", path_text(&backup), path_text(&target)];
-    let refused = swarm_db(&restore);
-    assert!(
-        output_text(&refused).contains("--unlock-key"),
-        "{}",
-        output_text(&refused)
-    );
+    let rejection = swarm_db(&restore);
+    assert_contains(&output_text(&rejection), "--unlock-key");
     assert!(!target.exists());
     let restored = swarm_db(&[&restore[..], &key].concat());
     assert!(restored.status.success(), "{}", output_text(&restored));
-    assert!(
-        output_text(&restored).contains("unlock key that was valid"),
-        "{}",
-        output_text(&restored)
-    );
+    assert_contains(&output_text(&restored), "unlock key that was valid");
 }
 
 #[test]
@@ -183,19 +150,15 @@ fn backup_of_corrupt_database_fails_with_its_path() {
     create_stopped_manager(&dir, None);
     let current = dir.join("raft/db/1/CURRENT");
     std::fs::remove_file(&current).expect("remove CURRENT");
-    let refused = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
-    assert!(!refused.status.success());
-    assert!(
-        output_text(&refused).contains("raft/db/1"),
-        "{}",
-        output_text(&refused)
-    );
-    let refused = swarm_db(&[
+    let rejection = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
+    assert!(!rejection.status.success());
+    assert_contains(&output_text(&rejection), "raft/db/1");
+    let rejection = swarm_db(&[
         "backup",
         path_text(&dir),
         path_text(&backups),
         "--without-log",
     ]);
-    assert!(!refused.status.success());
+    assert!(!rejection.status.success());
     assert!(!backups.exists() || fs::read_dir(&backups).expect("list backups").count() == 0);
 }

@@ -7,11 +7,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use swarm_manager::api::types::Service;
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
+use swarm_manager::storage::inspect::check::check_store;
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{RaftStoreOptions, Table};
 
 /// Environment variable with the child process's state directory.
-const CHILD_DIR: &str = "SWARM_TEST_CRASH_DIR";
+const CHILD_DIR_VARIABLE: &str = "SWARM_TEST_CRASH_DIR";
 const ENTRIES_MAX: u64 = 10_000;
 /// Entries between raft log compactions and purges.
 const COMPACT_EVERY: u64 = 50;
@@ -30,7 +31,7 @@ fn ring() -> DekRing {
 /// The child process entry point. Prints each acknowledged index. A no-op in a normal test run.
 #[test]
 fn writing_child() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else {
+    let Ok(dir) = std::env::var(CHILD_DIR_VARIABLE) else {
         return;
     };
     let dir = StateDir::open(dir).expect("open the directory");
@@ -61,27 +62,27 @@ fn writing_child() {
 fn write_and_kill(dir: &Path) -> u64 {
     let mut child = Command::new(std::env::current_exe().expect("find the test binary"))
         .args(["--exact", "crash::writing_child", "--nocapture"])
-        .env(CHILD_DIR, dir)
+        .env(CHILD_DIR_VARIABLE, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
         .expect("spawn the child");
     let kill_after = rand::rng().random_range(1..400);
-    let (mut last, mut count) = (0, 0);
+    let (mut last_acknowledged, mut count) = (0, 0);
     let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     for line in lines.map_while(Result::ok) {
         // The first line starts with the test runner's own output.
         let Some((_, index)) = line.split_once("acknowledged ") else {
             continue;
         };
-        last = index.trim().parse().expect("parse the index");
+        last_acknowledged = index.trim().parse().expect("parse the index");
         count += 1;
         if count == kill_after {
             child.kill().expect("kill the child");
         }
     }
     child.wait().expect("wait for the child");
-    last
+    last_acknowledged
 }
 
 #[test]
@@ -89,25 +90,25 @@ fn every_acknowledged_entry_survives_a_kill() {
     let temp = tempfile::tempdir().expect("create a directory");
     let mut acknowledged = 0;
     for round in 0..scaled(20).max(3) {
-        let last = write_and_kill(temp.path());
+        let last_acknowledged = write_and_kill(temp.path());
         assert!(
-            last > acknowledged,
-            "round {round}: {last} after {acknowledged}"
+            last_acknowledged > acknowledged,
+            "round {round}: {last_acknowledged} after {acknowledged}"
         );
-        acknowledged = last;
+        acknowledged = last_acknowledged;
         let dir = StateDir::open(temp.path()).expect("open the directory");
         let member = Member::open_with(dir, &ring(), &options());
         assert!(member.stores.log.first_index() <= member.stores.applied.index + 1);
         assert!(member.stores.applied.index <= member.stores.log.last_index());
         assert!(member.store.applied() >= acknowledged, "round {round}");
-        let report = member.store.check().expect("check the store");
+        let report = check_store(&member.store).expect("check the store");
         assert!(report.is_clean(), "round {round}: {report:?}");
         member.store.view(|view| {
             // Every entry but the first creates a service.
             for index in 2..=acknowledged {
                 let expected = service(index);
-                let found = view.get::<Service>(&expected.id).expect("read the service");
-                assert_eq!(found.as_deref(), Some(&expected), "round {round}");
+                let stored = view.get::<Service>(&expected.id).expect("read the service");
+                assert_eq!(stored.as_deref(), Some(&expected), "round {round}");
             }
         });
         assert_eq!(member.store.len(Table::Service), member.store.applied() - 1);
@@ -115,7 +116,7 @@ fn every_acknowledged_entry_survives_a_kill() {
 }
 
 #[test]
-fn second_process_is_rejected_at_once() {
+fn second_process_on_a_directory_is_rejected_at_once() {
     let temp = tempfile::tempdir().expect("create a directory");
     let dir = StateDir::open(temp.path()).expect("open the directory");
     create_node_key(&dir, None);

@@ -1,5 +1,7 @@
-//! `swarm-db` on the swarm directories of Docker Engines. The two numbers that `Writer`'s methods
-//! take are a raft index and a raft term.
+//! `swarm-db` on the swarm directories of Docker Engines.
+//!
+//! Some directories were recorded from real Engines. [`Writer`] builds the others, in the Engine's
+//! WAL and snapshot format. The two numbers that its methods take are a raft index and a raft term.
 
 #[path = "../../src/bin/swarm-db/docker/testutil.rs"]
 mod testutil;
@@ -22,6 +24,11 @@ use swarm_manager::identity::{Dek, Kek, KeyFile, RootCa};
 use swarm_manager::storage::store::proposal;
 use swarm_manager::storage::{Action, Table};
 use testutil::{Cipher, Writer, config, request, unpack};
+
+use crate::tools::EXIT_CORRUPT;
+
+/// The exit code of `swarm-db` for any error other than corrupt data.
+const EXIT_ERROR: i32 = 1;
 
 /// Commands that import the Engine's directory `swarm` into the state directory `new`.
 const TAKEOVER: &str = "import-docker swarm new --takeover";
@@ -80,8 +87,7 @@ fn listing(dir: &Path) -> String {
     lines.join("\n")
 }
 
-/// Checks that a command fails with these texts and changes nothing. The exit `code` is 2 for
-/// corrupt data and 1 for any other error.
+/// Checks that a command exits with `code`, prints all `texts` and changes nothing.
 #[track_caller]
 fn assert_rejected(dir: &TempDir, args: &str, code: i32, texts: &[&str]) {
     let before = listing(dir.path());
@@ -148,23 +154,40 @@ fn locked_directory_needs_its_key_before_and_after_the_import() {
     run(dir, "import-docker swarm done --takeover");
     let key = dir.path().join("unlock.key");
     fs::write(&key, format!("SWMKEY-1-{}", "A".repeat(43))).unwrap();
-    assert_rejected(dir, TAKEOVER, 1, &["swarm-node.key", "unlock key is wrong"]);
+    assert_rejected(
+        dir,
+        TAKEOVER,
+        EXIT_ERROR,
+        &["swarm-node.key", "unlock key is wrong"],
+    );
     fs::remove_file(key).unwrap();
     for args in [TAKEOVER, "ls done secret"] {
-        assert_rejected(dir, args, 1, &["swarm-node.key", "--unlock-key-file"]);
+        assert_rejected(
+            dir,
+            args,
+            EXIT_ERROR,
+            &["swarm-node.key", "--unlock-key-file"],
+        );
     }
 }
 
 #[test]
 fn every_cipher_and_a_pending_key_yield_the_same_objects() {
-    let mut rotating = sample(Cipher::Secretbox);
-    rotating.key = Dek::generate().unwrap();
-    let key_file = KeyFile::new(&rotating.source().join("certificates"), Kek::default());
+    let mut with_pending_key = sample(Cipher::Secretbox);
+    with_pending_key.key = Dek::generate().unwrap();
+    let key_file = KeyFile::new(
+        &with_pending_key.source().join("certificates"),
+        Kek::default(),
+    );
     key_file.read().unwrap();
     key_file
-        .update_deks(|deks| Ok(deks.pending.replace(rotating.key.clone())))
+        .update_deks(|deks| Ok(deks.pending.replace(with_pending_key.key.clone())))
         .unwrap();
-    for mut writer in [rotating, sample(Cipher::Fernet), sample(Cipher::Plain)] {
+    for mut writer in [
+        with_pending_key,
+        sample(Cipher::Fernet),
+        sample(Cipher::Plain),
+    ] {
         writer.create_config(8, 2, "d");
         writer.flush();
         run(&writer.dir, TAKEOVER);
@@ -192,7 +215,7 @@ fn fips_cluster_is_read_but_not_imported() {
             .issue(&signing_request(&key).unwrap(), names, now);
     fs::write(certificates.join("swarm-node.crt"), certificate.unwrap()).unwrap();
     assert_eq!(config_ids(&writer.dir, "swarm"), "abc");
-    assert_rejected(&writer.dir, TAKEOVER, 1, &["requires FIPS mode"]);
+    assert_rejected(&writer.dir, TAKEOVER, EXIT_ERROR, &["requires FIPS mode"]);
 }
 
 #[test]
@@ -288,12 +311,17 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
     assert_rejected(
         &writer.dir,
         TAKEOVER,
-        2,
+        EXIT_CORRUPT,
         &["0.wal", "truncated", "another manager", "--accept-log-loss"],
     );
     writer.segment[in_last_entry] ^= 1;
     writer.flush();
-    assert_rejected(&writer.dir, TAKEOVER, 2, &["0.wal", "offset", "checksum"]);
+    assert_rejected(
+        &writer.dir,
+        TAKEOVER,
+        EXIT_CORRUPT,
+        &["0.wal", "offset", "checksum"],
+    );
     assert_eq!(json(&writer.dir, "verify swarm")["clean"], false);
     let report = run(&writer.dir, &format!("{TAKEOVER} --accept-log-loss"));
     assert!(report.contains("after index 6 are lost"), "{report}");
@@ -305,11 +333,21 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
     writer.key = Dek::generate().unwrap();
     writer.create_config(8, 2, "d");
     writer.flush();
-    assert_rejected(&writer.dir, TAKEOVER, 2, &["8.wal", "cannot decrypt"]);
+    assert_rejected(
+        &writer.dir,
+        TAKEOVER,
+        EXIT_CORRUPT,
+        &["8.wal", "cannot decrypt"],
+    );
     fs::remove_file(middle_segment).unwrap();
-    assert_rejected(&writer.dir, TAKEOVER, 2, &["8.wal", "segment is missing"]);
+    assert_rejected(
+        &writer.dir,
+        TAKEOVER,
+        EXIT_CORRUPT,
+        &["8.wal", "segment is missing"],
+    );
     fs::write(writer.snapshot(5, 2, &[]), "").unwrap();
-    assert_rejected(&writer.dir, TAKEOVER, 2, &["5.snap"]);
+    assert_rejected(&writer.dir, TAKEOVER, EXIT_CORRUPT, &["5.snap"]);
     assert_eq!(
         json(&writer.dir, "verify swarm")["faults"][0]["part"],
         "snapshots"
@@ -324,11 +362,16 @@ fn missing_snapshot_is_named_if_the_log_cannot_replace_it() {
     writer.commit(1, 2);
     fs::remove_file(writer.snapshot(1, 2, &["a"])).unwrap();
     writer.flush();
-    assert_rejected(&writer.dir, TAKEOVER, 2, &["1.snap", "is missing"]);
+    assert_rejected(
+        &writer.dir,
+        TAKEOVER,
+        EXIT_CORRUPT,
+        &["1.snap", "is missing"],
+    );
     assert_rejected(
         &writer.dir,
         "inspect .",
-        1,
+        EXIT_ERROR,
         &["not a state or swarm directory"],
     );
 }
@@ -361,11 +404,16 @@ fn diff_ignores_the_order_of_encoded_labels() {
 fn live_or_unfinished_source_is_rejected() {
     let writer = sample(Cipher::Secretbox);
     for args in ["renew-certs swarm", "backup swarm new", "stats swarm"] {
-        assert_rejected(&writer.dir, args, 1, &["import-docker"]);
+        assert_rejected(&writer.dir, args, EXIT_ERROR, &["import-docker"]);
     }
     let segment = File::options().write(true).open(writer.flush()).unwrap();
     fcntl_lock(&segment, FlockOperation::LockExclusive).unwrap();
-    assert_rejected(&writer.dir, TAKEOVER, 1, &["0.wal", "stop the Engine"]);
+    assert_rejected(
+        &writer.dir,
+        TAKEOVER,
+        EXIT_ERROR,
+        &["0.wal", "stop the Engine"],
+    );
     fs::write(
         writer.source().join("docker-state.json"),
         r#"{"JoinInProgress":true}"#,
@@ -374,7 +422,7 @@ fn live_or_unfinished_source_is_rejected() {
     assert_rejected(
         &writer.dir,
         TAKEOVER,
-        1,
+        EXIT_ERROR,
         &["docker-state.json", "unfinished join"],
     );
 }
@@ -392,11 +440,11 @@ fn import_neither_splits_a_cluster_nor_duplicates_a_member() {
         status: None,
     }));
     writer.snapshot(7, 2, &[]);
-    assert_rejected(&writer.dir, TAKEOVER, 1, &[&addr, "quorum"]);
+    assert_rejected(&writer.dir, TAKEOVER, EXIT_ERROR, &[&addr, "quorum"]);
 
     let unreachable_addr = std::mem::replace(&mut writer.members[0].addr, addr);
     writer.snapshot(7, 2, &[]);
-    assert_rejected(&writer.dir, IN_PLACE, 1, &["still runs"]);
+    assert_rejected(&writer.dir, IN_PLACE, EXIT_ERROR, &["still runs"]);
 
     writer.members[0].addr = unreachable_addr;
     // Nothing listens here, so the other members no longer have a quorum.
@@ -414,14 +462,14 @@ fn only_an_interrupted_import_is_overwritten() {
     assert_rejected(
         dir,
         "import-docker swarm swarm/a/b --takeover",
-        1,
+        EXIT_ERROR,
         &["inside the source"],
     );
     fs::create_dir_all(dir.path().join("new/raft/log")).unwrap();
-    assert_rejected(dir, TAKEOVER, 1, &["new is not empty", "raft"]);
+    assert_rejected(dir, TAKEOVER, EXIT_ERROR, &["new is not empty", "raft"]);
     // An interrupted import leaves this directory behind.
     fs::create_dir_all(dir.path().join("new/.importing/certificates")).unwrap();
     run(dir, TAKEOVER);
-    assert_rejected(dir, TAKEOVER, 1, &["new is not empty"]);
+    assert_rejected(dir, TAKEOVER, EXIT_ERROR, &["new is not empty"]);
     assert_eq!(config_ids(dir, "new"), "abc");
 }

@@ -17,6 +17,7 @@ use swarm_manager::api::types::{
 use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot};
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dek_rotation::{Phase, rotate};
+use swarm_manager::storage::inspect::check::check_store;
 use swarm_manager::storage::snapshot::{Incoming, SnapshotError};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, Payload, RaftStoreOptions, RaftStores, Table};
@@ -73,8 +74,8 @@ fn append(member: &mut Member) -> Result<CommittedEntry, String> {
 fn write(member: &mut Member) -> Result<u64, String> {
     let entry = append(member)?;
     let index = entry.index;
-    let applied = member.store.apply(vec![entry]);
-    applied.map_err(|error| error.to_string())?;
+    let result = member.store.apply(vec![entry]);
+    result.map_err(|error| error.to_string())?;
     Ok(index)
 }
 
@@ -88,13 +89,13 @@ fn open_member(path: &Path, ring: &DekRing) -> Member {
 }
 
 /// Environment variable with the mount point of the disk that a child process fills.
-const CHILD_DISK: &str = "SWARM_TEST_FULL_DISK";
+const CHILD_DISK_VARIABLE: &str = "SWARM_TEST_FULL_DISK";
 
 /// The child process entry point. Fills the disk, writes until an error, attempts maintenance and
 /// aborts. Prints each acknowledged index.
 #[test]
 fn child_that_fills_the_disk() {
-    let Ok(disk) = std::env::var(CHILD_DISK) else {
+    let Ok(disk) = std::env::var(CHILD_DISK_VARIABLE) else {
         return;
     };
     let disk = Path::new(&disk);
@@ -129,11 +130,11 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
     for round in 0..scaled(200) {
         let child = Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", "full::child_that_fills_the_disk", "--nocapture"])
-            .env(CHILD_DISK, temp.path())
+            .env(CHILD_DISK_VARIABLE, temp.path())
             .output()
             .expect("a child");
-        let printed = String::from_utf8_lossy(&child.stdout);
-        let indexes = printed.lines().filter_map(|line| {
+        let stdout = String::from_utf8_lossy(&child.stdout);
+        let indexes = stdout.lines().filter_map(|line| {
             let (_, index) = line.split_once("acknowledged ")?;
             index.trim().parse::<u64>().ok()
         });
@@ -141,7 +142,7 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
         disk.remove_filler();
         let member = open_member(&path, &ring);
         assert!(member.store.applied() >= acknowledged, "round {round}");
-        let report = member.store.check().expect("check the store");
+        let report = check_store(&member.store).expect("check the store");
         assert!(report.is_clean(), "round {round}: {report:?}");
         // Every entry but the first creates a config.
         assert_eq!(member.store.len(Table::Config), member.store.applied() - 1);
@@ -177,15 +178,15 @@ fn key_rotation_resumes_after_full_disk() {
         Phase::Finishing,
     ] {
         let keys = key_file(&StateDir::open(&path).expect("the directory"));
-        let old = current_key(&keys);
+        let old_key = current_key(&keys);
         let Member { stores, store, .. } =
             open_member(&path, &keys.data_keys().expect("data keys"));
         let log = SharedLog(Arc::new(Mutex::new(stores.log)));
-        let mut filled = false;
+        let mut has_filled_disk = false;
         let result = rotate(&keys, &store, &log, &mut |progress| {
-            if progress.phase == phase && !filled {
+            if progress.phase == phase && !has_filled_disk {
                 disk.fill_leaving(0);
-                filled = true;
+                has_filled_disk = true;
             }
             ControlFlow::Continue(())
         });
@@ -194,11 +195,11 @@ fn key_rotation_resumes_after_full_disk() {
             assert!(keys.deks().rotation_due(), "{phase:?}: {error}");
         }
         assert!(
-            store.check().expect("check the store").is_clean(),
+            check_store(&store).expect("check the store").is_clean(),
             "{phase:?}"
         );
         disk.remove_filler();
-        // The same manager tries again until it is done.
+        // Retry without reopening the stores, until the rotation completes.
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while keys.deks().rotation_due() {
             let retry = rotate(&keys, &store, &log, &mut |_| ControlFlow::Continue(()));
@@ -209,7 +210,7 @@ fn key_rotation_resumes_after_full_disk() {
         }
         assert_eq!(store.len(Table::Config), 200, "{phase:?}");
         drop((log, store, stores.db));
-        assert_rotated(&path, &old);
+        assert_rotated(&path, &old_key);
     }
     // Not every phase has to fail, but most of the five must, or the test would prove little.
     assert!(
@@ -219,7 +220,7 @@ fn key_rotation_resumes_after_full_disk() {
 }
 
 /// Number of configs in the test snapshot.
-const CONFIGS: u64 = 1000;
+const SNAPSHOT_CONFIGS: u64 = 1000;
 
 /// Receives and accepts a snapshot at index 5000 and term 3, in chunks of ten configs.
 fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
@@ -231,13 +232,13 @@ fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
         index: Some(5000),
         term: Some(3),
     };
-    let mut spool = incoming.begin(&metadata).expect("a spool");
+    let mut snapshot_file = incoming.begin(&metadata).expect("a spool");
     let head = Snapshot {
         membership: Some(Default::default()),
         ..Snapshot::default()
     };
-    spool.push(&head.encode_to_vec()).expect("a chunk");
-    for first in (0..CONFIGS).step_by(10) {
+    snapshot_file.push(&head.encode_to_vec()).expect("a chunk");
+    for first in (0..SNAPSHOT_CONFIGS).step_by(10) {
         let chunk = Snapshot {
             store: Some(StoreSnapshot {
                 configs: (first..first + 10).map(&config).collect(),
@@ -245,9 +246,9 @@ fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
             }),
             ..Snapshot::default()
         };
-        spool.push(&chunk.encode_to_vec()).expect("a chunk");
+        snapshot_file.push(&chunk.encode_to_vec()).expect("a chunk");
     }
-    spool.finish().expect("a complete snapshot");
+    snapshot_file.finish().expect("a complete snapshot");
     assert!(incoming.accept(5000, 3).expect("accept the snapshot"));
 }
 
@@ -277,15 +278,12 @@ fn snapshot_install_preserves_disk_reserve() {
     });
     // Leave the 96 MiB that a manager keeps free, plus half of what the installation needs.
     disk.fill_leaving((96 + 20) << 20);
-    let installed = incoming.install(&|| true);
-    assert!(
-        matches!(installed, Err(SnapshotError::Full)),
-        "{installed:?}"
-    );
+    let result = incoming.install(&|| true);
+    assert!(matches!(result, Err(SnapshotError::Full)), "{result:?}");
     disk.remove_filler();
-    let installed = incoming.install(&|| true).expect("space was freed");
-    assert!(installed.is_some());
-    assert_eq!(store.len(Table::Config), CONFIGS);
+    let result = incoming.install(&|| true).expect("space was freed");
+    assert!(result.is_some());
+    assert_eq!(store.len(Table::Config), SNAPSHOT_CONFIGS);
 }
 
 #[test]
@@ -315,8 +313,8 @@ fn snapshot_install_at_startup_fails_until_space_is_freed() {
     let stores = start().expect("space was freed");
     assert_eq!(stores.applied.index, 5000);
     let store = swarm_manager::storage::Store::open(stores.db).expect("a store");
-    assert_eq!(store.len(Table::Config), CONFIGS);
-    assert!(store.check().expect("check the store").is_clean());
+    assert_eq!(store.len(Table::Config), SNAPSHOT_CONFIGS);
+    assert!(check_store(&store).expect("check the store").is_clean());
 }
 
 #[test]
@@ -340,6 +338,6 @@ fn log_accepts_appends_after_space_is_freed() {
     disk.remove_filler();
     let next = append(&mut member).expect("space was freed").index;
     assert_eq!(next, last + 1);
-    let read = member.stores.log.entries(1, next + 1, u64::MAX);
-    assert_eq!(read.expect("entries").len() as u64, next);
+    let entries = member.stores.log.entries(1, next + 1, u64::MAX);
+    assert_eq!(entries.expect("entries").len() as u64, next);
 }

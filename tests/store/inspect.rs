@@ -2,7 +2,9 @@
 
 use crate::member::{Member, create_node_key, files_containing, read_files, service, service_name};
 use crate::mounts::run_with_read_only_dir;
-use crate::tools::{stderr, stdout};
+use crate::tools::{
+    EXIT_CORRUPT, UNLOCK_KEY, assert_contains, kek, single_spaced_lines, stderr, stdout,
+};
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -21,8 +23,8 @@ fn inspect_json(dir: &Path, arguments: &[&str]) -> Value {
 }
 
 /// Creates a stopped manager that has applied entries 1 to `applied` and has one more in its raft
-/// log. Each entry but the first creates a service.
-fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
+/// log. Each entry but the first creates a service. With a `kek` (unlock key), it is locked.
+pub fn create_manager_with_unapplied_entry(dir: &Path, applied: u64, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("open the state directory");
     let ring = create_node_key(&dir, kek);
     let mut member = Member::open(dir, &ring);
@@ -40,16 +42,13 @@ fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
 #[test]
 fn inspect_reports_state_without_modifying_it() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    create_stopped_manager(temp.path(), 6, None);
+    create_manager_with_unapplied_entry(temp.path(), 6, None);
     let before = read_files(temp.path());
 
     let output = inspect(&[], temp.path());
     assert!(output.status.success(), "{}", stderr(&output));
     let text = stdout(&output);
-    let lines: Vec<String> = text
-        .lines()
-        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-        .collect();
+    let lines = single_spaced_lines(&text);
     // "abc" and "dead" are raft IDs in hexadecimal.
     for expected in [
         "Status OK (applied index 6, 1 unapplied log entries)",
@@ -78,12 +77,12 @@ fn inspect_reports_state_without_modifying_it() {
         assert!(text.contains(&service(index).id) && text.contains(&service_name(index)));
     }
 
-    let found = inspect_json(temp.path(), &["--limit", "2"]);
-    assert_eq!(found["summary"]["startup"]["usable"], true);
-    assert_eq!(found["summary"]["log"]["read"]["last"], 7);
-    assert_eq!(found["summary"]["database"]["read"]["applied"], 6);
-    assert_eq!(found["tables"]["service"]["count"], 5);
-    let objects = found["tables"]["service"]["objects"]
+    let report = inspect_json(temp.path(), &["--limit", "2"]);
+    assert_eq!(report["summary"]["startup"]["usable"], true);
+    assert_eq!(report["summary"]["log"]["read"]["last"], 7);
+    assert_eq!(report["summary"]["database"]["read"]["applied"], 6);
+    assert_eq!(report["tables"]["service"]["count"], 5);
+    let objects = report["tables"]["service"]["objects"]
         .as_array()
         .expect("objects is an array");
     assert_eq!(objects.len(), 2);
@@ -93,6 +92,7 @@ fn inspect_reports_state_without_modifying_it() {
         read_files(temp.path()) == before,
         "the directory was modified"
     );
+    // No service name is on disk in plaintext.
     assert_eq!(
         files_containing(temp.path(), b"needle-service"),
         Vec::<std::path::PathBuf>::new()
@@ -102,7 +102,7 @@ fn inspect_reports_state_without_modifying_it() {
 #[test]
 fn inspect_works_on_read_only_mount() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    create_stopped_manager(temp.path(), 3, None);
+    create_manager_with_unapplied_entry(temp.path(), 3, None);
     let dir = temp.path().to_str().expect("the path is UTF-8");
     let command = [env!("CARGO_BIN_EXE_swarm-db"), "inspect", dir];
     if let Some(output) = run_with_read_only_dir(temp.path(), &command) {
@@ -114,15 +114,19 @@ fn inspect_works_on_read_only_mount() {
 #[test]
 fn inspect_reports_corruption_and_lists_objects() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    create_stopped_manager(temp.path(), 6, None);
+    create_manager_with_unapplied_entry(temp.path(), 6, None);
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
     let mut content = std::fs::read(&log).expect("read the raft log");
     content[100] ^= 1;
     std::fs::write(&log, content).expect("the log is writable");
     let before = read_files(temp.path());
     let output = inspect(&[], temp.path());
-    // Exit code 2 means corruption.
-    assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
+    assert_eq!(
+        output.status.code(),
+        Some(EXIT_CORRUPT),
+        "{}",
+        stderr(&output)
+    );
     let text = stdout(&output);
     assert!(text.contains("0000000000000001.raftlog"), "{text}");
     assert!(text.contains("--accept-log-loss"), "{text}");
@@ -136,21 +140,14 @@ fn inspect_reports_corruption_and_lists_objects() {
 #[test]
 fn locked_node_needs_its_unlock_key() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let kek: Vec<u8> = (0..32).collect();
-    create_stopped_manager(temp.path(), 3, Some(&kek));
+    create_manager_with_unapplied_entry(temp.path(), 3, Some(&kek()));
     let output = inspect(&[], temp.path());
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        stderr(&output).contains("--unlock-key"),
-        "{}",
-        stderr(&output)
-    );
-    // The text form of `kek`.
-    let key = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
-    let found = inspect_json(temp.path(), &["--unlock-key", key]);
-    assert_eq!(found["tables"]["service"]["count"], 2);
+    assert_contains(&stderr(&output), "--unlock-key");
+    let report = inspect_json(temp.path(), &["--unlock-key", UNLOCK_KEY]);
+    assert_eq!(report["tables"]["service"]["count"], 2);
     let output = inspect(&["--unlock-key", "SWMKEY-1-AAAA"], temp.path());
-    assert!(stderr(&output).contains("is wrong"), "{}", stderr(&output));
+    assert_contains(&stderr(&output), "is wrong");
 }
 
 #[test]
@@ -187,45 +184,37 @@ fn swarm_db(verb: &str, dir: &Path, arguments: &[&str]) -> Output {
 #[test]
 fn objects_are_listed_by_name_and_printed_in_full() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    create_stopped_manager(temp.path(), 6, None);
+    create_manager_with_unapplied_entry(temp.path(), 6, None);
     let before = read_files(temp.path());
     let name = service_name(3);
 
-    let listed = |arguments: &[&str]| -> Vec<Value> {
+    let list_services = |arguments: &[&str]| -> Vec<Value> {
         let arguments = [&["service", "--format", "json"], arguments].concat();
         let output = swarm_db("ls", temp.path(), &arguments);
         assert!(output.status.success(), "{}", stderr(&output));
         serde_json::from_slice(&output.stdout).expect("the output is JSON")
     };
-    assert_eq!(listed(&[]).len(), 5);
-    let named = listed(&["--name", &name]);
-    assert_eq!(named.len(), 1);
-    let id = named[0]["id"]
+    assert_eq!(list_services(&[]).len(), 5);
+    let matches_by_name = list_services(&["--name", &name]);
+    assert_eq!(matches_by_name.len(), 1);
+    let id = matches_by_name[0]["id"]
         .as_str()
         .expect("the ID is a string")
         .to_owned();
-    assert_eq!(listed(&["--id", &id]), named);
-    assert!(listed(&["--prefix", &name]).contains(&named[0]));
-    assert!(listed(&["--name", "missing"]).is_empty());
+    assert_eq!(list_services(&["--id", &id]), matches_by_name);
+    assert!(list_services(&["--prefix", &name]).contains(&matches_by_name[0]));
+    assert!(list_services(&["--name", "missing"]).is_empty());
 
     for object in [&id, &name] {
         let output = swarm_db("get", temp.path(), &["service", object]);
-        let found: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
-        assert_eq!(found["id"], id.as_str());
-        assert_eq!(found["spec"]["annotations"]["name"], name.as_str());
+        let report: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
+        assert_eq!(report["id"], id.as_str());
+        assert_eq!(report["spec"]["annotations"]["name"], name.as_str());
     }
     let output = swarm_db("get", temp.path(), &["service", "missing"]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        stderr(&output).contains("service missing not found"),
-        "{}",
-        stderr(&output)
-    );
+    assert_contains(&stderr(&output), "service missing not found");
     let output = swarm_db("ls", temp.path(), &["things"]);
-    assert!(
-        stderr(&output).contains("unknown table things"),
-        "{}",
-        stderr(&output)
-    );
+    assert_contains(&stderr(&output), "unknown table things");
     assert_eq!(read_files(temp.path()), before);
 }

@@ -31,7 +31,8 @@ pub fn scaled(full: u64) -> u64 {
     ((full as f64 * scale) as u64).max(1)
 }
 
-/// Creates a node key file and returns its data key.
+/// Creates a node's certificates and key file, and returns its data key. With a `kek` (key
+/// encryption key), the key file is locked as under autolock.
 pub fn create_node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
     let file = KeyFile::new(&dir.certificates(), Kek::default());
     let key = PrivateKey::generate().expect("a key");
@@ -52,7 +53,8 @@ pub fn create_node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
     DekRing::single(Dek::from_bytes(dek.as_bytes()).expect("32 bytes"))
 }
 
-/// Returns the name of the service that entry `index` creates. Tests search files for its prefix.
+/// Returns the name of the service that entry `index` creates. Tests search for `needle` to detect
+/// plaintext in files and output.
 pub fn service_name(index: u64) -> String {
     format!("needle-service-{index}")
 }
@@ -178,7 +180,8 @@ pub fn append_request(log: &mut RaftLog, data: Vec<u8>) -> Result<u64, String> {
     Ok(index)
 }
 
-/// Applies an entry. Entry 1 is replaced by the initial membership, so services start at 2.
+/// Applies the request `data` as entry `index`. For entry 1, applies the initial membership
+/// instead, so the first service is number 2.
 pub fn apply_to(store: &Store, index: u64, data: Vec<u8>) {
     let payload = if index == 1 {
         Payload::Membership(Membership {
@@ -222,15 +225,15 @@ pub fn read_files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Lists the files under a directory that contain `needle`.
 pub fn files_containing(path: &Path, needle: &[u8]) -> Vec<PathBuf> {
-    let found = read_files(path)
+    let matching_files = read_files(path)
         .into_iter()
         .filter(|(_, content)| contains(content, needle));
-    found.map(|(path, _)| path).collect()
+    matching_files.map(|(path, _)| path).collect()
 }
 
-/// Returns true if `content` contains `needle`. Searches for the needle's last byte with the
-/// standard library's optimized scan, because the files are large and tests are built without
-/// optimization.
+/// Returns true if `content` contains `needle`. The files are large and tests are built without
+/// optimization, so this skips from one occurrence of the needle's last byte to the next with
+/// `skip_until`, which is optimized in the standard library.
 fn contains(content: &[u8], needle: &[u8]) -> bool {
     let Some(last) = needle.last() else {
         return true;

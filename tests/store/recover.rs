@@ -48,7 +48,7 @@ fn create_survivor(dir: &Path, raft_id: u64, last_index: u64, cluster: &str) {
         .store
         .apply(vec![entry])
         .expect("apply the membership");
-    // Each service takes one log entry, whose index is returned.
+    // `create_service` appends one entry and returns its index.
     while member.create_service() < last_index {}
     member
         .stores
@@ -86,8 +86,8 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
         text.contains("2 of 5 managers are available and quorum is 3"),
         "{text}"
     );
-    let start = format!("swarmd --state-dir {} --force-new-cluster", path_of("long"));
-    assert!(text.contains(&start), "{text}");
+    let start_command = format!("swarmd --state-dir {} --force-new-cluster", path_of("long"));
+    assert!(text.contains(&start_command), "{text}");
     let warning = format!(
         "Choosing {} instead would lose 40 entries.",
         path_of("short")
@@ -105,9 +105,9 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
         (&["long", "missing"], "missing"),
         (&[], "--plan"),
     ] {
-        let refused = recover(names);
-        assert!(!refused.status.success(), "{names:?}");
-        assert!(stderr(&refused).contains(reason), "{}", stderr(&refused));
+        let output = recover(names);
+        assert!(!output.status.success(), "{names:?}");
+        assert!(stderr(&output).contains(reason), "{}", stderr(&output));
     }
     assert!(read_files(temp.path()) == before, "--plan modified a file");
 }

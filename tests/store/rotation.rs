@@ -13,14 +13,16 @@ use swarm_manager::storage::crypto::seal::{Dek, DekRing, KeyId};
 use swarm_manager::storage::dek_rotation::{
     LogKeys, Phase, RotationError, RotationProgress, rotate,
 };
+use swarm_manager::storage::inspect::check::check_store;
 use swarm_manager::storage::log::RaftLog;
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 
-/// Environment variables for the child's directory and for the number of the progress callback
-/// (counted from 0) in which it kills itself.
-const CHILD_DIR: &str = "SWARM_TEST_ROTATION_DIR";
-const CHILD_KILL_AT: &str = "SWARM_TEST_ROTATION_KILL_AT";
+/// Environment variable with the child process's state directory.
+const CHILD_DIR_VARIABLE: &str = "SWARM_TEST_ROTATION_DIR";
+/// Environment variable with the number of the progress callback, counted from 0, in which the
+/// child process kills itself.
+const CHILD_KILL_AT_VARIABLE: &str = "SWARM_TEST_ROTATION_KILL_AT";
 /// Enough services that re-encrypting their rows takes more than one step.
 const SERVICES: u64 = 300;
 
@@ -51,6 +53,20 @@ struct Manager {
     store: Store,
 }
 
+/// Creates a stopped member with `entry_count` applied entries, and returns its data key.
+fn create_member(path: &Path, entry_count: u64) -> DekRing {
+    let ring = create_node_key(
+        &StateDir::open(path).expect("open the state directory"),
+        None,
+    );
+    let dir = StateDir::open(path).expect("open the state directory");
+    let mut member = Member::open(dir, &ring);
+    for _ in 0..entry_count {
+        member.create_service();
+    }
+    ring
+}
+
 fn open(path: &Path) -> Manager {
     let dir = StateDir::open(path).expect("open the state directory");
     let keys = key_file(&dir);
@@ -64,8 +80,8 @@ fn open(path: &Path) -> Manager {
 const WRITES_MAX: usize = 20;
 
 /// Writes entries until `stop` is set or `WRITES_MAX` is reached. Passes each index to
-/// `acknowledged`.
-fn write_until(stop: &AtomicBool, log: &SharedLog, store: &Store, acknowledged: impl Fn(u64)) {
+/// `on_acknowledged`.
+fn write_until(stop: &AtomicBool, log: &SharedLog, store: &Store, on_acknowledged: impl Fn(u64)) {
     for _ in 0..WRITES_MAX {
         if stop.load(Ordering::Acquire) {
             return;
@@ -75,20 +91,20 @@ fn write_until(stop: &AtomicBool, log: &SharedLog, store: &Store, acknowledged: 
             member::append_to(&mut log)
         };
         member::apply_to(store, index, member::request(index));
-        acknowledged(index);
+        on_acknowledged(index);
     }
 }
 
 /// Rotates the key while a writer runs.
 fn rotate_with_writer(
     Manager { keys, log, store }: &Manager,
-    acknowledged: impl Fn(u64) + Send,
-    observe: &mut dyn FnMut(&RotationProgress) -> ControlFlow<()>,
+    on_acknowledged: impl Fn(u64) + Send,
+    on_progress: &mut dyn FnMut(&RotationProgress) -> ControlFlow<()>,
 ) -> Result<RotationProgress, RotationError> {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| write_until(&stop, log, store, acknowledged));
-        let result = rotate(keys, store, log, observe);
+        scope.spawn(|| write_until(&stop, log, store, on_acknowledged));
+        let result = rotate(keys, store, log, on_progress);
         stop.store(true, Ordering::Release);
         result
     })
@@ -98,10 +114,10 @@ fn rotate_with_writer(
 /// progress callback.
 #[test]
 fn rotating_child() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else {
+    let Ok(dir) = std::env::var(CHILD_DIR_VARIABLE) else {
         return;
     };
-    let kill_at: u64 = std::env::var(CHILD_KILL_AT)
+    let kill_at: u64 = std::env::var(CHILD_KILL_AT_VARIABLE)
         .expect("the parent passes a callback number")
         .parse()
         .expect("the parent passes a callback number");
@@ -128,12 +144,13 @@ fn rotating_child() {
     result.expect("rotation succeeds");
 }
 
-/// Runs a child; returns the last entry it acknowledged, and the phase in which it was killed.
+/// Runs a child process. Returns the last entry that it acknowledged, and the phase in which it was
+/// killed, which is `None` if the rotation completed first.
 fn rotate_and_kill(dir: &Path, kill_at: u64) -> (Option<u64>, Option<String>) {
     let mut child = Command::new(std::env::current_exe().expect("find the test binary"))
         .args(["--exact", "rotation::rotating_child", "--nocapture"])
-        .env(CHILD_DIR, dir)
-        .env(CHILD_KILL_AT, kill_at.to_string())
+        .env(CHILD_DIR_VARIABLE, dir)
+        .env(CHILD_KILL_AT_VARIABLE, kill_at.to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -168,13 +185,13 @@ fn check_services(store: &Store, last: u64, context: &str) {
     store.view(|view| {
         for index in 2..=last {
             let expected = service(index);
-            let found = view
+            let stored = view
                 .get::<Service>(&expected.id)
                 .expect("the row is readable");
-            assert_eq!(found.as_deref(), Some(&expected), "{context}");
+            assert_eq!(stored.as_deref(), Some(&expected), "{context}");
         }
     });
-    let report = store.check().expect("the check runs");
+    let report = check_store(store).expect("the check runs");
     assert!(report.is_clean(), "{context}: {report:?}");
 }
 
@@ -187,52 +204,42 @@ fn open_stores(
 }
 
 /// Asserts that the rotation is complete and nothing on disk uses the old key.
-pub fn assert_rotated(path: &Path, old: &DekRing) {
+pub fn assert_rotated(path: &Path, old_key: &DekRing) {
     let keys = key_file(&StateDir::open(path).expect("open the state directory"));
     let deks = keys.deks();
     assert!(deks.pending.is_none() && !deks.needs_rotation);
-    let new = current_key(&keys);
-    assert_ne!(key_id(&new), key_id(old));
+    let new_key = current_key(&keys);
+    assert_ne!(key_id(&new_key), key_id(old_key));
     assert!(
-        open_stores(path, old).is_err(),
+        open_stores(path, old_key).is_err(),
         "the old key still opens it"
     );
-    let stores = open_stores(path, &new).expect("the new key opens everything");
+    let stores = open_stores(path, &new_key).expect("the new key opens everything");
     let (first, last) = (stores.log.first_index(), stores.log.last_index());
-    let read = stores.log.entries(first, last + 1, u64::MAX);
-    assert_eq!(read.expect("entries").len() as u64, last + 1 - first);
+    let entries = stores.log.entries(first, last + 1, u64::MAX);
+    assert_eq!(entries.expect("entries").len() as u64, last + 1 - first);
     let store = Store::open(stores.db.clone()).expect("open the store");
-    assert!(store.check().expect("the check runs").is_clean());
+    assert!(check_store(&store).expect("the check runs").is_clean());
     drop((stores, store));
     // A sealed record starts with a format byte (1 for uncompressed, 2 for LZ4) and its key ID.
     for format in [1, 2] {
         let mut prefix = vec![format];
-        prefix.extend_from_slice(&key_id(old).0);
+        prefix.extend_from_slice(&key_id(old_key).0);
         // The open above removed the old raft log files.
-        let found = files_containing(&path.join("raft"), &prefix);
-        assert!(found.is_empty(), "sealed with the old key: {found:?}");
+        let files = files_containing(&path.join("raft"), &prefix);
+        assert!(files.is_empty(), "sealed with the old key: {files:?}");
     }
 }
 
 #[test]
 fn rotation_survives_a_crash_at_every_step() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let initial_key = create_node_key(
-        &StateDir::open(temp.path()).expect("open the state directory"),
-        None,
-    );
-    {
-        let dir = StateDir::open(temp.path()).expect("open the state directory");
-        let mut member = Member::open(dir, &initial_key);
-        for _ in 0..SERVICES {
-            member.create_service();
-        }
-    }
+    create_member(temp.path(), SERVICES);
     let mut phases = Vec::new();
     let mut last = SERVICES;
     for kill_at in 0.. {
         assert!(kill_at < 100, "the rotation never finishes");
-        let old = current_key(&key_file(
+        let old_key = current_key(&key_file(
             &StateDir::open(temp.path()).expect("open the state directory"),
         ));
         let (acknowledged, phase) = rotate_and_kill(temp.path(), kill_at);
@@ -249,7 +256,7 @@ fn rotation_survives_a_crash_at_every_step() {
         }
         check_services(&manager.store, last, &context);
         drop(manager);
-        assert_rotated(temp.path(), &old);
+        assert_rotated(temp.path(), &old_key);
         match phase {
             Some(phase) => phases.push(phase),
             None => break,
@@ -269,19 +276,9 @@ fn rotation_survives_a_crash_at_every_step() {
 
 /// Store views stay readable, whether they were opened before or during the rotation.
 #[test]
-fn rows_are_readable_throughout() {
+fn rows_are_readable_throughout_a_rotation() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let old = create_node_key(
-        &StateDir::open(temp.path()).expect("open the state directory"),
-        None,
-    );
-    {
-        let dir = StateDir::open(temp.path()).expect("open the state directory");
-        let mut member = Member::open(dir, &old);
-        for _ in 0..50 {
-            member.create_service();
-        }
-    }
+    let old_key = create_member(temp.path(), 50);
     // Reopen to empty the cache.
     let manager = open(temp.path());
     let store = manager.store.clone();
@@ -291,10 +288,10 @@ fn rows_are_readable_throughout() {
             store.view(|view| {
                 for index in 2..=50 {
                     let expected = service(index);
-                    let found = view
+                    let stored = view
                         .get::<Service>(&expected.id)
                         .expect("the row is readable");
-                    assert_eq!(found.as_deref(), Some(&expected), "{progress:?}");
+                    assert_eq!(stored.as_deref(), Some(&expected), "{progress:?}");
                 }
             });
             ControlFlow::Continue(())
@@ -303,13 +300,13 @@ fn rows_are_readable_throughout() {
         assert!(result.rows_resealed >= 50 && result.rows_seen >= result.rows_resealed);
         assert!(result.entries >= 50);
         // This view predates the rotation.
-        let found = old_view
+        let stored = old_view
             .get::<Service>(&first_service.id)
             .expect("the row is readable");
-        assert_eq!(found.as_deref(), Some(&first_service));
+        assert_eq!(stored.as_deref(), Some(&first_service));
     });
     drop((manager, store));
-    assert!(open_stores(temp.path(), &old).is_err());
+    assert!(open_stores(temp.path(), &old_key).is_err());
     let reopened = open(temp.path());
     assert!(reopened.keys.deks().pending.is_none());
     // Entry 51 is the first one written during the rotation.
@@ -320,17 +317,7 @@ fn rows_are_readable_throughout() {
 #[test]
 fn unwritable_key_file_delays_rotation() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let old = create_node_key(
-        &StateDir::open(temp.path()).expect("open the state directory"),
-        None,
-    );
-    {
-        let dir = StateDir::open(temp.path()).expect("open the state directory");
-        let mut member = Member::open(dir, &old);
-        for _ in 0..50 {
-            member.create_service();
-        }
-    }
+    let old_key = create_member(temp.path(), 50);
     let manager = open(temp.path());
     let certificates = temp.path().join("certificates");
     let file = certificates.join("swarm-node.key");
@@ -371,7 +358,7 @@ fn unwritable_key_file_delays_rotation() {
         },
     ));
     let pending = manager.keys.deks().ring().expect("both keys");
-    assert_ne!(key_id(&pending), key_id(&old));
+    assert_ne!(key_id(&pending), key_id(&old_key));
     unblock();
 
     let result = rotate_with_writer(&manager, |_| {}, &mut |_| ControlFlow::Continue(()));
@@ -382,5 +369,5 @@ fn unwritable_key_file_delays_rotation() {
     );
     check_services(&manager.store, 50, "done");
     drop(manager);
-    assert_rotated(temp.path(), &old);
+    assert_rotated(temp.path(), &old_key);
 }

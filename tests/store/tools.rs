@@ -1,4 +1,8 @@
-//! `swarm-db log`, `ls`, `diff`, `stats`, `export` and `decrypt`.
+//! `swarm-db log`, `ls`, `diff`, `stats`, `export` and `decrypt`, and the helpers that run
+//! `swarm-db` for the other tests.
+//!
+//! In the test managers, raft log entry 1 is applied as the initial membership, and each later
+//! entry N creates the service `needle-service-N`.
 
 use crate::member::{
     Member, apply_to, create_node_key, read_files, request, service, service_name,
@@ -21,9 +25,15 @@ use swarm_manager::api::types::{
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::state_dir::StateDir;
 
+/// The exit code of `swarm-db` for corrupt data.
+pub const EXIT_CORRUPT: i32 = 2;
+/// The exit code of `swarm-db diff` if the directories differ.
+const EXIT_DIFFERENT: i32 = 3;
+
 /// The text form of the key that [`kek`] returns.
 pub const UNLOCK_KEY: &str = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
 
+/// Returns the key encryption key (unlock key) of the locked test managers.
 pub fn kek() -> Vec<u8> {
     (0..32).collect()
 }
@@ -44,6 +54,18 @@ pub fn stdout(output: &Output) -> String {
 
 pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "expected {expected:?} in: {text}");
+}
+
+/// Splits `text` into lines, and replaces the padding between table columns with one space.
+pub fn single_spaced_lines(text: &str) -> Vec<String> {
+    text.lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect()
 }
 
 pub fn path_text(dir: &Path) -> &str {
@@ -112,18 +134,15 @@ fn log_describes_each_entry() {
     let dir = path_text(temp.path());
 
     let text = stdout(&swarm_db(&["log", dir]));
-    let lines: Vec<String> = text
-        .lines()
-        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-        .collect();
+    let lines = single_spaced_lines(&text);
     // A header and seven entries. The columns are index, term, kind, bytes, committed and changes.
     assert_eq!(lines.len(), 8, "{text}");
-    let fifth = format!("create service {}", service(5).id);
+    let fifth_change = format!("create service {}", service(5).id);
     assert!(
         lines[5].starts_with("5 1 request") && lines[5].contains("applied"),
         "{text}"
     );
-    assert!(lines[5].ends_with(&fifth), "{text}");
+    assert!(lines[5].ends_with(&fifth_change), "{text}");
     assert_eq!(lines[6], "6 1 empty 0 yes");
     assert!(
         lines[7].ends_with("unknown add member bee node2 10.0.0.2:2377"),
@@ -132,8 +151,8 @@ fn log_describes_each_entry() {
     // Service names contain "needle". Without `--objects`, no object contents are printed.
     assert!(!text.contains("needle"), "{text}");
 
-    let found = json(&["log", dir, "--from", "4", "--to", "7", "--limit", "3"]);
-    let entries: Vec<_> = found
+    let report = json(&["log", dir, "--from", "4", "--to", "7", "--limit", "3"]);
+    let entries: Vec<_> = report
         .as_array()
         .expect("the value is an array")
         .iter()
@@ -142,9 +161,9 @@ fn log_describes_each_entry() {
     assert_eq!(entries[0]["index"], 4);
     assert_eq!(entries[0]["actions"][0]["table"], "service");
     assert!(entries[0].get("objects").is_none());
-    let found = json(&["log", dir, "--from", "4", "--limit", "1", "--objects"]);
+    let report = json(&["log", dir, "--from", "4", "--limit", "1", "--objects"]);
     assert_eq!(
-        found[0]["objects"][0]["spec"]["annotations"]["name"],
+        report[0]["objects"][0]["spec"]["annotations"]["name"],
         service_name(4).as_str()
     );
     assert_eq!(read_files(temp.path()), before);
@@ -160,9 +179,16 @@ fn log_reports_corrupt_entry() {
     content[700] ^= 1;
     std::fs::write(&log, content).expect("write succeeds");
     let output = swarm_db(&["log", path_text(temp.path())]);
-    assert_eq!(output.status.code(), Some(2), "{}", stdout(&output));
-    let printed = stdout(&output) + &stderr(&output);
-    assert!(printed.contains("0000000000000001.raftlog"), "{printed}");
+    assert_eq!(
+        output.status.code(),
+        Some(EXIT_CORRUPT),
+        "{}",
+        stdout(&output)
+    );
+    assert_contains(
+        &(stdout(&output) + &stderr(&output)),
+        "0000000000000001.raftlog",
+    );
 }
 
 #[test]
@@ -174,10 +200,10 @@ fn objects_are_found_through_indexes() {
     // Every entry but the first creates a service.
     assert_eq!(all.as_array().map(Vec::len), Some(5));
     let name = service_name(3).to_uppercase();
-    let found = json(&["ls", dir, "service", "--index", "name", "--value", &name]);
-    assert_eq!(found.as_array().map(Vec::len), Some(1));
-    assert_eq!(found[0]["id"], service(3).id.as_str());
-    assert_eq!(json(&["ls", dir, "service", "--name", &name]), found);
+    let report = json(&["ls", dir, "service", "--index", "name", "--value", &name]);
+    assert_eq!(report.as_array().map(Vec::len), Some(1));
+    assert_eq!(report[0]["id"], service(3).id.as_str());
+    assert_eq!(json(&["ls", dir, "service", "--name", &name]), report);
     for (arguments, expected) in [
         (["service", "--index", "nothing"], "expected one of name"),
         (
@@ -187,7 +213,7 @@ fn objects_are_found_through_indexes() {
     ] {
         let output = swarm_db(&[&["ls", dir], &arguments[..]].concat());
         assert_eq!(output.status.code(), Some(1));
-        assert!(stderr(&output).contains(expected), "{}", stderr(&output));
+        assert_contains(&stderr(&output), expected);
         assert_eq!(stdout(&output), "");
     }
     let output = swarm_db(&[
@@ -199,15 +225,11 @@ fn objects_are_found_through_indexes() {
         "--value",
         "DANCING",
     ]);
-    assert!(
-        stderr(&output).contains("such as RUNNING"),
-        "{}",
-        stderr(&output)
-    );
+    assert_contains(&stderr(&output), "such as RUNNING");
 }
 
 #[test]
-fn yaml_output() {
+fn commands_print_yaml() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 3, None);
     let dir = path_text(temp.path());
@@ -236,11 +258,7 @@ fn the_unlock_key_may_come_from_a_file() {
     std::fs::write(&file, format!("{UNLOCK_KEY}\n")).expect("write succeeds");
     let locked = swarm_db(&["log", dir]);
     assert_eq!(locked.status.code(), Some(1));
-    assert!(
-        stderr(&locked).contains("--unlock-key-file"),
-        "{}",
-        stderr(&locked)
-    );
+    assert_contains(&stderr(&locked), "--unlock-key-file");
     let output = swarm_db(&["log", dir, "--unlock-key-file", path_text(&file)]);
     assert!(output.status.success(), "{}", stderr(&output));
 
@@ -258,18 +276,10 @@ fn the_unlock_key_may_come_from_a_file() {
 
     std::fs::write(&file, "\n").expect("write succeeds");
     let output = swarm_db(&["log", dir, "--unlock-key-file", path_text(&file)]);
-    assert!(
-        stderr(&output).contains("no unlock key"),
-        "{}",
-        stderr(&output)
-    );
+    assert_contains(&stderr(&output), "no unlock key");
     let missing = path_text(temp.path()).to_owned() + "/missing";
     let output = swarm_db(&["log", dir, "--unlock-key-file", &missing]);
-    assert!(
-        stderr(&output).contains("cannot read the unlock key"),
-        "{}",
-        stderr(&output)
-    );
+    assert_contains(&stderr(&output), "cannot read the unlock key");
 }
 
 #[test]
@@ -280,11 +290,11 @@ fn unlock_key_flag_overrides_environment() {
     create_stopped_manager(&unlocked, 3, None);
     let file = temp.path().join("key");
     std::fs::write(&file, UNLOCK_KEY).expect("write succeeds");
-    let other = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&[7; 32]));
+    let other_key = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&[7; 32]));
     for (key_in_env, arguments) in [
         (UNLOCK_KEY, &["check", path_text(&locked)][..]),
         (
-            other.as_str(),
+            other_key.as_str(),
             &[
                 "check",
                 path_text(&locked),
@@ -400,13 +410,14 @@ fn diff_lists_changed_objects() {
         },
     );
     let output = swarm_db(&["diff", a, b]);
-    // Exit status 3 means that there are differences.
-    assert_eq!(output.status.code(), Some(3), "{}", stderr(&output));
+    assert_eq!(
+        output.status.code(),
+        Some(EXIT_DIFFERENT),
+        "{}",
+        stderr(&output)
+    );
     let text = stdout(&output);
-    let lines: Vec<String> = text
-        .lines()
-        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-        .collect();
+    let lines = single_spaced_lines(&text);
     for expected in [
         format!(
             "changed service {} needle-service-3 spec.replicated",
@@ -422,9 +433,9 @@ fn diff_lists_changed_objects() {
         assert!(lines.contains(&expected), "{expected} in\n{text}");
     }
     let output = swarm_db(&["diff", b, a, "--format", "json"]);
-    assert_eq!(output.status.code(), Some(3));
-    let found: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
-    assert_eq!(found["differences"].as_array().map(Vec::len), Some(4));
+    assert_eq!(output.status.code(), Some(EXIT_DIFFERENT));
+    let report: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
+    assert_eq!(report["differences"].as_array().map(Vec::len), Some(4));
     let text = stdout(&output);
     assert!(
         !text.contains("needle-one") && text.contains("<hidden>"),
@@ -447,11 +458,14 @@ fn diff_lists_changed_objects() {
 fn directories_with_different_unlock_keys_are_compared() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
-    let other: Vec<u8> = (100..132).collect();
+    let other_key: Vec<u8> = (100..132).collect();
     create_stopped_manager(&first, 4, Some(&kek()));
-    create_stopped_manager(&second, 4, Some(&other));
+    create_stopped_manager(&second, 4, Some(&other_key));
     let file = temp.path().join("second.key");
-    let key = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&other));
+    let key = format!(
+        "SWMKEY-1-{}",
+        data_encoding::BASE64_NOPAD.encode(&other_key)
+    );
     std::fs::write(&file, key).expect("write succeeds");
     let output = swarm_db(&[
         "diff",
@@ -483,7 +497,10 @@ fn diff_exit_status_survives_closed_pipe() {
     .spawn()
     .expect("swarm-db runs");
     drop(child.stdout.take());
-    assert_eq!(child.wait().expect("swarm-db exits").code(), Some(3));
+    assert_eq!(
+        child.wait().expect("swarm-db exits").code(),
+        Some(EXIT_DIFFERENT)
+    );
 }
 
 #[test]
@@ -511,11 +528,7 @@ fn one_key_on_standard_input_opens_several_directories() {
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     // This error proves that both directories were opened.
     let output = with_key(&["recover", "--plan", first, second]);
-    assert!(
-        stderr(&output).contains("copies of one member"),
-        "{}",
-        stderr(&output)
-    );
+    assert_contains(&stderr(&output), "copies of one member");
 }
 
 #[test]
@@ -525,47 +538,47 @@ fn statistics_add_up() {
     // An unused database of 100 bytes, which the next start would remove.
     std::fs::create_dir(temp.path().join("raft/db/7")).expect("create the directory");
     std::fs::write(temp.path().join("raft/db/7/x.sst"), [0; 100]).expect("write succeeds");
-    let found = json(&["stats", path_text(temp.path())]);
-    let tables = found["tables"].as_array().expect("the value is an array");
+    let report = json(&["stats", path_text(temp.path())]);
+    let tables = report["tables"].as_array().expect("the value is an array");
     let table = |name: &str| tables.iter().find(|table| table["table"] == name);
     let services = table("service").expect("the table is listed");
-    let live: usize = (2..=6)
+    let live_bytes: usize = (2..=6)
         .map(|index| service(index).encode_to_vec().len())
         .sum();
     assert_eq!(services["rows"], 5);
-    assert_eq!(services["live_bytes"], live);
-    assert!(services["sealed_bytes"].as_u64() > Some(live as u64));
+    assert_eq!(services["live_bytes"], live_bytes);
+    assert!(services["sealed_bytes"].as_u64() > Some(live_bytes as u64));
     assert_eq!(table("secret").expect("the table is listed")["rows"], 1);
-    let largest = found["largest"].as_array().expect("the value is an array");
+    let largest = report["largest"].as_array().expect("the value is an array");
     assert_eq!(largest.len(), 6);
     let sizes = largest.iter().map(|object| object["bytes"].as_u64());
     assert!(sizes.is_sorted_by(|a, b| a >= b));
-    // The raft log has six service creations, although the fixture never applies the first.
-    let changed = &found["log"]["changes"];
-    assert_eq!(changed[0]["table"], "secret");
+    // The raft log has six service creations, because it also counts the one in entry 1.
+    let changes = &report["log"]["changes"];
+    assert_eq!(changes[0]["table"], "secret");
     assert_eq!(
-        (&changed[1]["table"], &changed[1]["changes"]),
+        (&changes[1]["table"], &changes[1]["changes"]),
         (&"service".into(), &6.into())
     );
-    assert_eq!(found["log"]["entries"], 7);
-    assert_eq!(found["reclaimable"]["leftover_bytes"], 100);
-    assert_eq!(found["unreadable_rows"], 0);
-    let kinds = found["files"].as_array().expect("the value is an array");
+    assert_eq!(report["log"]["entries"], 7);
+    assert_eq!(report["reclaimable"]["leftover_bytes"], 100);
+    assert_eq!(report["unreadable_rows"], 0);
+    let kinds = report["files"].as_array().expect("the value is an array");
     let bytes: u64 = kinds.iter().filter_map(|kind| kind["bytes"].as_u64()).sum();
-    let all: usize = read_files(temp.path()).values().map(Vec::len).sum();
-    assert_eq!(bytes, all as u64);
+    let total_bytes: usize = read_files(temp.path()).values().map(Vec::len).sum();
+    assert_eq!(bytes, total_bytes as u64);
     let text = stdout(&swarm_db(&["stats", path_text(temp.path())]));
     assert!(text.contains("100 at the next start"), "{text}");
 }
 
 /// Decodes length-prefixed entries.
 fn decode_entries(mut content: &[u8]) -> Vec<raftpb::Entry> {
-    let mut found = Vec::new();
+    let mut entries = Vec::new();
     while !content.is_empty() {
-        found
+        entries
             .push(raftpb::Entry::decode_length_delimited(&mut content).expect("the entry decodes"));
     }
-    found
+    entries
 }
 
 fn mode_of(file: &Path) -> u32 {
@@ -602,11 +615,7 @@ fn export_writes_swarmkit_snapshot() {
 
     let output = swarm_db(&["export", dir, out, "--unlock-key", UNLOCK_KEY]);
     assert!(output.status.success(), "{}", stderr(&output));
-    assert!(
-        stderr(&output).contains("clear text"),
-        "{}",
-        stderr(&output)
-    );
+    assert_contains(&stderr(&output), "clear text");
     assert_eq!(mode_of(&file), 0o600);
     let content = std::fs::read(&file).expect("the file exists");
     let snapshot = Snapshot::decode(content.as_slice()).expect("the snapshot decodes");
@@ -623,20 +632,18 @@ fn export_writes_swarmkit_snapshot() {
         (0xabc, &[0xdead][..])
     );
 
-    let again = swarm_db(&["export", dir, out, "--unlock-key", UNLOCK_KEY]);
-    assert_eq!(again.status.code(), Some(1));
-    assert!(
-        stderr(&again).contains("already exists"),
-        "{}",
-        stderr(&again)
-    );
-    let inside = path_text(&state).to_owned() + "/raft/state.pb";
-    let refused = swarm_db(&["export", dir, &inside, "--unlock-key", UNLOCK_KEY]);
-    assert!(
-        stderr(&refused).contains("is inside the state directory"),
-        "{}",
-        stderr(&refused)
-    );
+    let second_export = swarm_db(&["export", dir, out, "--unlock-key", UNLOCK_KEY]);
+    assert_eq!(second_export.status.code(), Some(1));
+    assert_contains(&stderr(&second_export), "already exists");
+    let path_in_state_dir = path_text(&state).to_owned() + "/raft/state.pb";
+    let output = swarm_db(&[
+        "export",
+        dir,
+        &path_in_state_dir,
+        "--unlock-key",
+        UNLOCK_KEY,
+    ]);
+    assert_contains(&stderr(&output), "is inside the state directory");
     assert!(read_files(&state) == before, "the directory was modified");
 }
 
@@ -648,7 +655,7 @@ fn state_and_log_are_decrypted() {
     let before = read_files(&state);
     let plain = temp.path().join("plain");
     let (dir, out) = (path_text(&state), path_text(&plain));
-    // Without the unlock key, the command fails and leaves nothing beside `state`.
+    // Without the unlock key, the command fails and creates no output directory.
     assert_eq!(swarm_db(&["decrypt", dir, out]).status.code(), Some(1));
     assert_eq!(
         std::fs::read_dir(temp.path())
@@ -668,12 +675,12 @@ fn state_and_log_are_decrypted() {
     ];
     let output = swarm_db(&arguments);
     assert!(output.status.success(), "{}", stderr(&output));
-    let printed: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
+    let summary: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
     assert_eq!(
-        (&printed["applied"], &printed["log"]["entries"]),
+        (&summary["applied"], &summary["log"]["entries"]),
         (&5.into(), &7.into())
     );
-    assert_eq!(printed["log"]["known_committed"], 6);
+    assert_eq!(summary["log"]["known_committed"], 6);
     assert_eq!(mode_of(&plain), 0o700);
     let read = |name: &str| {
         let file = plain.join(name);
@@ -722,11 +729,7 @@ fn commands_accept_a_backup_as_directory() {
     );
     let output = swarm_db(&["verify", &backup, "--index"]);
     assert!(output.status.success(), "{}", stdout(&output));
-    assert!(
-        stdout(&output).contains("which has no log"),
-        "{}",
-        stdout(&output)
-    );
+    assert_contains(&stdout(&output), "which has no log");
     let mut after = read_files(&backups);
     after.retain(|file, _| !path_text(file).ends_with(".pb"));
     assert!(after == before, "the directory was modified");
@@ -739,5 +742,8 @@ fn commands_accept_a_backup_as_directory() {
         )],
     };
     append_request(&state, &ring, request);
-    assert_eq!(exit_code(&["diff", path_text(&state), &backup]), Some(3));
+    assert_eq!(
+        exit_code(&["diff", path_text(&state), &backup]),
+        Some(EXIT_DIFFERENT)
+    );
 }

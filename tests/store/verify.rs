@@ -1,7 +1,7 @@
 //! `swarm-db verify` detects corruption in any file, including data that startup never reads.
 
 use crate::member::{Member, create_node_key, read_files, scaled};
-use crate::tools::{path_text, stderr, stdout, swarm_db};
+use crate::tools::{EXIT_CORRUPT, assert_contains, path_text, stderr, stdout, swarm_db};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ fn verify(dir: &Path, ring: &DekRing) -> Result<Verification, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Lists the checksummed files and their used lengths.
+/// Lists the checksummed files, each with its length in bytes less any preallocated zeros.
 fn checksummed_files(dir: &Path) -> BTreeMap<PathBuf, usize> {
     let raft = dir.join("raft");
     let has_checksums = |path: &Path| {
@@ -63,8 +63,8 @@ fn checksummed_files(dir: &Path) -> BTreeMap<PathBuf, usize> {
         .filter(|(path, _)| has_checksums(path))
         .filter_map(|(path, content)| {
             // Ignore preallocated zeros.
-            let used = content.iter().rposition(|byte| *byte != 0)? + 1;
-            Some((path, used))
+            let used_bytes = content.iter().rposition(|byte| *byte != 0)? + 1;
+            Some((path, used_bytes))
         })
         .collect()
 }
@@ -76,13 +76,13 @@ fn intact_directory_verifies_every_part() {
     let before = read_files(temp.path());
     let report = verify(temp.path(), &ring).expect("verify");
     assert!(report.is_clean() && report.notes.is_empty(), "{report:?}");
-    let verified = |part| {
+    let verified_count = |part| {
         let report = report.parts.iter().find(|summary| summary.part == part);
         report.map_or(0, |summary| summary.verified)
     };
     // Of 350 entries, 150 are compacted. Every entry but the first created a service.
-    assert_eq!(verified(Part::LogEntries), 200);
-    assert_eq!(verified(Part::Rows), 349);
+    assert_eq!(verified_count(Part::LogEntries), 200);
+    assert_eq!(verified_count(Part::Rows), 349);
     for part in [
         Part::LogFiles,
         Part::WriteAheadLogs,
@@ -91,7 +91,7 @@ fn intact_directory_verifies_every_part() {
         Part::IndexEntries,
         Part::LocalRecords,
     ] {
-        assert!(verified(part) > 0, "{part:?}: {report:?}");
+        assert!(verified_count(part) > 0, "{part:?}: {report:?}");
     }
     let output = swarm_db(&["verify", path_text(temp.path()), "--index"]);
     assert!(output.status.success(), "{}", stderr(&output));
@@ -113,21 +113,21 @@ fn flipped_bit_in_any_file_is_found() {
     };
     assert!(has_file(".sst") && has_file(".log") && has_file(".raftlog"));
     let mut rng = StdRng::seed_from_u64(7);
-    let mut seen_as_torn = 0;
+    let mut flips_taken_for_torn_writes = 0;
     let rounds = scaled(50);
-    for (file, used) in &files {
+    for (file, used_bytes) in &files {
         let content = fs::read(file).expect("read file");
         for _ in 0..rounds {
-            let offset = rng.random_range(0..*used);
+            let offset = rng.random_range(0..*used_bytes);
             let mut corrupt = content.clone();
             corrupt[offset] ^= 1 << rng.random_range(0..8);
             fs::write(file, corrupt).expect("write file");
-            let location = format!("{}, offset {offset} of {used}", file.display());
+            let location = format!("{}, offset {offset} of {used_bytes}", file.display());
             match verify(temp.path(), &ring) {
-                Ok(found) if !found.is_clean() => {}
+                Ok(report) if !report.is_clean() => {}
                 // A flip in a file's last write is indistinguishable from a torn write.
-                Ok(found) if !found.notes.is_empty() => seen_as_torn += 1,
-                Ok(found) => panic!("{location}: not found: {found:?}"),
+                Ok(report) if !report.notes.is_empty() => flips_taken_for_torn_writes += 1,
+                Ok(report) => panic!("{location}: not found: {report:?}"),
                 Err(error) => assert!(error.contains("raft"), "{location}: {error}"),
             }
         }
@@ -136,14 +136,14 @@ fn flipped_bit_in_any_file_is_found() {
     let flips = files.len() as u64 * rounds;
     // At most one flip in ten may pass as a torn write.
     assert!(
-        seen_as_torn * 10 <= flips,
-        "{seen_as_torn} of {flips} flips were taken for torn writes"
+        flips_taken_for_torn_writes * 10 <= flips,
+        "{flips_taken_for_torn_writes} of {flips} flips were taken for torn writes"
     );
     assert!(verify(temp.path(), &ring).expect("verify").is_clean());
 }
 
 #[test]
-fn corrupt_applied_entry_needs_only_a_start() {
+fn corrupt_applied_entry_is_reported_as_repairable_by_a_start() {
     let temp = tempfile::tempdir().expect("create temp dir");
     let ring = create_member(temp.path());
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
@@ -152,14 +152,19 @@ fn corrupt_applied_entry_needs_only_a_start() {
     let key_id = ring.current().id().expect("derive key ID").0;
     let mut entries = (0..content.len()).filter(|at| content[*at..].starts_with(&key_id));
     let entry = entries.nth(199).expect("find entry");
-    // A start cannot repair the file header, at offset 0.
+    // Starting the manager repairs a corrupt applied entry, but not the file header at offset 0.
     for (offset, advice) in [(entry, "start the manager as usual"), (0, "to recover")] {
         let mut corrupt = content.clone();
         corrupt[offset] ^= 1;
         fs::write(&log, corrupt).expect("write log");
         let output = swarm_db(&["verify", path_text(temp.path())]);
-        assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
-        assert!(stdout(&output).contains(advice), "{}", stdout(&output));
+        assert_eq!(
+            output.status.code(),
+            Some(EXIT_CORRUPT),
+            "{}",
+            stderr(&output)
+        );
+        assert_contains(&stdout(&output), advice);
     }
 }
 
@@ -178,7 +183,7 @@ fn each_corrupt_file_is_reported() {
         .filter(|(file, _)| path_text(file).ends_with(".sst"))
         .collect();
     // The largest files hold objects.
-    sst_files.sort_by_key(|(_, used)| **used);
+    sst_files.sort_by_key(|(_, used_bytes)| **used_bytes);
     // Corrupt two SST files and a raft log entry that is compacted but still in its file.
     let [.., (first, _), (last, _)] = sst_files[..] else {
         panic!("fewer than two SST files");
@@ -189,7 +194,12 @@ fn each_corrupt_file_is_reported() {
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
     flip(&log, 2000);
     let output = swarm_db(&["verify", path_text(temp.path()), "--format", "json"]);
-    assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
+    assert_eq!(
+        output.status.code(),
+        Some(EXIT_CORRUPT),
+        "{}",
+        stderr(&output)
+    );
     let text = stdout(&output);
     for file in [first, last, &log] {
         let name = file.file_name().expect("file name").to_string_lossy();
@@ -197,11 +207,7 @@ fn each_corrupt_file_is_reported() {
     }
     assert!(text.contains("\"clean\": false"), "{text}");
     let output = swarm_db(&["verify", path_text(temp.path())]);
-    assert!(
-        stdout(&output).contains("to recover"),
-        "{}",
-        stdout(&output)
-    );
+    assert_contains(&stdout(&output), "to recover");
 }
 
 #[test]
@@ -221,6 +227,7 @@ fn row_stored_under_another_key_is_reported() {
         while let Some((key, value)) = stored.next_row().expect("read row") {
             rows.push((key.to_vec(), value.to_vec()));
         }
+        // Store the third row's value under the second row's key.
         let mut changes = db.changes();
         changes.put(ColumnFamily::Obj, &rows[1].0, &rows[2].1);
         changes.commit_synced().expect("commit");
@@ -231,10 +238,10 @@ fn row_stored_under_another_key_is_reported() {
             .expect("update watermark");
         ring
     };
-    let found = verify(temp.path(), &ring).expect("verify");
-    assert_eq!(found.fault_count, 1, "{found:?}");
+    let report = verify(temp.path(), &ring).expect("verify");
+    assert_eq!(report.fault_count, 1, "{report:?}");
     assert!(
-        found.faults[0].reason.contains("the row of service"),
-        "{found:?}"
+        report.faults[0].reason.contains("the row of service"),
+        "{report:?}"
     );
 }

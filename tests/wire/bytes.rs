@@ -56,6 +56,7 @@ fn append_message() -> raftpb::Message {
     }
 }
 
+/// The encoding of [`append_message`].
 const APPEND_BYTES: [u8; 27] = [
     0x08, 0x03, 0x10, 0x01, 0x18, 0x02, 0x20, 0x05, 0x28, 0x00, 0x30, 0x00, 0x3a, 0x0b, 0x08, 0x00,
     0x10, 0x05, 0x18, 0x01, 0x22, 0x03, 0x01, 0x02, 0x03, 0x40, 0x00,
@@ -81,19 +82,19 @@ fn fields_are_written_in_field_number_order() {
 }
 
 #[test]
-fn absent_and_zero_read_alike() {
-    let full = raftpb::Message::decode(&APPEND_BYTES[..]).unwrap();
-    assert_eq!(full, append_message());
-    let bare = raftpb::Message {
+fn absent_field_reads_as_zero() {
+    let with_zeros = raftpb::Message::decode(&APPEND_BYTES[..]).unwrap();
+    assert_eq!(with_zeros, append_message());
+    let without_zeros = raftpb::Message {
         log_term: None,
         index: None,
         commit: None,
         ..append_message()
     };
-    let read = raftpb::Message::decode(&bare.encode_to_vec()[..]).unwrap();
-    assert_eq!(read.log_term(), full.log_term());
-    assert_eq!(read.index(), full.index());
-    assert_eq!(read.commit(), full.commit());
+    let decoded = raftpb::Message::decode(&without_zeros.encode_to_vec()[..]).unwrap();
+    assert_eq!(decoded.log_term(), with_zeros.log_term());
+    assert_eq!(decoded.index(), with_zeros.index());
+    assert_eq!(decoded.commit(), with_zeros.commit());
 }
 
 /// Encodes raft messages nested `depth` deep through `responses` (field 14).
@@ -159,7 +160,7 @@ fn unknown_enum_numbers_survive() {
         state: 9_999,
         ..Default::default()
     };
-    let read = types::TaskStatus::decode(&status.encode_to_vec()[..]).unwrap();
-    assert_eq!(read.state, 9_999);
-    assert!(types::TaskState::try_from(read.state).is_err());
+    let decoded = types::TaskStatus::decode(&status.encode_to_vec()[..]).unwrap();
+    assert_eq!(decoded.state, 9_999);
+    assert!(types::TaskState::try_from(decoded.state).is_err());
 }

@@ -25,6 +25,7 @@ fn descriptors() -> Vec<FileDescriptorProto> {
     FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap().file
 }
 
+/// Returns our file descriptors for the packages that `schema` records.
 fn descriptors_covered_by(schema: &Value) -> Vec<FileDescriptorProto> {
     let packages = schema["packages"].as_object().unwrap();
     let mut files = descriptors();
@@ -32,8 +33,8 @@ fn descriptors_covered_by(schema: &Value) -> Vec<FileDescriptorProto> {
     files
 }
 
-fn assert_same(what: &str, ours: &Descriptions, schema: &Descriptions) {
-    assert!(!schema.is_empty(), "schema has no {what}");
+fn assert_same(subject: &str, ours: &Descriptions, schema: &Descriptions) {
+    assert!(!schema.is_empty(), "schema has no {subject}");
     let mut differences = Vec::new();
     for (name, recorded) in schema {
         match ours.get(name) {
@@ -51,7 +52,7 @@ fn assert_same(what: &str, ours: &Descriptions, schema: &Descriptions) {
     }
     assert!(
         differences.is_empty(),
-        "{what}:\n{}",
+        "{subject}:\n{}",
         differences.join("\n")
     );
 }
@@ -83,14 +84,15 @@ fn field_type_name(field: &FieldDescriptorProto) -> String {
     }
 }
 
+/// Describes one of our fields as `NUMBER [repeated] TYPE [oneof NAME] [deprecated]`.
 fn our_field_line(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
-    let entry = message.nested_type.iter().find(|nested| {
+    let map_entry = message.nested_type.iter().find(|nested| {
         is_map_entry(nested) && field.type_name().ends_with(&format!(".{}", nested.name()))
     });
     let mut line = format!("{} ", field.number());
-    if let Some(entry) = entry {
-        let key = field_type_name(&entry.field[0]);
-        let value = field_type_name(&entry.field[1]);
+    if let Some(map_entry) = map_entry {
+        let key = field_type_name(&map_entry.field[0]);
+        let value = field_type_name(&map_entry.field[1]);
         line += &format!("map<{key},{value}>");
     } else {
         if field.label() == Label::Repeated {
@@ -107,6 +109,7 @@ fn our_field_line(message: &DescriptorProto, field: &FieldDescriptorProto) -> St
     line
 }
 
+/// Describes a recorded SwarmKit field in the format of [`our_field_line`].
 fn schema_field_line(field: &Value) -> String {
     let mut line = format!("{} ", field["number"]);
     if field["repeated"].as_bool().unwrap_or(false) {
@@ -124,12 +127,12 @@ fn schema_field_line(field: &Value) -> String {
 
 fn each_enum(file: &FileDescriptorProto, visit: &mut dyn FnMut(&str, &EnumDescriptorProto)) {
     let scope = file.package();
-    for item in &file.enum_type {
-        visit(&format!("{scope}.{}", item.name()), item);
+    for enumeration in &file.enum_type {
+        visit(&format!("{scope}.{}", enumeration.name()), enumeration);
     }
     each_message(scope, &file.message_type, &mut |name, message| {
-        for item in &message.enum_type {
-            visit(&format!("{name}.{}", item.name()), item);
+        for enumeration in &message.enum_type {
+            visit(&format!("{name}.{}", enumeration.name()), enumeration);
         }
     });
 }
@@ -170,7 +173,7 @@ fn packages_match_schema() {
 #[test]
 fn messages_match_schema() {
     let schema = schema();
-    let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
+    let (mut ours, mut swarmkit) = (Descriptions::new(), Descriptions::new());
     for file in descriptors_covered_by(&schema) {
         each_message(file.package(), &file.message_type, &mut |name, message| {
             ours.insert(name.to_owned(), "message".to_owned());
@@ -185,21 +188,21 @@ fn messages_match_schema() {
             let name = format!("{package}.{message}");
             for field in recorded["fields"].as_array().unwrap() {
                 let field_name = field["name"].as_str().unwrap();
-                theirs.insert(format!("{name}.{field_name}"), schema_field_line(field));
+                swarmkit.insert(format!("{name}.{field_name}"), schema_field_line(field));
             }
-            theirs.insert(name, "message".to_owned());
+            swarmkit.insert(name, "message".to_owned());
         }
     }
-    assert_same("messages and fields", &ours, &theirs);
+    assert_same("messages and fields", &ours, &swarmkit);
 }
 
 #[test]
 fn enums_match_schema() {
     let schema = schema();
-    let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
+    let (mut ours, mut swarmkit) = (Descriptions::new(), Descriptions::new());
     for file in descriptors_covered_by(&schema) {
-        each_enum(&file, &mut |name, item| {
-            for value in &item.value {
+        each_enum(&file, &mut |name, enumeration| {
+            for value in &enumeration.value {
                 ours.insert(
                     format!("{name}.{}", value.name()),
                     value.number().to_string(),
@@ -208,13 +211,16 @@ fn enums_match_schema() {
         });
     }
     for (package, content) in schema["packages"].as_object().unwrap() {
-        for (item, values) in content["enums"].as_object().unwrap() {
+        for (enumeration, values) in content["enums"].as_object().unwrap() {
             for (value, number) in values.as_object().unwrap() {
-                theirs.insert(format!("{package}.{item}.{value}"), number.to_string());
+                swarmkit.insert(
+                    format!("{package}.{enumeration}.{value}"),
+                    number.to_string(),
+                );
             }
         }
     }
-    assert_same("enums", &ours, &theirs);
+    assert_same("enums", &ours, &swarmkit);
 }
 
 fn method_line(
@@ -232,7 +238,7 @@ fn method_line(
 #[test]
 fn services_match_schema() {
     let schema = schema();
-    let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
+    let (mut ours, mut swarmkit) = (Descriptions::new(), Descriptions::new());
     for file in descriptors_covered_by(&schema) {
         for service in &file.service {
             for method in &service.method {
@@ -256,9 +262,9 @@ fn services_match_schema() {
             recorded["server_stream"].as_bool().unwrap(),
             recorded["deprecated"].as_bool().unwrap(),
         );
-        theirs.insert(path, line);
+        swarmkit.insert(path, line);
     });
-    assert_same("methods", &ours, &theirs);
+    assert_same("methods", &ours, &swarmkit);
 }
 
 fn each_schema_method(schema: &Value, mut visit: impl FnMut(String, &Value)) {
@@ -312,7 +318,7 @@ fn role_table_matches_schema() {
             )
         })
         .collect();
-    let mut theirs = Descriptions::new();
+    let mut swarmkit = Descriptions::new();
     each_schema_method(&schema(), |path, recorded| {
         let mut org_units: Vec<_> = recorded["roles"]
             .as_array()
@@ -321,12 +327,12 @@ fn role_table_matches_schema() {
             .map(|role| role.as_str().unwrap())
             .collect();
         org_units.sort_unstable();
-        theirs.insert(
+        swarmkit.insert(
             path,
             format!("{org_units:?} insecure={}", recorded["insecure"]),
         );
     });
-    assert_same("roles", &ours, &theirs);
+    assert_same("roles", &ours, &swarmkit);
 }
 
 #[test]
