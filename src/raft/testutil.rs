@@ -40,16 +40,16 @@ impl<T> Watched<T> {
         result
     }
 
-    /// Waits until `found` returns a value.
-    pub fn wait<R>(&self, what: &str, mut found: impl FnMut(&mut T) -> Option<R>) -> R {
+    /// Waits until `probe` returns a value. `description` is for the timeout message.
+    pub fn wait<R>(&self, description: &str, mut probe: impl FnMut(&mut T) -> Option<R>) -> R {
         let deadline = Instant::now() + TIMEOUT;
         let mut value = self.value.lock();
         loop {
-            if let Some(result) = found(&mut value) {
+            if let Some(result) = probe(&mut value) {
                 return result;
             }
-            let timeout = self.changed.wait_until(&mut value, deadline).timed_out();
-            assert!(!timeout, "timed out waiting for {what}");
+            let has_timed_out = self.changed.wait_until(&mut value, deadline).timed_out();
+            assert!(!has_timed_out, "timed out waiting for {description}");
         }
     }
 }
@@ -60,16 +60,16 @@ pub struct MemLogState {
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
     /// The index and term of the last compacted entry.
-    pub truncated: (u64, u64),
+    pub truncated: LogPosition,
     /// The number of entries in each durable write, in order.
-    pub writes: Vec<usize>,
+    pub write_sizes: Vec<usize>,
     /// `append` fails with this error.
     pub write_error: Option<DiskError>,
     /// `entries` fails with this error.
     pub read_error: Option<String>,
     /// `append` waits while this is set.
     pub blocked: bool,
-    /// An `append` call has begun and has not got past `blocked` yet.
+    /// True while an `append` call waits for `blocked` to be cleared.
     pub append_waiting: bool,
     pub closed: bool,
     /// The position up to which a disk rollback lost acknowledged entries.
@@ -93,18 +93,18 @@ impl MemLog {
 
 impl LogStore for MemLog {
     fn first_index(&self) -> u64 {
-        self.0.with(|log| log.truncated.0 + 1)
+        self.0.with(|log| log.truncated.index + 1)
     }
 
     fn last_index(&self) -> u64 {
         self.0
-            .with(|log| log.entries.last().map_or(log.truncated.0, |e| e.index))
+            .with(|log| log.entries.last().map_or(log.truncated.index, |e| e.index))
     }
 
     fn term(&self, index: u64) -> Result<u64, DiskError> {
         self.0.with(|log| {
-            if index == log.truncated.0 {
-                return Ok(log.truncated.1);
+            if index == log.truncated.index {
+                return Ok(log.truncated.term);
             }
             let entry = log.entries.iter().find(|entry| entry.index == index);
             entry
@@ -120,12 +120,13 @@ impl LogStore for MemLog {
             }
             let mut bytes = 0;
             let from_low = log.entries.iter().filter(|entry| entry.index >= low);
-            let fitting = from_low.take_while(|entry| {
-                let first = bytes == 0;
+            let within_limits = from_low.take_while(|entry| {
+                // The first entry is returned whatever its size.
+                let is_first = bytes == 0;
                 bytes += 1 + entry.data.len() as u64;
-                entry.index < high && (first || bytes <= bytes_max)
+                entry.index < high && (is_first || bytes <= bytes_max)
             });
-            Ok(fitting.cloned().collect())
+            Ok(within_limits.cloned().collect())
         })
     }
 
@@ -145,11 +146,11 @@ impl LogStore for MemLog {
             }
             let stored_vote = (log.hard_state.term, log.hard_state.vote);
             if !entries.is_empty() || stored_vote != (hard_state.term, hard_state.vote) {
-                log.writes.push(entries.len());
+                log.write_sizes.push(entries.len());
             }
             if let Some(first) = entries.first() {
                 log.entries.retain(|entry| entry.index < first.index);
-                let last = log.entries.last().map_or(log.truncated.0, |e| e.index);
+                let last = log.entries.last().map_or(log.truncated.index, |e| e.index);
                 assert_eq!(last + 1, first.index, "a gap in the log");
             }
             log.entries.extend_from_slice(entries);
@@ -166,7 +167,7 @@ impl LogStore for MemLog {
         let term = self.term(index)?;
         self.0.with(|log| {
             log.entries.retain(|entry| entry.index > index);
-            log.truncated = (index, term);
+            log.truncated = LogPosition { index, term };
             Ok(())
         })
     }
@@ -174,7 +175,7 @@ impl LogStore for MemLog {
     fn reset(&mut self, index: u64, term: u64) -> Result<(), DiskError> {
         self.0.with(|log| {
             log.entries.clear();
-            log.truncated = (index, term);
+            log.truncated = LogPosition { index, term };
             log.hard_state.commit = index;
             Ok(())
         })
@@ -208,13 +209,16 @@ impl LogStore for MemLog {
     }
 }
 
-/// A call recorded by a [`RecordingMachine`]. Numbers are log indexes, except in `BeginTerm`.
+/// A call recorded by a [`RecordingMachine`]. The first three variants are applied entries, each
+/// with its log index.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Call {
     Empty(u64),
     Request(u64, Vec<u8>),
     Membership(u64, Membership),
+    /// The member leads in this raft term, and the store may accept transactions.
     BeginTerm(u64),
+    /// The store must fail its pending transactions with this error, and accept no more.
     EndTerm(ProposeError),
     Sync,
 }
@@ -225,6 +229,7 @@ pub struct Recording {
     pub calls: Vec<Call>,
     /// Entries per call of `apply`.
     pub batch_sizes: Vec<usize>,
+    /// The index of the last applied entry.
     pub applied: u64,
     pub membership: Membership,
     pub retention: Retention,
@@ -251,7 +256,7 @@ impl RecordingMachine {
     pub fn wait_for(&self, data: &[u8]) -> u64 {
         self.0.wait("an applied request", |recording| {
             recording.calls.iter().find_map(|call| match call {
-                Call::Request(index, found) if found == data => Some(*index),
+                Call::Request(index, request) if request == data => Some(*index),
                 _ => None,
             })
         })

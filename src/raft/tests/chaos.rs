@@ -14,7 +14,9 @@ const FAULT_TICKS: u32 = 40;
 /// Two writers and a reader, each on its own thread.
 struct Load {
     stop: Arc<AtomicBool>,
+    /// Each returns its acknowledged writes.
     writers: Vec<std::thread::JoinHandle<Vec<Vec<u8>>>>,
+    /// Returns the number of successful reads.
     reader: std::thread::JoinHandle<u64>,
 }
 
@@ -46,6 +48,7 @@ impl Load {
     }
 }
 
+/// Returns the acknowledged writes. Keeps `acked_index` at the highest acknowledged log index.
 fn write_until_stopped(
     net: &Net,
     stop: &AtomicBool,
@@ -68,7 +71,7 @@ fn write_until_stopped(
 /// Requests a read index from each member. It must cover every previously acknowledged write.
 /// Returns the number of successful reads.
 fn read_until_stopped(net: &Net, stop: &AtomicBool, acked_index: &AtomicU64) -> u64 {
-    let mut confirmed = 0;
+    let mut read_count = 0;
     while !stop.load(Ordering::SeqCst) {
         let members: Vec<Handle> = net
             .members
@@ -82,12 +85,12 @@ fn read_until_stopped(net: &Net, stop: &AtomicBool, acked_index: &AtomicU64) -> 
                 async { tokio::time::timeout(20 * TICK, member.confirm_leader()).await };
             if let Ok(Ok(index)) = block_on(read_index) {
                 assert!(index >= min_index, "a stale read: {index} < {min_index}");
-                confirmed += 1;
+                read_count += 1;
             }
         }
         std::thread::sleep(Duration::from_millis(1));
     }
-    confirmed
+    read_count
 }
 
 /// Injects one fault and heals it.
@@ -105,39 +108,39 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
     match rng.random_range(0..9) {
         // An isolated member.
         0 => {
-            edit_faults(&|f| {
-                f.isolated.insert(victim);
+            edit_faults(&|faults| {
+                faults.isolated.insert(victim);
             });
             wait_out_fault();
         }
         // A member that receives nothing.
         1 => {
-            edit_faults(&|f| f.cut_links.extend(ids.iter().map(|id| (*id, victim))));
+            edit_faults(&|faults| faults.cut_links.extend(ids.iter().map(|id| (*id, victim))));
             wait_out_fault();
         }
         // A member whose messages are all lost.
         2 => {
-            edit_faults(&|f| f.cut_links.extend(ids.iter().map(|id| (victim, *id))));
+            edit_faults(&|faults| faults.cut_links.extend(ids.iter().map(|id| (victim, *id))));
             wait_out_fault();
         }
         // Message loss on all links.
         3 => {
-            edit_faults(&|f| f.loss_percent = 25);
+            edit_faults(&|faults| faults.loss_percent = 25);
             wait_out_fault();
         }
         // Delayed and reordered messages.
         4 => {
-            edit_faults(&|f| f.delay_max = 4 * TICK);
+            edit_faults(&|faults| faults.delay_max = 4 * TICK);
             wait_out_fault();
         }
         // A flapping link.
         5 => {
             for _ in 0..FAULT_TICKS / 4 {
-                edit_faults(&|f| {
-                    f.isolated.insert(victim);
+                edit_faults(&|faults| {
+                    faults.isolated.insert(victim);
                 });
                 std::thread::sleep(rng.random_range(1..6) * TICK);
-                edit_faults(&|f| f.isolated.clear());
+                edit_faults(&|faults| faults.isolated.clear());
                 std::thread::sleep(rng.random_range(1..4) * TICK);
             }
         }
@@ -182,11 +185,11 @@ fn run_chaos(members: u64, unscaled_fault_count: u32, seed: u64) {
     for _ in 0..scaled(unscaled_fault_count) {
         inject_fault(&mut group, &mut rng);
     }
-    let (acknowledged, confirmed) = load.finish();
-    assert!(!acknowledged.is_empty() && confirmed > 0);
-    let applied = group.check_history(&acknowledged);
+    let (acknowledged, read_count) = load.finish();
+    assert!(!acknowledged.is_empty() && read_count > 0);
+    let applied_count = group.check_history(&acknowledged);
     println!(
-        "seed {seed}: {} acknowledged, {applied} applied, {confirmed} reads",
+        "seed {seed}: {} acknowledged, {applied_count} applied, {read_count} reads",
         acknowledged.len()
     );
     group.stop();

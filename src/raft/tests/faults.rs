@@ -17,9 +17,10 @@ fn full_disk_under_raft_log_fails_only_writes() {
     let before = node.write(term, b"before");
     node.log.0.with(|log| log.write_error = Some(no_space()));
     node.propose(term, b"unlucky").unwrap();
-    let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::EndTerm(full.clone()));
-    assert_eq!(node.propose(term, b"refused"), Err(full.clone()));
+    let disk_full = ProposeError::DiskFull("no space left on device".into());
+    node.machine
+        .wait_for_call(&Call::EndTerm(disk_full.clone()));
+    assert_eq!(node.propose(term, b"refused"), Err(disk_full.clone()));
     assert_eq!(
         node.member
             .changes_between(before - 1, before)
@@ -28,28 +29,25 @@ fn full_disk_under_raft_log_fails_only_writes() {
         1
     );
     let storage_error = node.member.status().storage_error;
-    assert_eq!(storage_error, Some(full.to_string()));
+    assert_eq!(storage_error, Some(disk_full.to_string()));
     assert!(node.member.is_running());
 
     node.log.0.with(|log| log.write_error = None);
     wait_for_term_restart(&node, term);
     node.write(term, b"after");
     assert_eq!(node.member.leadership().borrow().term(), Some(term));
-    assert!(
-        node.fatal_errors
-            .with(|fatal_errors| fatal_errors.is_empty())
-    );
+    node.assert_no_fatal_error();
     node.stop();
 }
 
 /// Waits for a second `BeginTerm` in the same raft term: the store accepts transactions again.
 fn wait_for_term_restart(node: &TestMember, term: u64) {
     node.machine.0.wait("the term to begin again", |recording| {
-        let begins = recording
+        let begin_term_calls = recording
             .calls
             .iter()
             .filter(|call| **call == Call::BeginTerm(term));
-        (begins.count() == 2).then_some(())
+        (begin_term_calls.count() == 2).then_some(())
     });
 }
 
@@ -62,19 +60,20 @@ fn writes_resume_once_the_store_has_space() {
         .0
         .with(|recording| recording.write_error = Some(no_space()));
     node.propose(term, b"late").unwrap();
-    let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::EndTerm(full.clone()));
+    let disk_full = ProposeError::DiskFull("no space left on device".into());
+    node.machine
+        .wait_for_call(&Call::EndTerm(disk_full.clone()));
     let deadline = Instant::now() + TIMEOUT;
-    while node.propose(term, b"refused") != Err(full.clone()) {
+    while node.propose(term, b"refused") != Err(disk_full.clone()) {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
     // Leadership can still be confirmed. The commit index may advance meanwhile, because proposals
     // that were accepted before the error may still be on their way to the log.
     let before = node.member.position().unwrap().commit;
-    let confirmed = block_on(node.member.confirm_leader()).unwrap();
+    let read_index = block_on(node.member.confirm_leader()).unwrap();
     let after = node.member.position().unwrap().commit;
-    assert!((before..=after).contains(&confirmed));
+    assert!((before..=after).contains(&read_index));
 
     node.machine
         .0
@@ -87,14 +86,12 @@ fn writes_resume_once_the_store_has_space() {
         std::thread::yield_now();
     }
     node.machine.wait_for(b"after");
-    assert!(
-        node.fatal_errors
-            .with(|fatal_errors| fatal_errors.is_empty())
-    );
+    node.assert_no_fatal_error();
     node.stop();
 }
 
-/// The raft thread is blocked in a log write for as long as the store's disk is full.
+/// The store's disk fills up and is freed while the raft thread is blocked in a log write. That
+/// thread never sees the full disk, but the store must still be told to accept transactions again.
 #[test]
 fn term_restarts_even_if_the_raft_thread_missed_the_full_disk() {
     let node = TestMember::bootstrap();
@@ -116,8 +113,8 @@ fn term_restarts_even_if_the_raft_thread_missed_the_full_disk() {
         recording.write_error = Some(no_space());
         recording.blocked = false;
     });
-    let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::EndTerm(full));
+    let disk_full = ProposeError::DiskFull("no space left on device".into());
+    node.machine.wait_for_call(&Call::EndTerm(disk_full));
     node.machine
         .0
         .with(|recording| recording.write_error = None);
@@ -142,13 +139,10 @@ fn member_can_be_stopped_while_store_is_out_of_space() {
         .0
         .with(|recording| recording.write_error = Some(no_space()));
     node.propose(term, b"kept").unwrap();
-    let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::EndTerm(full));
+    let disk_full = ProposeError::DiskFull("no space left on device".into());
+    node.machine.wait_for_call(&Call::EndTerm(disk_full));
     node.stop();
-    assert!(
-        node.fatal_errors
-            .with(|fatal_errors| fatal_errors.is_empty())
-    );
+    node.assert_no_fatal_error();
     node.machine
         .0
         .with(|recording| recording.write_error = None);
@@ -171,7 +165,7 @@ fn member_can_be_stopped_while_raft_log_is_out_of_space() {
 }
 
 #[test]
-fn writes_are_rejected_below_the_reserve() {
+fn writes_are_rejected_below_the_disk_reserve() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let mut config = Config::new(1, std::env::temp_dir());
     config.tick = TICK;
@@ -217,28 +211,26 @@ fn applier_panic_is_fatal() {
         .0
         .with(|recording| recording.poison = Some(b"poison".to_vec()));
     node.propose(term, b"poison").unwrap();
-    let reason = node.fatal_errors.wait("a fatal error", |fatal_errors| {
-        fatal_errors.first().cloned()
-    });
+    let reason = node.wait_for_fatal_error();
     assert!(reason.contains("poisoned entry"), "{reason}");
 }
 
 #[test]
 fn log_write_latency_is_recorded() {
-    const SLOW: Duration = Duration::from_millis(200);
-    let seconds = || LOG_WRITE_LATENCY.as_ref().unwrap().get_sample_sum();
+    const WRITE_DELAY: Duration = Duration::from_millis(200);
+    let total_latency_secs = || LOG_WRITE_LATENCY.as_ref().unwrap().get_sample_sum();
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
-    let before = seconds();
+    let before = total_latency_secs();
     node.log.0.with(|log| log.blocked = true);
     node.propose(term, b"slow").unwrap();
     node.log
         .0
         .wait("a write", |log| log.append_waiting.then_some(()));
-    std::thread::sleep(SLOW);
+    std::thread::sleep(WRITE_DELAY);
     node.log.0.with(|log| log.blocked = false);
     node.machine.wait_for(b"slow");
-    assert!(seconds() - before >= SLOW.as_secs_f64() * 0.99);
+    assert!(total_latency_secs() - before >= WRITE_DELAY.as_secs_f64() * 0.99);
     node.stop();
 }
 
@@ -249,12 +241,10 @@ fn failed_log_write_is_fatal_and_unacknowledged() {
     let broken = DiskError::Broken("the log file is corrupt".into());
     node.log.0.with(|log| log.write_error = Some(broken));
     node.propose(term, b"lost").unwrap();
-    let reason = node.fatal_errors.wait("a fatal error", |fatal_errors| {
-        fatal_errors.first().cloned()
-    });
+    let reason = node.wait_for_fatal_error();
     assert!(reason.contains("the log file is corrupt"), "{reason}");
-    let ended = block_on(node.member.ended());
-    assert!(ended.is_err());
+    let result = block_on(node.member.ended());
+    assert!(result.is_err());
     let calls = node.machine.calls();
     assert!(!calls.iter().any(|call| matches!(call, Call::Request(..))));
     assert_eq!(node.propose(term, b"x"), Err(ProposeError::Stopped));
@@ -270,9 +260,7 @@ fn unreadable_unapplied_entry_is_fatal() {
         .0
         .with(|log| log.read_error = Some("checksum mismatch in file 3".into()));
     let node = TestMember::start(node.log.clone(), RecordingMachine::default());
-    let reason = node.fatal_errors.wait("a fatal error", |fatal_errors| {
-        fatal_errors.first().cloned()
-    });
+    let reason = node.wait_for_fatal_error();
     assert!(
         reason.contains("reading entries 1 to 3: checksum mismatch in file 3"),
         "{reason}"
@@ -292,15 +280,15 @@ fn inconsistent_state_fails_the_start() {
     let log = MemLog::new(hard_state, entries);
     let config = Config::new(1, std::env::temp_dir());
     let machine = RecordingMachine::default();
-    let started = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {});
-    let text = started.err().unwrap().to_string();
+    let result = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {});
+    let text = result.err().unwrap().to_string();
     assert!(text.contains("commit 7 is out of range"), "{text}");
 }
 
 /// Set in the child process.
 const CHILD_ENV_VAR: &str = "SWARM_TEST_RAFT_CHILD";
 
-/// The child process of the next test.
+/// The child process of `process_aborts_when_its_member_fails`. Does nothing when run on its own.
 #[test]
 fn child_with_a_failing_member() {
     if std::env::var_os(CHILD_ENV_VAR).is_none() {

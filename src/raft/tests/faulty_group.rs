@@ -33,11 +33,13 @@ impl Faults {
 }
 
 /// A message in transit: delivery time, sequence number, recipient's raft ID and encoded message.
+/// `Reverse` makes a max-heap return the earliest first.
 type InTransit = Reverse<(Instant, u64, u64, Vec<u8>)>;
 
 /// The network that all members share.
 #[derive(Clone)]
 pub struct Net {
+    /// The running members and their state machines, by raft ID.
     pub members: Arc<Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>>,
     pub faults: Arc<Mutex<Faults>>,
     rng: Arc<Mutex<StdRng>>,
@@ -47,7 +49,7 @@ pub struct Net {
 
 impl Net {
     fn new(seed: u64) -> Net {
-        let (wire, sent) = crossbeam_channel::unbounded();
+        let (wire, outgoing) = crossbeam_channel::unbounded();
         let net = Net {
             members: Arc::default(),
             faults: Arc::default(),
@@ -55,7 +57,7 @@ impl Net {
             wire,
         };
         let members = net.members.clone();
-        std::thread::spawn(move || deliver_messages(&sent, &members));
+        std::thread::spawn(move || deliver_messages(&outgoing, &members));
         net
     }
 
@@ -75,25 +77,28 @@ impl Net {
 
 /// Delivers messages when they are due, until all senders are dropped.
 fn deliver_messages(
-    sent: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
+    outgoing: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
     members: &Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>,
 ) {
     let mut in_flight: BinaryHeap<InTransit> = BinaryHeap::new();
     let mut sequence = 0;
     loop {
         let idle_deadline = Instant::now() + Duration::from_secs(1);
-        let due = in_flight
+        let deliver_at = in_flight
             .peek()
-            .map_or(idle_deadline, |Reverse(first)| first.0);
-        match sent.recv_deadline(due) {
-            Ok((due, to, bytes)) => {
+            .map_or(idle_deadline, |Reverse((deliver_at, ..))| *deliver_at);
+        match outgoing.recv_deadline(deliver_at) {
+            Ok((deliver_at, to, bytes)) => {
                 sequence += 1;
-                in_flight.push(Reverse((due, sequence, to, bytes)));
+                in_flight.push(Reverse((deliver_at, sequence, to, bytes)));
             }
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {}
             Err(crossbeam_channel::RecvTimeoutError::Disconnected) => return,
         }
-        while in_flight.peek().is_some_and(|f| f.0.0 <= Instant::now()) {
+        while in_flight
+            .peek()
+            .is_some_and(|Reverse((deliver_at, ..))| *deliver_at <= Instant::now())
+        {
             let Some(Reverse((_, _, to, bytes))) = in_flight.pop() else {
                 break;
             };
@@ -114,8 +119,8 @@ impl Outbox for NetworkOutbox {
         let faults = self.0.faults.lock();
         let mut rng = self.0.rng.lock();
         for message in messages {
-            let lost = rng.random_range(0..100) < faults.loss_percent;
-            if lost || !faults.allows(message.from(), message.to()) {
+            let is_lost = rng.random_range(0..100) < faults.loss_percent;
+            if is_lost || !faults.allows(message.from(), message.to()) {
                 continue;
             }
             let delay = faults.delay_max.mul_f64(rng.random_range(0.0..=1.0));
@@ -128,8 +133,8 @@ impl Outbox for NetworkOutbox {
     }
 
     fn is_reachable(&self, raft_id: u64) -> Option<bool> {
-        let up = self.0.members.lock().contains_key(&raft_id);
-        Some(up && !self.0.faults.lock().isolated.contains(&raft_id))
+        let is_running = self.0.members.lock().contains_key(&raft_id);
+        Some(is_running && !self.0.faults.lock().isolated.contains(&raft_id))
     }
 }
 
@@ -199,15 +204,18 @@ impl FaultyGroup {
     }
 
     /// Waits for a leader whose raft ID satisfies `predicate`. Also returns its term and machine.
-    pub fn leader(&self, predicate: impl Fn(u64) -> bool) -> (Handle, u64, RecordingMachine) {
+    pub fn wait_for_leader(
+        &self,
+        predicate: impl Fn(u64) -> bool,
+    ) -> (Handle, u64, RecordingMachine) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Some(found) = self
+            if let Some(leader) = self
                 .net
                 .leader()
-                .filter(|found| predicate(found.0.raft_id()))
+                .filter(|(member, ..)| predicate(member.raft_id()))
             {
-                return found;
+                return leader;
             }
             assert!(Instant::now() < deadline, "no leader");
             std::thread::sleep(Duration::from_millis(1));
@@ -235,21 +243,29 @@ impl FaultyGroup {
         for node in self.nodes.values() {
             node.machine.wait_for(&last);
         }
-        let longest = self
+        let longest_history = self
             .nodes
             .values()
             .map(|node| requests(&node.machine))
             .max_by_key(Vec::len);
-        let longest = longest.unwrap();
+        let longest_history = longest_history.unwrap();
         for machine in &self.machines {
-            let found = requests(machine);
-            assert_eq!(found, longest[..found.len()], "histories differ");
+            let history = requests(machine);
+            assert_eq!(
+                history,
+                longest_history[..history.len()],
+                "histories differ"
+            );
         }
-        let distinct: BTreeSet<&Vec<u8>> = longest.iter().map(|(_, data)| data).collect();
-        assert_eq!(distinct.len(), longest.len(), "something was applied twice");
+        let distinct: BTreeSet<&Vec<u8>> = longest_history.iter().map(|(_, data)| data).collect();
+        assert_eq!(
+            distinct.len(),
+            longest_history.len(),
+            "something was applied twice"
+        );
         let lost = acknowledged.iter().filter(|data| !distinct.contains(data));
         assert_eq!(lost.count(), 0, "acknowledged writes are lost");
-        longest.len()
+        longest_history.len()
     }
 
     pub fn stop(self) {
@@ -285,14 +301,14 @@ pub fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
     member.propose(proposal).ok()?;
     let deadline = Instant::now() + 50 * TICK;
     while Instant::now() < deadline {
-        let found = machine.0.with(|recording| {
+        let applied_index = machine.0.with(|recording| {
             recording.calls.iter().rev().find_map(|call| match call {
-                Call::Request(index, found) if found == data => Some(*index),
+                Call::Request(index, request) if request == data => Some(*index),
                 _ => None,
             })
         });
-        if found.is_some() {
-            return found;
+        if applied_index.is_some() {
+            return applied_index;
         }
         if member.leadership().borrow().term() != Some(term) {
             // The write's outcome is unknown.

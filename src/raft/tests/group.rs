@@ -111,12 +111,12 @@ impl Group {
     fn wait_for_leader(&self, excluded: Option<u64>) -> (&TestMember, u64) {
         let deadline = std::time::Instant::now() + TIMEOUT;
         loop {
-            let found = self.nodes.iter().find_map(|node| {
+            let leader = self.nodes.iter().find_map(|node| {
                 let term = node.member.leadership().borrow().term()?;
                 (Some(node.member.raft_id()) != excluded).then_some((node, term))
             });
-            if let Some(found) = found {
-                return found;
+            if let Some(leader) = leader {
+                return leader;
             }
             assert!(std::time::Instant::now() < deadline, "no leader");
             std::thread::yield_now();
@@ -159,10 +159,13 @@ fn group_replicates_and_survives_leader_loss() {
 
     group.network.isolated.lock().insert(old_leader_id);
     leader.propose(term, b"cut off").unwrap();
-    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
-    assert!(next_term > term);
-    assert_eq!(next.propose(term, b"x"), Err(ProposeError::LostLeadership));
-    next.write(next_term, b"second");
+    let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
+    assert!(new_term > term);
+    assert_eq!(
+        new_leader.propose(term, b"x"),
+        Err(ProposeError::LostLeadership)
+    );
+    new_leader.write(new_term, b"second");
     // Without a quorum the old leader steps down, and its transaction fails.
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
     leader
@@ -177,18 +180,18 @@ fn group_replicates_and_survives_leader_loss() {
     group.network.isolated.lock().clear();
     leader.machine.wait_for(b"second");
     let calls = leader.machine.calls();
-    let markers = calls
+    let term_calls = calls
         .into_iter()
         .filter(|call| matches!(call, Call::BeginTerm(_) | Call::EndTerm(_)));
-    assert!(markers.eq([
+    assert!(term_calls.eq([
         Call::BeginTerm(term),
         Call::EndTerm(ProposeError::LostLeadership)
     ]));
     for node in &group.nodes {
         let calls = node.machine.calls();
-        let uncommitted = Call::Request(0, b"cut off".to_vec());
-        assert!(!calls.iter().any(|call| matches!((call, &uncommitted),
-            (Call::Request(_, a), Call::Request(_, b)) if a == b)));
+        let is_uncommitted =
+            |call: &Call| matches!(call, Call::Request(_, data) if data == b"cut off");
+        assert!(!calls.iter().any(is_uncommitted));
     }
     group.stop();
 }
@@ -208,11 +211,7 @@ fn heartbeat_beyond_the_log_is_ignored() {
     victim.member.step(message);
     leader.write(term, b"second");
     victim.machine.wait_for(b"second");
-    assert!(
-        victim
-            .fatal_errors
-            .with(|fatal_errors| fatal_errors.is_empty())
-    );
+    victim.assert_no_fatal_error();
     group.stop();
 }
 
@@ -221,19 +220,19 @@ fn reads_are_confirmed_by_a_quorum() {
     let group = Group::of_three();
     let (leader, term) = group.wait_for_leader(None);
     let index = leader.write(term, b"x");
-    let confirmed = block_on(async {
+    let read_indexes = block_on(async {
         let member = &leader.member;
         tokio::join!(member.confirm_leader(), member.confirm_leader())
     });
-    assert!(confirmed.0.unwrap() >= index && confirmed.1.unwrap() >= index);
+    assert!(read_indexes.0.unwrap() >= index && read_indexes.1.unwrap() >= index);
 
     let old_leader_id = leader.member.raft_id();
     group.network.isolated.lock().insert(old_leader_id);
     let result = block_on(leader.member.confirm_leader());
     assert_eq!(result, Err(ProposeError::LostLeadership));
 
-    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
-    next.write(next_term, b"y");
+    let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
+    new_leader.write(new_term, b"y");
 
     group.stop();
 }
@@ -250,14 +249,14 @@ fn leader_with_a_full_disk_is_replaced() {
         .with(|log| log.write_error = Some(DiskError::Full("full".into())));
     leader.propose(term, b"unlucky").unwrap();
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
-    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
-    next.write(next_term, b"second");
+    let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
+    new_leader.write(new_term, b"second");
     leader.log.0.with(|log| log.write_error = None);
     leader.machine.wait_for(b"second");
     group.stop();
 }
 
-// The loss of leadership is announced while the raft thread still hangs in its write.
+/// The loss of leadership is announced while the raft thread still hangs in its write.
 #[test]
 fn stalled_leader_steps_down() {
     let group = Group::of_three();
@@ -279,8 +278,8 @@ fn stalled_leader_steps_down() {
         "the append should still be blocked"
     );
     assert!(!leader.member.status().is_leader);
-    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
-    next.write(next_term, b"second");
+    let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
+    new_leader.write(new_term, b"second");
     leader.log.0.with(|log| log.blocked = false);
     leader.machine.wait_for(b"second");
     group.stop();
@@ -293,15 +292,15 @@ fn leader_low_on_disk_space_transfers_leadership() {
         1 => config.reserve_bytes = u64::MAX / 2,
         _ => config.election_ticks = 100,
     });
-    let (next, term) = group.wait_for_leader(Some(1));
-    next.write(term, b"written");
+    let (new_leader, term) = group.wait_for_leader(Some(1));
+    new_leader.write(term, b"written");
     let low_on_space = &group.nodes[0];
     low_on_space.machine.wait_for(b"written");
     let calls = low_on_space.machine.calls();
     assert!(
         calls
             .iter()
-            .any(|call| matches!(call, Call::BeginTerm(led) if *led < term)),
+            .any(|call| matches!(call, Call::BeginTerm(first_term) if *first_term < term)),
         "{calls:?}"
     );
     group.stop();
@@ -310,14 +309,13 @@ fn leader_low_on_disk_space_transfers_leadership() {
 #[test]
 fn leadership_is_not_transferred_to_a_faulty_member() {
     for (faulty, healthy) in [(2, 3), (3, 2)] {
-        // No election timeout expires during the test.
-        let group = Group::with_election_ticks(3, 3_000);
+        let group = Group::with_election_ticks(3, ENDLESS_ELECTION_TICKS);
         group.network.faulty.lock().insert(faulty);
         let (leader, _) = group.elect_first();
         // The call may time out on a busy machine, but the transfer continues.
         let _ = block_on(leader.member.transfer_leadership());
-        let (next, _) = group.wait_for_leader(Some(1));
-        assert_eq!(next.member.raft_id(), healthy);
+        let (new_leader, _) = group.wait_for_leader(Some(1));
+        assert_eq!(new_leader.member.raft_id(), healthy);
         group.stop();
     }
 }
@@ -350,7 +348,7 @@ fn try_write(node: &TestMember, term: u64, data: &[u8]) -> bool {
         return false;
     }
     while std::time::Instant::now() < deadline {
-        if requests(node).iter().any(|found| found == data) {
+        if requests(node).iter().any(|request| request == data) {
             return true;
         }
         if node.member.leadership().borrow().term() != Some(term) {
@@ -377,11 +375,11 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
             0 => isolated.extend([1 + rng.below(5), 1 + rng.below(5)]),
             1 => cut_links.extend((0..6).map(|_| (1 + rng.below(5), 1 + rng.below(5)))),
             2 => {
-                let leading = group
+                let current_leader = group
                     .nodes
                     .iter()
                     .find(|node| node.member.leadership().borrow().term().is_some());
-                isolated.extend(leading.map(|node| node.member.raft_id()));
+                isolated.extend(current_leader.map(|node| node.member.raft_id()));
             }
             _ => {}
         }
@@ -414,20 +412,22 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     group.network.isolated.lock().clear();
     group.network.cut_links.lock().clear();
     // Leadership may still move until the group has settled.
-    let settled = (0..100).find(|attempt| {
+    let successful_attempt = (0..100).find(|attempt| {
         let (leader, term) = group.wait_for_leader(None);
         try_write(leader, term, format!("settled {attempt}").as_bytes())
     });
-    let last = format!(
+    let last_write = format!(
         "settled {}",
-        settled.expect("the healed group should accept a write")
+        successful_attempt.expect("the healed group should accept a write")
     );
     for node in &group.nodes {
-        node.machine.wait_for(last.as_bytes());
+        node.machine.wait_for(last_write.as_bytes());
     }
     let requests_through_last = |node| {
         let mut all = requests(node);
-        let end = all.iter().position(|found| found == last.as_bytes());
+        let end = all
+            .iter()
+            .position(|request| request == last_write.as_bytes());
         all.truncate(end.unwrap() + 1);
         all
     };
@@ -452,8 +452,11 @@ fn group_resumes_when_a_quorum_returns() {
     let (leader, term) = group.wait_for_leader(None);
     leader.write(term, b"before");
     let old_leader_id = leader.member.raft_id();
-    let others = group.nodes.iter().map(|node| node.member.raft_id());
-    let isolated_ids: Vec<u64> = others.filter(|id| *id != old_leader_id).take(3).collect();
+    let followers = group.nodes.iter().map(|node| node.member.raft_id());
+    let isolated_ids: Vec<u64> = followers
+        .filter(|id| *id != old_leader_id)
+        .take(3)
+        .collect();
     group
         .network
         .isolated
@@ -462,36 +465,35 @@ fn group_resumes_when_a_quorum_returns() {
     leader.propose(term, b"no quorum").unwrap();
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
     for node in &group.nodes {
-        let found = requests(node);
         assert!(
-            !found.contains(&b"no quorum".to_vec()),
+            !requests(node).contains(&b"no quorum".to_vec()),
             "an entry was applied without a quorum"
         );
         assert_eq!(node.member.leadership().borrow().term(), None);
     }
     group.network.isolated.lock().remove(&isolated_ids[0]);
-    let settled = (0..100).any(|_| {
-        let (next, term) = group.wait_for_leader(None);
-        term > 0 && try_write(next, term, b"after")
+    let has_written = (0..100).any(|_| {
+        let (new_leader, term) = group.wait_for_leader(None);
+        term > 0 && try_write(new_leader, term, b"after")
     });
-    assert!(settled);
+    assert!(has_written);
     group.stop();
 }
 
-// Forged heartbeats give both followers a commit index beyond the end of their logs.
+/// Forged heartbeats give both followers a commit index beyond the end of their logs.
 #[test]
 fn commit_beyond_the_log_is_not_fatal() {
     let group = Group::of_three();
     let (leader, term) = group.wait_for_leader(None);
     leader.write(term, b"first");
     let leader_id = leader.member.raft_id();
-    let others = || {
+    let followers = || {
         group
             .nodes
             .iter()
             .filter(|node| node.member.raft_id() != leader_id)
     };
-    for node in others() {
+    for node in followers() {
         node.machine.wait_for(b"first");
         let mut heartbeat = raft::eraftpb::Message::default();
         heartbeat.set_msg_type(raft::eraftpb::MessageType::MsgHeartbeat);
@@ -500,7 +502,7 @@ fn commit_beyond_the_log_is_not_fatal() {
         node.member.step(heartbeat);
     }
     leader.write(term, b"second");
-    for node in others() {
+    for node in followers() {
         node.machine.wait_for(b"second");
         assert!(node.member.is_running());
         // The follower has not adopted the forged commit index.
@@ -509,15 +511,15 @@ fn commit_beyond_the_log_is_not_fatal() {
     group.stop();
 }
 
-// The election timeout is longer than the test, so only reports of the leader's exit can cause an
-// election. A false report changes nothing.
+/// The election timeout is longer than the test, so only reports of the leader's exit can cause an
+/// election. A false report changes nothing.
 #[test]
 fn exited_leader_is_replaced_without_a_timeout() {
-    let group = Group::with_election_ticks(3, 3_000);
+    let group = Group::with_election_ticks(3, ENDLESS_ELECTION_TICKS);
     let (leader, term) = group.elect_first();
     leader.write(term, b"first");
-    let others = &group.nodes[1..];
-    for node in others {
+    let followers = &group.nodes[1..];
+    for node in followers {
         node.machine.wait_for(b"first");
         node.wait_for_role(|role| (role == Leadership::Follower { leader: Some(1) }).then_some(()));
     }
@@ -526,11 +528,11 @@ fn exited_leader_is_replaced_without_a_timeout() {
     // It receives no heartbeat until the test has seen it forget the leader.
     let leaderless = |role| (role == Leadership::Follower { leader: None }).then_some(());
     group.network.cut_links.lock().insert((1, 2));
-    others[0].member.report_peer_exited(3);
-    others[0].member.report_peer_exited(1);
-    others[0].wait_for_role(leaderless);
+    followers[0].member.report_peer_exited(3);
+    followers[0].member.report_peer_exited(1);
+    followers[0].wait_for_role(leaderless);
     group.network.cut_links.lock().clear();
-    others[0]
+    followers[0]
         .wait_for_role(|role| (role == Leadership::Follower { leader: Some(1) }).then_some(()));
     std::thread::sleep(TICK * 10);
     // Member 3 misses this write and cannot win, so no scheduling delay can split the vote.
@@ -539,21 +541,21 @@ fn exited_leader_is_replaced_without_a_timeout() {
     assert_eq!(group.wait_for_leader(None).1, term);
 
     group.network.isolated.lock().insert(1);
-    others[1].member.report_peer_exited(1);
-    others[1].wait_for_role(leaderless);
-    others[0].member.report_peer_exited(1);
-    let (next, next_term) = group.wait_for_leader(Some(1));
-    assert!(next_term > term);
-    next.write(next_term, b"third");
+    followers[1].member.report_peer_exited(1);
+    followers[1].wait_for_role(leaderless);
+    followers[0].member.report_peer_exited(1);
+    let (new_leader, new_term) = group.wait_for_leader(Some(1));
+    assert!(new_term > term);
+    new_leader.write(new_term, b"third");
     group.network.isolated.lock().clear();
     leader.machine.wait_for(b"third");
     group.stop();
 }
 
-// This network carries no snapshots, so compacting too far would strand the follower.
+/// This network carries no snapshots, so compacting too far would strand the follower.
 #[test]
 fn unsent_entries_are_not_compacted() {
-    let group = Group::with_election_ticks(3, 3_000);
+    let group = Group::with_election_ticks(3, ENDLESS_ELECTION_TICKS);
     let (leader, term) = group.elect_first();
     leader.machine.0.with(|recording| {
         recording.retention = Retention {
@@ -565,15 +567,14 @@ fn unsent_entries_are_not_compacted() {
     let slow_follower = &group.nodes[1];
     slow_follower.machine.wait_for(b"first");
     slow_follower.log.0.with(|log| log.blocked = true);
-    // More messages than the inflight limit.
+    // Exceed the limit of in-flight messages, so that the last entries stay unsent.
     for number in 0..400 {
         leader.write(term, format!("{number}").as_bytes());
     }
     slow_follower.log.0.with(|log| log.blocked = false);
     slow_follower.machine.wait_for(b"399");
-    leader
-        .log
-        .0
-        .wait("a compaction", |log| (log.truncated.0 > 0).then_some(()));
+    leader.log.0.wait("a compaction", |log| {
+        (log.truncated.index > 0).then_some(())
+    });
     group.stop();
 }

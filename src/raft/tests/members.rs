@@ -26,7 +26,7 @@ fn wait_for_voters(group: &FaultyGroup, expected: &[u64]) {
 #[test]
 fn without_a_quorum_nothing_is_acknowledged() {
     let mut group = FaultyGroup::new(5, /* seed */ 3);
-    let (leader, term, machine) = group.leader(|_| true);
+    let (leader, term, machine) = group.wait_for_leader(|_| true);
     let old_leader_id = leader.raft_id();
     let mut crashed = Vec::new();
     for id in (1..=5).filter(|id| *id != old_leader_id).take(3) {
@@ -58,11 +58,11 @@ fn without_a_quorum_nothing_is_acknowledged() {
 fn removal_requires_a_remaining_quorum() {
     let mut group = FaultyGroup::new(3, /* seed */ 4);
     let (data, _) = group.write("a");
-    let (leader, _, _) = group.leader(|_| true);
+    let (leader, _, _) = group.wait_for_leader(|_| true);
     let leader_id = leader.raft_id();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader_id).collect();
-    let unknown = block_on(leader.remove_member(77));
-    assert!(unknown.is_err(), "{unknown:?}");
+    let unknown_member_result = block_on(leader.remove_member(77));
+    assert!(unknown_member_result.is_err(), "{unknown_member_result:?}");
 
     // With one follower down, the other cannot be removed.
     let saved_data = group.crash(others[0]);
@@ -78,20 +78,20 @@ fn removal_requires_a_remaining_quorum() {
     group.net.members.lock().remove(&others[0]);
     removed.member.shared.inbox.stop();
     let _ = block_on(removed.member.ended());
-    let mut rest = vec![leader_id, others[1]];
-    rest.sort_unstable();
-    wait_for_voters(&group, &rest);
+    let mut remaining_ids = vec![leader_id, others[1]];
+    remaining_ids.sort_unstable();
+    wait_for_voters(&group, &remaining_ids);
     assert!(leader.configuration().is_removed(others[0]));
 
     // The leader removes itself, and the last member takes over.
     block_on(leader.remove_member(leader_id)).unwrap();
-    let end = block_on(leader.ended());
-    assert_eq!(end, Err(RaftError::MemberRemoved));
+    let exit_status = block_on(leader.ended());
+    assert_eq!(exit_status, Err(RaftError::MemberRemoved));
     group.nodes.remove(&leader_id);
     group.net.members.lock().remove(&leader_id);
-    group.leader(|id| id == others[1]);
+    group.wait_for_leader(|id| id == others[1]);
     wait_for_voters(&group, &[others[1]]);
-    let (leader, _, _) = group.leader(|_| true);
+    let (leader, _, _) = group.wait_for_leader(|_| true);
     let result = block_on(leader.remove_member(others[1]));
     assert_eq!(result, Err(RaftError::CannotRemoveMember));
     group.check_history(&[data]);
@@ -102,7 +102,7 @@ fn removal_requires_a_remaining_quorum() {
 fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
     let mut group = FaultyGroup::new(3, /* seed */ 6);
     group.write("a");
-    let (leader, _, _) = group.leader(|_| true);
+    let (leader, _, _) = group.wait_for_leader(|_| true);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader.raft_id()).collect();
     let saved_data = group.crash(others[0]);
     leader.set_force_removal(others[1], true);
@@ -118,7 +118,7 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
     group.stop();
 
     let group = FaultyGroup::new(1, /* seed */ 7);
-    let (leader, _, _) = group.leader(|_| true);
+    let (leader, _, _) = group.wait_for_leader(|_| true);
     leader.set_force_removal(leader.raft_id(), true);
     let result = block_on(leader.remove_member(leader.raft_id()));
     assert_eq!(result, Err(RaftError::CannotRemoveMember));
@@ -128,8 +128,10 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
 #[test]
 fn learner_is_promoted_after_catching_up() {
     let mut group = FaultyGroup::new(3, /* seed */ 5);
-    let acknowledged: Vec<Vec<u8>> = (0..300).map(|at| group.write(&format!("{at}")).0).collect();
-    let (leader, _, _) = group.leader(|_| true);
+    let acknowledged: Vec<Vec<u8>> = (0..300)
+        .map(|number| group.write(&format!("{number}")).0)
+        .collect();
+    let (leader, _, _) = group.wait_for_leader(|_| true);
     let empty = MemLog::new(Default::default(), Vec::new());
     group.start(4, empty, RecordingMachine::default());
     block_on(leader.change(ChangeKind::AddLearner, raft_member(4))).unwrap();
@@ -137,12 +139,12 @@ fn learner_is_promoted_after_catching_up() {
     group.check_history(&acknowledged);
 
     // An address change reaches all members and demotes none.
-    let (leader, _, _) = group.leader(|_| true);
-    let moved = RaftMember {
+    let (leader, _, _) = group.wait_for_leader(|_| true);
+    let with_new_address = RaftMember {
         addr: "10.9.9.9:1".into(),
         ..raft_member(4)
     };
-    block_on(leader.update_member(moved)).unwrap();
+    block_on(leader.update_member(with_new_address)).unwrap();
     let (marker, _) = group.write("moved");
     for node in group.nodes.values() {
         node.machine.wait_for(&marker);
@@ -153,7 +155,7 @@ fn learner_is_promoted_after_catching_up() {
     }
     let old_leader_id = leader.raft_id();
     block_on(leader.transfer_leadership()).unwrap();
-    group.leader(|id| id != old_leader_id);
+    group.wait_for_leader(|id| id != old_leader_id);
     group.write("after");
     group.stop();
 }
@@ -162,30 +164,30 @@ fn learner_is_promoted_after_catching_up() {
 fn repeated_transfers_lose_no_write() {
     let group = FaultyGroup::new(3, /* seed */ 6);
     let mut acknowledged = Vec::new();
-    let changes = || LEADER_CHANGES.as_ref().unwrap().get();
-    let (before, rounds) = (changes(), scaled(500));
+    let leader_changes = || LEADER_CHANGES.as_ref().unwrap().get();
+    let (before, rounds) = (leader_changes(), scaled(500));
     for round in 0..rounds {
-        let (leader, term, _) = group.leader(|_| true);
+        let (leader, term, _) = group.wait_for_leader(|_| true);
         let old_leader_id = leader.raft_id();
-        let begin = std::time::Instant::now();
+        let started = std::time::Instant::now();
         acknowledged.push(group.write(&format!("{round}")).0);
-        assert!(begin.elapsed() < Duration::from_secs(3), "round {round}");
+        assert!(started.elapsed() < Duration::from_secs(3), "round {round}");
         block_on(leader.transfer_leadership()).unwrap();
-        let (_, next_term, _) = group.leader(|id| id != old_leader_id);
+        let (_, next_term, _) = group.wait_for_leader(|id| id != old_leader_id);
         assert!(next_term > term);
     }
     // Other tests in this process also increment the counter.
-    assert!(changes() - before >= u64::from(rounds));
+    assert!(leader_changes() - before >= u64::from(rounds));
     group.check_history(&acknowledged);
     group.stop();
 }
 
-// A leader that is demoted during its shutdown gets two transfer requests.
+/// A leader that is demoted during its shutdown gets two transfer requests.
 #[test]
 fn concurrent_transfer_requests_all_succeed() {
     let group = FaultyGroup::new(3, /* seed */ 8);
     let (before, _) = group.write("before");
-    let (leader, term, machine) = group.leader(|_| true);
+    let (leader, term, machine) = group.wait_for_leader(|_| true);
     // A write in flight keeps the first request pending until the second arrives.
     machine.0.with(|recording| recording.blocked = true);
     let proposal = Proposal {
@@ -194,18 +196,20 @@ fn concurrent_transfer_requests_all_succeed() {
         term,
     };
     leader.propose(proposal).unwrap();
-    let both = async { tokio::join!(leader.transfer_leadership(), leader.transfer_leadership()) };
-    assert_eq!(block_on(both), (Ok(()), Ok(())));
+    let both_transfers =
+        async { tokio::join!(leader.transfer_leadership(), leader.transfer_leadership()) };
+    assert_eq!(block_on(both_transfers), (Ok(()), Ok(())));
     machine.0.with(|recording| recording.blocked = false);
     group.check_history(&[before]);
     group.stop();
 }
 
+/// A leader is wedged if it runs but makes no progress, here because its applier is blocked.
 #[test]
 fn wedged_leader_transfers_leadership() {
     let group = FaultyGroup::new(3, /* seed */ 7);
     group.write("before");
-    let (leader, term, machine) = group.leader(|_| true);
+    let (leader, term, machine) = group.wait_for_leader(|_| true);
     let old_leader_id = leader.raft_id();
     machine.0.with(|recording| recording.blocked = true);
     let proposal = Proposal {
@@ -214,7 +218,7 @@ fn wedged_leader_transfers_leadership() {
         term,
     };
     leader.propose(proposal).unwrap();
-    let (_, next_term, _) = group.leader(|id| id != old_leader_id);
+    let (_, next_term, _) = group.wait_for_leader(|id| id != old_leader_id);
     assert!(next_term > term);
     group.write("after");
     machine.0.with(|recording| recording.blocked = false);
@@ -222,7 +226,7 @@ fn wedged_leader_transfers_leadership() {
     group.stop();
 }
 
-// A joiner that restarts with an empty log can keep its raft ID if it has acknowledged nothing.
+/// A joiner that restarts with an empty log can keep its raft ID if it has acknowledged nothing.
 #[test]
 fn new_learner_has_acknowledged_nothing() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
@@ -230,7 +234,7 @@ fn new_learner_has_acknowledged_nothing() {
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),
     );
-    let slow_elections = |config: &mut Config| config.election_ticks = 3_000;
+    let slow_elections = |config: &mut Config| config.election_ticks = ENDLESS_ELECTION_TICKS;
     let node = TestMember::start_with(1, log, machine, Box::new(NoPeers), slow_elections);
     let term = node.wait_until_leader();
     node.write(term, b"first");
@@ -238,8 +242,8 @@ fn new_learner_has_acknowledged_nothing() {
     let deadline = std::time::Instant::now() + TIMEOUT;
     let learner = loop {
         let status = node.member.status();
-        if let Some(found) = status.members.iter().find(|m| m.raft_id == 2) {
-            break found.clone();
+        if let Some(learner) = status.members.iter().find(|m| m.raft_id == 2) {
+            break learner.clone();
         }
         assert!(std::time::Instant::now() < deadline, "no learner in status");
         std::thread::sleep(TICK);

@@ -27,6 +27,9 @@ use crate::storage::{Proposal, ProposeError, Proposer};
 /// A tick short enough for tests that wait for elections.
 const TICK: Duration = Duration::from_millis(10);
 
+/// An election timeout, in ticks, that does not expire during a test.
+const ENDLESS_ELECTION_TICKS: usize = 3_000;
+
 /// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to at least 1. `make soak` runs it in full.
 fn scaled(full: u32) -> u32 {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
@@ -62,6 +65,7 @@ impl TestMember {
         )
     }
 
+    /// Starts a member with raft ID 1 and no network.
     fn start(log: MemLog, machine: RecordingMachine) -> TestMember {
         TestMember::start_as(1, log, machine, Box::new(NoPeers))
     }
@@ -84,13 +88,14 @@ impl TestMember {
         adjust: impl FnOnce(&mut Config),
     ) -> TestMember {
         let fatal_errors = Watched::new(Vec::new());
-        let hook = fatal_errors.clone();
+        let recorded_errors = fatal_errors.clone();
         let mut config = Config::new(raft_id, std::env::temp_dir());
         config.tick = TICK;
         config.reserve_bytes = 0;
         config.wedge_timeout = Duration::from_secs(1);
-        config.on_fatal =
-            Arc::new(move |reason| hook.with(|fatal_errors| fatal_errors.push(reason.to_owned())));
+        config.on_fatal = Arc::new(move |reason| {
+            recorded_errors.with(|fatal_errors| fatal_errors.push(reason.to_owned()))
+        });
         adjust(&mut config);
         let applied = machine.0.with(|recording| Applied {
             index: recording.applied,
@@ -123,8 +128,8 @@ impl TestMember {
     fn wait_for_role<R>(&self, predicate: impl Fn(Leadership) -> Option<R>) -> R {
         let mut leadership = self.member.leadership();
         block_on(async {
-            let found = leadership.wait_for(|role| predicate(*role).is_some()).await;
-            predicate(*found.unwrap()).unwrap()
+            let matching_role = leadership.wait_for(|role| predicate(*role).is_some()).await;
+            predicate(*matching_role.unwrap()).unwrap()
         })
     }
 
@@ -140,6 +145,17 @@ impl TestMember {
     fn write(&self, term: u64, data: &[u8]) -> u64 {
         self.propose(term, data).unwrap();
         self.machine.wait_for(data)
+    }
+
+    /// Waits until the member fails, and returns the cause.
+    fn wait_for_fatal_error(&self) -> String {
+        self.fatal_errors
+            .wait("a fatal error", |errors| errors.first().cloned())
+    }
+
+    #[track_caller]
+    fn assert_no_fatal_error(&self) {
+        assert!(self.fatal_errors.with(|errors| errors.is_empty()));
     }
 
     fn stop(&self) {

@@ -25,6 +25,7 @@ use crate::storage::{RaftStoreOptions, RaftStores, Store, StoreError, Table};
 struct Manager {
     member: Handle,
     store: Store,
+    /// Holds the lock on the state directory.
     _dir: StateDir,
 }
 
@@ -83,8 +84,8 @@ impl Manager {
     }
 
     fn has(&self, name: &str) -> bool {
-        let found = self.store.view(|tx| tx.get::<ConfigObject>(name));
-        found.unwrap().is_some()
+        let config = self.store.view(|tx| tx.get::<ConfigObject>(name));
+        config.unwrap().is_some()
     }
 
     /// Stops the member and closes the files.
@@ -98,6 +99,7 @@ impl Manager {
 async fn objects_survive_an_orderly_restart() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start(dir.path());
+    // Bootstrap writes raft term 1, and each start holds one election.
     assert_eq!(manager.wait_until_leader().await, 2);
     manager.create("kept").await.unwrap();
     let before = manager.member.status();
@@ -126,7 +128,7 @@ async fn objects_survive_an_orderly_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn history_comes_from_the_log() {
+async fn change_history_is_read_from_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start(dir.path());
     manager.wait_until_leader().await;
@@ -136,8 +138,8 @@ async fn history_comes_from_the_log() {
     }
     let to = manager.store.applied();
     let member = manager.member.clone();
-    let read = crate::runtime::blocking(move || member.changes_between(from, to));
-    assert_eq!(read.await.unwrap().len(), 20);
+    let changes = crate::runtime::blocking(move || member.changes_between(from, to));
+    assert_eq!(changes.await.unwrap().len(), 20);
     manager.stop().await;
 }
 
@@ -149,13 +151,13 @@ async fn concurrent_writers_share_fsyncs() {
     let (rounds, count) = (4, 50u32);
     // Alternate sequential and concurrent writes, and take the best round of each, because the
     // machine is shared.
-    let (mut sequential, mut concurrent) = (Duration::MAX, Duration::MAX);
+    let (mut sequential_time, mut concurrent_time) = (Duration::MAX, Duration::MAX);
     for round in 0..rounds {
         let started = Instant::now();
         for number in 0..count {
             manager.create(&format!("a{round}-{number}")).await.unwrap();
         }
-        sequential = sequential.min(started.elapsed());
+        sequential_time = sequential_time.min(started.elapsed());
         let started = Instant::now();
         let names = (0..count * 10).map(|number| format!("b{round}-{number}"));
         let results: Vec<_> = futures::stream::iter(names)
@@ -166,15 +168,15 @@ async fn concurrent_writers_share_fsyncs() {
             .buffer_unordered(64)
             .collect()
             .await;
-        concurrent = concurrent.min(started.elapsed());
+        concurrent_time = concurrent_time.min(started.elapsed());
         assert!(results.iter().all(Result::is_ok));
     }
     // Each round writes `count` objects sequentially and ten times as many concurrently.
     let created = u64::from(rounds * count) * 11;
     assert_eq!(manager.store.len(Table::Config), created);
-    let speedup = 10.0 * sequential.as_secs_f64() / concurrent.as_secs_f64();
+    let speedup = 10.0 * sequential_time.as_secs_f64() / concurrent_time.as_secs_f64();
     println!(
-        "one writer: {sequential:?} for {count}; 64 writers: {speedup:.1} times as many per second"
+        "one writer: {sequential_time:?} for {count}; 64 writers: {speedup:.1} times the rate"
     );
     assert!(speedup > 2.0, "no group commit: speedup {speedup:.1}");
     manager.stop().await;
@@ -240,15 +242,21 @@ async fn the_state_directory_stays_small() {
         updated.await.unwrap();
     }
     batch.commit().await.unwrap();
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     manager.stop().await;
-    let live = u64::from(OBJECTS) * object(0).encoded_len() as u64;
-    let (used, allowed) = (bytes_on_disk(dir.path()), 3 * live + scale(ALLOWANCE_BYTES));
-    let parts = ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
-    println!("{used} bytes of {allowed} allowed, {live} live; updates took {took:?}");
+    let live_bytes = u64::from(OBJECTS) * object(0).encoded_len() as u64;
+    let (used_bytes, allowed_bytes) = (
+        bytes_on_disk(dir.path()),
+        3 * live_bytes + scale(ALLOWANCE_BYTES),
+    );
+    let log_and_db_bytes =
+        ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
+    println!(
+        "{used_bytes} bytes of {allowed_bytes} allowed, {live_bytes} live; updates took {elapsed:?}"
+    );
     assert!(
-        used <= allowed,
-        "{used} bytes, {allowed} allowed: {parts:?}"
+        used_bytes <= allowed_bytes,
+        "{used_bytes} bytes, {allowed_bytes} allowed: {log_and_db_bytes:?}"
     );
 }
 
@@ -280,28 +288,28 @@ async fn history_reads_race_safely_with_purges() {
         .store
         .update::<_, StoreError>(|tx| tx.create(cluster));
     created.await.unwrap();
-    let done = Arc::new(AtomicBool::new(false));
+    let should_stop = Arc::new(AtomicBool::new(false));
     let reader = {
-        let (manager, done) = (manager.clone(), done.clone());
+        let (manager, should_stop) = (manager.clone(), should_stop.clone());
         std::thread::spawn(move || {
-            let (mut read, mut compacted) = (0, 0);
-            while !done.load(Ordering::Relaxed) {
+            let (mut successful_reads, mut compacted_reads) = (0, 0);
+            while !should_stop.load(Ordering::Relaxed) {
                 let to = manager.store.applied();
                 // The log holds 100 to 150 entries, so some reads reach those being compacted.
                 let from = to.saturating_sub(rand::rng().random_range(1..160));
                 match manager.member.changes_between(from, to) {
                     Ok(changes) => {
-                        read += 1;
+                        successful_reads += 1;
                         let indexes = changes.iter().map(|(index, _)| *index);
                         // The first two entries, written at bootstrap and election, change no
                         // objects.
                         assert!(indexes.eq(from.max(2) + 1..=to), "{from} to {to}");
                     }
-                    Err(HistoryError::Compacted) => compacted += 1,
+                    Err(HistoryError::Compacted) => compacted_reads += 1,
                     Err(error) => panic!("{error}"),
                 }
             }
-            (read, compacted)
+            (successful_reads, compacted_reads)
         })
     };
     let names = (0..scaled(30_000)).map(|number| format!("c{number}"));
@@ -311,10 +319,10 @@ async fn history_reads_race_safely_with_purges() {
             async move { manager.create(&name).await.unwrap() }
         })
         .await;
-    done.store(true, Ordering::Relaxed);
-    let (read, compacted) = reader.join().unwrap();
-    println!("{read} times read, {compacted} times already compacted");
-    assert!(read > 0);
+    should_stop.store(true, Ordering::Relaxed);
+    let (successful_reads, compacted_reads) = reader.join().unwrap();
+    println!("{successful_reads} times read, {compacted_reads} times already compacted");
+    assert!(successful_reads > 0);
     assert!(manager.member.status().first > 1, "nothing was compacted");
     manager.member.stop().await.unwrap();
 }
@@ -322,7 +330,7 @@ async fn history_reads_race_safely_with_purges() {
 /// Returns each thread's name, current system call and its first argument.
 fn sample_threads() -> Vec<(String, u64, u64)> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
-    let sampled = tasks.filter_map(|task| {
+    let samples = tasks.filter_map(|task| {
         let name = std::fs::read_to_string(task.path().join("comm")).ok()?;
         let call = std::fs::read_to_string(task.path().join("syscall")).ok()?;
         let mut words = call.split_whitespace();
@@ -331,7 +339,7 @@ fn sample_threads() -> Vec<(String, u64, u64)> {
         let argument = u64::from_str_radix(argument, 16).ok()?;
         Some((name.trim().to_owned(), number, argument))
     });
-    sampled.collect()
+    samples.collect()
 }
 
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
@@ -348,12 +356,12 @@ fn no_tokio_worker_waits_for_the_disk() {
         .unwrap();
     let manager = Arc::new(Manager::start(dir.path()));
     runtime.block_on(manager.wait_until_leader());
-    let done = Arc::new(AtomicBool::new(false));
+    let should_stop = Arc::new(AtomicBool::new(false));
     let writers = (0..16).map(|writer| {
-        let (manager, done) = (manager.clone(), done.clone());
+        let (manager, should_stop) = (manager.clone(), should_stop.clone());
         runtime.spawn(async move {
             for number in 0.. {
-                if done.load(Ordering::Relaxed) {
+                if should_stop.load(Ordering::Relaxed) {
                     break;
                 }
                 manager
@@ -370,15 +378,15 @@ fn no_tokio_worker_waits_for_the_disk() {
         for (name, call, argument) in sample_threads() {
             raft_syncs += u32::from(name == "raft" && SYNCS.contains(&call));
             let target = || std::fs::read_link(format!("/proc/self/fd/{argument}"));
-            let on_disk = SYNCS.contains(&call)
+            let is_disk_call = SYNCS.contains(&call)
                 || (WRITES.contains(&call)
                     && target().is_ok_and(|target| target.starts_with(dir.path())));
-            if name == "worker" && on_disk {
+            if name == "worker" && is_disk_call {
                 worker_disk_calls.push((name, call));
             }
         }
     }
-    done.store(true, Ordering::Relaxed);
+    should_stop.store(true, Ordering::Relaxed);
     runtime.block_on(async {
         for writer in writers {
             writer.await.unwrap();
@@ -449,14 +457,14 @@ fn acknowledged_writes_survive_sigkill() {
             0 => 0,
             _ => rand::rng().random_range(1..CHILD_ENTRIES / 4),
         };
-        let mut seen = 0;
+        let mut acknowledged_count = 0;
         for line in lines.by_ref() {
             let Ok(line) = line else { break };
             if let Some(name) = line.strip_prefix("ok ") {
                 acknowledged.push(name.to_owned());
-                seen += 1;
+                acknowledged_count += 1;
             }
-            if (line == "ready" || seen > 0) && seen >= kill_after {
+            if (line == "ready" || acknowledged_count > 0) && acknowledged_count >= kill_after {
                 break;
             }
         }

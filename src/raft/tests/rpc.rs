@@ -23,8 +23,9 @@ use crate::raft::transport::server::{
 /// The raft ID that the test leader lists as removed.
 const REMOVED_ID: u64 = 66;
 
-/// A fake for the probe of a caller's advertised address. At 10.0.0.N it finds node N, without raft
-/// data. Ports 1 to 5 select other outcomes.
+/// A fake for the dial-back: the connection to a caller's advertised address, with which a member
+/// verifies that caller. At 10.0.0.N it finds node N, without raft data. Ports 1 to 5 select other
+/// outcomes.
 struct FakeDialBack;
 
 impl DialBack for FakeDialBack {
@@ -91,10 +92,12 @@ struct TestServer {
     channel: Channel,
 }
 
+/// Serves the leader of a group of one.
 async fn serve() -> TestServer {
     serve_member(leader().await).await
 }
 
+/// Starts the leader of a group of one, which lists `REMOVED_ID` as removed.
 async fn leader() -> TestMember {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let machine = RecordingMachine(Watched::new(Recording::default()));
@@ -109,9 +112,10 @@ async fn leader() -> TestMember {
 }
 
 async fn serve_member(node: TestMember) -> TestServer {
-    serve_with(node, false).await
+    serve_with(node, /* allow_engines */ false).await
 }
 
+/// Serves a member. The node ID "removed" counts as removed from the cluster.
 async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
     let rpc = RaftRpc::new(node.member.clone(), Arc::new(FakeDialBack), None)
         .allow_engine_managers(allow_engines)
@@ -209,11 +213,11 @@ async fn messages_are_checked_before_they_are_stepped() {
     server.process(Some(vote)).await.unwrap();
     let proposal = message(MessageType::MsgProp, 9);
     server.process(Some(proposal)).await.unwrap();
-    let mut foreign = message(MessageType::MsgHeartbeat, 9);
-    foreign.to = Some(2);
-    server.process(Some(foreign)).await.unwrap();
-    let own = message(MessageType::MsgHeartbeat, 1);
-    server.process(Some(own)).await.unwrap();
+    let mut misaddressed = message(MessageType::MsgHeartbeat, 9);
+    misaddressed.to = Some(2);
+    server.process(Some(misaddressed)).await.unwrap();
+    let from_self = message(MessageType::MsgHeartbeat, 1);
+    server.process(Some(from_self)).await.unwrap();
     let mut unknown = message(MessageType::MsgHeartbeat, 9);
     // etcd's `MsgStorageAppend`, which raft-rs does not have.
     unknown.r#type = Some(19);
@@ -228,8 +232,8 @@ async fn messages_are_checked_before_they_are_stepped() {
         "none of these messages may depose the leader"
     );
     server.node.member.stop().await.unwrap();
-    let late = message(MessageType::MsgHeartbeat, 9);
-    server.process(Some(late)).await.unwrap();
+    let after_stop = message(MessageType::MsgHeartbeat, 9);
+    server.process(Some(after_stop)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -292,7 +296,7 @@ async fn unreachable_candidate_gets_no_vote() {
     let node = TestMember::start_as(1, log, machine, Box::new(outbox.clone()));
     let server = serve_member(node).await;
     // The first three entries add the members.
-    let has_applied = |found: &mut Recording| (found.applied >= 3).then_some(());
+    let has_applied = |recording: &mut Recording| (recording.applied >= 3).then_some(());
     server
         .node
         .machine
@@ -304,7 +308,7 @@ async fn unreachable_candidate_gets_no_vote() {
         ..message(MessageType::MsgVote, from)
     };
     server.process(Some(vote(2))).await.unwrap();
-    // A request under another node's raft ID gets no vote either.
+    // Node 2 gets no vote under node 3's raft ID either. Only node 3 itself does.
     server.process(Some(vote(3))).await.unwrap();
     server.process_as("node3", Some(vote(3))).await.unwrap();
     let kind = Some(MessageType::MsgVoteResp as i32);
@@ -351,7 +355,7 @@ async fn unlisted_candidate_needs_no_dial_back() {
         client.process_raft_message(request).await.unwrap();
         outbox.0.wait("a granted vote", |sent| {
             sent.iter()
-                .position(|one| one.r#type() == response && !one.reject())
+                .position(|message| message.r#type() == response && !message.reject())
         });
     }
     server.node.member.stop().await.unwrap();
@@ -366,7 +370,7 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         RecordingMachine::default(),
     );
     // The member campaigns only on `MsgTimeoutNow`.
-    let slow_elections = |config: &mut Config| config.election_ticks = 3_000;
+    let slow_elections = |config: &mut Config| config.election_ticks = ENDLESS_ELECTION_TICKS;
     let node = TestMember::start_with(1, log, machine, Box::new(outbox.clone()), slow_elections);
     let deadline = std::time::Instant::now() + TIMEOUT;
     while node.member.status().applied < 3 {
@@ -381,20 +385,26 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         term: Some(term),
         ..message(kind, from)
     };
-    // A heartbeat reveals that entries up to 1000 are lost.
+    // A leader sends only a commit index that the member has acknowledged. This one therefore
+    // reveals that the member has lost the entries up to 1000.
     step(Message {
         commit: Some(1000),
         ..of_term(1, MessageType::MsgHeartbeat, 2)
     });
     step(of_term(1, MessageType::MsgTimeoutNow, 2));
-    let sent = |kind: MessageType| {
+    // Returns a probe for the `(recipient, term)` of each sent message of one kind.
+    let sent_of_kind = |kind: MessageType| {
         move |sent: &mut Vec<Message>| {
-            let sent = sent.iter().filter(|one| one.r#type == Some(kind as i32));
-            let sent: Vec<_> = sent.map(|one| (one.to(), one.term())).collect();
+            let sent = sent
+                .iter()
+                .filter(|message| message.r#type == Some(kind as i32));
+            let sent: Vec<_> = sent.map(|message| (message.to(), message.term())).collect();
             (!sent.is_empty()).then_some(sent)
         }
     };
-    let vote_requests = outbox.0.wait("vote requests", sent(MessageType::MsgVote));
+    let vote_requests = outbox
+        .0
+        .wait("vote requests", sent_of_kind(MessageType::MsgVote));
     assert_eq!(vote_requests.len(), 2);
     // The member ignores the votes that it is granted.
     for (voter, term) in vote_requests {
@@ -407,16 +417,18 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
             ..message(MessageType::MsgVote, 3)
         });
     }
-    outbox.0.wait("a vote", sent(MessageType::MsgVoteResp));
+    outbox
+        .0
+        .wait("a vote", sent_of_kind(MessageType::MsgVoteResp));
     node.stop();
-    let votes = outbox.0.with(sent(MessageType::MsgVoteResp));
+    let votes = outbox.0.with(sent_of_kind(MessageType::MsgVoteResp));
     assert_eq!(
         votes,
         Some(vec![(3, 100)]),
         "only the candidate with all entries gets a vote"
     );
-    let appended = outbox.0.with(sent(MessageType::MsgApp));
-    assert_eq!(appended, None, "the member must not become leader");
+    let appends_sent = outbox.0.with(sent_of_kind(MessageType::MsgApp));
+    assert_eq!(appends_sent, None, "the member must not become leader");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -427,24 +439,24 @@ async fn streams_are_assembled_or_rejected() {
         .stream(vec![chunk(0, 1000), chunk(0, 1000)])
         .await
         .unwrap();
-    let large = server
+    let too_large = server
         .stream(vec![chunk(0, MESSAGE_BYTES_MAX)])
         .await
         .unwrap_err();
-    assert_eq!(large.code(), Code::ResourceExhausted);
-    let text = large.message();
+    assert_eq!(too_large.code(), Code::ResourceExhausted);
+    let text = too_large.message();
     assert!(
         text.starts_with("grpc: received message larger than max ("),
         "{text}"
     );
     assert!(text.ends_with(" vs. 4194304)"), "{text}");
-    let mixed = server
+    let mixed_indexes = server
         .stream(vec![chunk(0, 1), chunk(1, 1)])
         .await
         .unwrap_err();
-    assert_eq!(mixed.code(), Code::InvalidArgument);
+    assert_eq!(mixed_indexes.code(), Code::InvalidArgument);
     assert_eq!(
-        mixed.message(),
+        mixed_indexes.message(),
         "Raft message chunk with index 1 is different from the previously received raft message index 0"
     );
     let append = || Some(message(MessageType::MsgApp, 5));
@@ -459,26 +471,28 @@ async fn streams_are_assembled_or_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn allowed_engine_joins_as_a_voter() {
-    let server = serve_with(leader().await, true).await;
+    let server = serve_with(leader().await, /* allow_engines */ true).await;
     let mut membership = RaftMembershipClient::new(server.channel.clone());
     // `FakeDialBack` finds a Docker Engine on port 2.
     let addr = "10.0.0.2:2".to_owned();
-    let admitted = membership
+    let response = membership
         .join(JoinRequest { addr })
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(admitted.members.len(), 2);
+    assert_eq!(response.members.len(), 2);
     assert!(
         server
             .node
             .member
             .configuration()
-            .is_voter(admitted.raft_id)
+            .is_voter(response.raft_id)
     );
     server.node.member.stop().await.unwrap();
 }
 
+/// An Engine that is already a member may repeat its `Join` even without a leader, but only with
+/// the same address and only if its node has not been removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn leaderless_member_repeats_only_an_unchanged_engine_admission() {
     for (node_id, addr, expected) in [
@@ -492,9 +506,9 @@ async fn leaderless_member_repeats_only_an_unchanged_engine_admission() {
         };
         let (hard_state, entries) = initial_log(&[raft_member(1), engine]);
         let node = TestMember::start(MemLog::new(hard_state, entries), Default::default());
-        let has_applied = |found: &mut Recording| (found.applied >= 2).then_some(());
+        let has_applied = |recording: &mut Recording| (recording.applied >= 2).then_some(());
         node.machine.0.wait("the members to be added", has_applied);
-        let server = serve_with(node, true).await;
+        let server = serve_with(node, /* allow_engines */ true).await;
         let mut request = tonic::Request::new(JoinRequest { addr: addr.into() });
         request
             .metadata_mut()
@@ -595,10 +609,10 @@ async fn invalid_membership_requests_are_rejected() {
     }
     // A second process with the identity of a running member.
     let addr = "10.0.0.1:5".to_owned();
-    let mut copy = tonic::Request::new(JoinRequest { addr });
+    let mut duplicate_request = tonic::Request::new(JoinRequest { addr });
     let node_id = tonic::metadata::MetadataValue::from_static("node1");
-    copy.metadata_mut().insert("by-node", node_id);
-    let error = membership.join(copy).await.unwrap_err();
+    duplicate_request.metadata_mut().insert("by-node", node_id);
+    let error = membership.join(duplicate_request).await.unwrap_err();
     assert!(error.metadata().contains_key(METADATA_NO_RETRY));
     let text = error.message();
     assert!(

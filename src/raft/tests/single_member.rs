@@ -24,9 +24,12 @@ fn new_leader_has_applied_its_log() {
         (1, 2, 2, 2)
     );
     assert_eq!(status.members.len(), 1);
-    let own = &status.members[0];
-    assert_eq!((own.raft_id, own.node_id.as_str()), (1, "node1"));
-    assert!(own.leader && own.reachable);
+    let own_status = &status.members[0];
+    assert_eq!(
+        (own_status.raft_id, own_status.node_id.as_str()),
+        (1, "node1")
+    );
+    assert!(own_status.leader && own_status.reachable);
     let calls = node.machine.calls();
     let [
         Call::Membership(1, membership),
@@ -74,12 +77,11 @@ fn queued_proposals_share_one_log_write() {
         node.propose(term, &number.to_be_bytes()).unwrap();
     }
     node.log.0.with(|log| {
-        log.writes.clear();
+        log.write_sizes.clear();
         log.blocked = false;
     });
     node.machine.wait_for(&499u16.to_be_bytes());
-    // The number of entries in each log write.
-    assert_eq!(node.log.0.with(|log| log.writes.clone()), [1, 500]);
+    assert_eq!(node.log.0.with(|log| log.write_sizes.clone()), [1, 500]);
     node.stop();
 }
 
@@ -141,11 +143,11 @@ fn slow_applier_bounds_memory_without_blocking_ticks() {
     node.machine.0.with(|recording| recording.blocked = true);
     let large = vec![7; 1 << 20];
     // The applier's backlog, the uncommitted entries and the inbox together hold under 120 MiB.
-    let refused = (0..120).find_map(|_| {
+    let first_error = (0..120).find_map(|_| {
         std::thread::sleep(Duration::from_millis(2));
         node.propose(term, &large).err()
     });
-    assert_eq!(refused, Some(ProposeError::Busy));
+    assert_eq!(first_error, Some(ProposeError::Busy));
     // The member still leads several election timeouts later.
     std::thread::sleep(TICK * 30);
     assert_eq!(node.member.leadership().borrow().term(), Some(term));
@@ -168,20 +170,23 @@ fn stop_drains_the_queue_and_closes_the_log() {
         .wait("a write", |log| log.append_waiting.then_some(()));
     node.propose(term, b"second").unwrap();
     let member = node.member.clone();
-    let stopping = std::thread::spawn(move || block_on(member.stop()));
+    let stop_thread = std::thread::spawn(move || block_on(member.stop()));
     while node.propose(term, b"late") != Err(ProposeError::Stopped) {
         std::thread::yield_now();
     }
     node.log.0.with(|log| log.blocked = false);
-    stopping.join().unwrap().unwrap();
+    stop_thread.join().unwrap().unwrap();
     let calls = node.machine.calls();
-    let second = calls
+    let second_position = calls
         .iter()
-        .position(|call| matches!(call, Call::Request(_, d) if d == b"second"));
-    let ended = calls
+        .position(|call| matches!(call, Call::Request(_, data) if data == b"second"));
+    let end_term_position = calls
         .iter()
         .position(|call| *call == Call::EndTerm(ProposeError::Stopped));
-    assert!(second.unwrap() < ended.unwrap(), "{calls:?}");
+    assert!(
+        second_position.unwrap() < end_term_position.unwrap(),
+        "{calls:?}"
+    );
     assert_eq!(calls.last(), Some(&Call::Sync));
     let (closed, hard_state) = node.log.0.with(|log| (log.closed, log.hard_state.clone()));
     assert!(closed);
@@ -208,10 +213,10 @@ fn restarted_member_leads_again_without_reapplying_entries() {
     // The new term's empty entry takes `index + 1`.
     assert_eq!(node.write(next_term, b"new"), index + 2);
     let calls = node.machine.calls();
-    let kept = calls
+    let kept_requests = calls
         .iter()
-        .filter(|call| matches!(call, Call::Request(_, d) if d == b"kept"));
-    assert_eq!(kept.count(), 1, "nothing is applied twice");
+        .filter(|call| matches!(call, Call::Request(_, data) if data == b"kept"));
+    assert_eq!(kept_requests.count(), 1, "nothing is applied twice");
     node.stop();
 }
 
@@ -273,14 +278,14 @@ fn history_returns_the_requests_in_a_range() {
     }
     let last = node.write(term, b"last");
     let history = |from, to| node.member.changes_between(from, to);
-    let found = history(0, last).unwrap();
-    let indexes: Vec<u64> = found.iter().map(|(index, _)| *index).collect();
+    let requests = history(0, last).unwrap();
+    let indexes: Vec<u64> = requests.iter().map(|(index, _)| *index).collect();
     assert_eq!(
         indexes,
         [3, 4, 5, 6, 7],
         "neither the configuration change nor the empty entry"
     );
-    assert_eq!(found[4].1, b"last");
+    assert_eq!(requests[4].1, b"last");
     assert_eq!(history(last, last).unwrap(), []);
     assert_eq!(history(6, 7).unwrap().len(), 1);
     assert!(matches!(history(3, 2), Err(HistoryError::OutOfOrder)));
@@ -309,22 +314,27 @@ fn log_is_compacted_after_the_state_is_synced() {
     }
     // The log ends at 252. The second compaction runs near index 200 and keeps 10 entries.
     let truncated = node.log.0.wait("a compaction", |log| {
-        (log.truncated.0 >= 180).then_some(log.truncated)
+        (log.truncated.index >= 180).then_some(log.truncated)
     });
     let calls = node.machine.calls();
     // One sync per compaction.
     assert!(calls.iter().filter(|call| **call == Call::Sync).count() <= 2);
-    let synced = calls.iter().rposition(|call| *call == Call::Sync).unwrap();
-    let before = calls[..synced].iter().filter_map(|call| match call {
-        Call::Request(index, _) => Some(*index),
-        _ => None,
-    });
-    assert!(truncated.0 + 10 <= before.max().unwrap());
+    let last_sync_position = calls.iter().rposition(|call| *call == Call::Sync).unwrap();
+    let indexes_before_sync = calls[..last_sync_position]
+        .iter()
+        .filter_map(|call| match call {
+            Call::Request(index, _) => Some(*index),
+            _ => None,
+        });
+    assert!(truncated.index + 10 <= indexes_before_sync.max().unwrap());
     let compacted = node.member.changes_between(3, 252);
     assert!(matches!(compacted, Err(HistoryError::Compacted)));
     assert_eq!(
-        node.member.changes_between(truncated.0, 252).unwrap().len() as u64,
-        252 - truncated.0
+        node.member
+            .changes_between(truncated.index, 252)
+            .unwrap()
+            .len() as u64,
+        252 - truncated.index
     );
 
     let node = node.restart();
@@ -357,7 +367,7 @@ impl Outbox for MemberCountOutbox {
     }
 }
 
-// As a follower, the member may have learned outdated addresses.
+/// While the member was a follower, its transport may have learned outdated addresses.
 #[test]
 fn new_leader_passes_the_member_list_to_the_transport_again() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
