@@ -23,7 +23,7 @@ use super::payload::{self, Payload};
 use super::plan::{FileKind, Plan, Strictness};
 use super::record::{ExitRecord, FailedStep, HostPort};
 use super::shim::LaunchResponse;
-use super::spawn::{Spawn, UserIds};
+use super::spawn::Spawn;
 use super::workspace::{Exit, Phase, Workspace};
 use super::{ExecutorState, cgroup, check, launch};
 use crate::agent::exec::{Controller, TaskError};
@@ -237,10 +237,16 @@ fn prepare_workspace(
         .control
         .create()
         .map_err(io_error("create the task's control directory"))?;
-    make_task_dir(workspace, user_ids.as_ref()).map_err(io_error("create the task's directory"))?;
+    make_task_dir(workspace).map_err(io_error("create the task's directory"))?;
     for payload in payloads {
         let action = format!("write {} {}", payload.file.kind, payload.file.id);
         write_payload(workspace, payload).map_err(io_error(&action))?;
+    }
+    // This must come last. Another process of the task's user could otherwise plant a symbolic link
+    // and redirect the writes above, which may run as root.
+    if let Some(user_ids) = user_ids {
+        std::os::unix::fs::chown(&workspace.dir, Some(user_ids.uid), Some(user_ids.gid))
+            .map_err(io_error("change the owner of the task's directory"))?;
     }
     if !plan.cgroup_limits.any_set() {
         return Ok(Vec::new());
@@ -266,16 +272,15 @@ fn files_dir(workspace: &Workspace, kind: FileKind) -> PathBuf {
     workspace.dir.join(format!("{kind}s"))
 }
 
-/// Creates the task directory, accessible only to the task's user.
-fn make_task_dir(workspace: &Workspace, user_ids: Option<&UserIds>) -> io::Result<()> {
+/// Creates an empty task directory that only its owner can access. One left by an earlier
+/// preparation is removed, because the task's user may have changed its contents.
+fn make_task_dir(workspace: &Workspace) -> io::Result<()> {
+    files::remove_directory(&workspace.dir)?;
     files::create_directory(&workspace.dir, 0o700)?;
     for kind in [FileKind::Secret, FileKind::Config] {
         let files = files_dir(workspace, kind);
         files::create_directory(&files, 0o755)?;
         fs::set_permissions(&files, fs::Permissions::from_mode(0o755))?;
-    }
-    if let Some(user_ids) = user_ids {
-        std::os::unix::fs::chown(&workspace.dir, Some(user_ids.uid), Some(user_ids.gid))?;
     }
     Ok(())
 }
@@ -289,7 +294,6 @@ fn write_payload(workspace: &Workspace, payload: &Payload) -> io::Result<()> {
         dir.push(name);
         files::create_directory(&dir, 0o755)?;
     }
-    // Replace the file: an interrupted preparation may have left a read-only one.
     files::replace(&path, &payload.data, 0o600)?;
     // Only root can chown. Otherwise the task runs as the agent's user anyway.
     if rustix::process::geteuid().is_root() {

@@ -128,6 +128,26 @@ async fn prepare_is_idempotent() {
 }
 
 #[tokio::test]
+async fn prepare_does_not_follow_a_planted_link() {
+    let host = Host::new();
+    let (task, changes) = task_with_files("exit 0");
+    host.dependencies.replace(&changes);
+    let controller = host.controller(task).await;
+    controller.prepare().await.unwrap();
+    let (secrets, outside) = (
+        host.task_dir().join("secrets"),
+        tempfile::tempdir().unwrap(),
+    );
+    std::fs::remove_dir_all(&secrets).unwrap();
+    std::os::unix::fs::symlink(outside.path(), &secrets).unwrap();
+
+    controller.prepare().await.unwrap();
+    assert_eq!(outside.path().read_dir().unwrap().count(), 0);
+    assert!(secrets.join("db/password").exists());
+    controller.remove().await.unwrap();
+}
+
+#[tokio::test]
 async fn files_are_recreated_after_reboot() {
     let host = Host::new();
     let (mut task, changes) = task_with_files("cat \"$SWARM_SECRETS_DIR/db/password\"; exit 0");
