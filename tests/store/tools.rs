@@ -170,6 +170,12 @@ fn log_describes_each_entry() {
 }
 
 #[test]
+fn usage_error_does_not_look_like_corruption() {
+    assert_eq!(swarm_db(&["verify", "--bogus"]).status.code(), Some(1));
+    assert_eq!(swarm_db(&["verify", "--help"]).status.code(), Some(0));
+}
+
+#[test]
 fn log_reports_corrupt_entry() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 5, None);

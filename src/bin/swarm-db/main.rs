@@ -44,7 +44,7 @@ Examples:
 
 Exit status:
   0  success
-  1  the directory cannot be opened
+  1  invalid arguments, or the directory cannot be opened
   2  corrupt or unreadable data (inspect: a manager would refuse to start)
   3  the directories differ (diff)
 
@@ -106,7 +106,15 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let outcome = match Cli::parse().command {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        // clap would exit with 2, which a script would take for corruption.
+        Err(error) => {
+            let _ = error.print();
+            return ExitCode::from(u8::from(error.use_stderr()));
+        }
+    };
+    let outcome = match cli.command {
         Command::Inspect(args) => inspect::run(&args),
         Command::Check(args) => check::run(&args),
         Command::Verify(args) => verify::run(&args),
