@@ -64,7 +64,8 @@ pub fn prune(
         fs::rename(&backup.path, &partial).map_err(BackupError::io("remove", &backup.path))?;
         renamed.push(partial);
     }
-    remove(directory, renamed)
+    remove(directory, renamed)?;
+    Ok(others.drain(..excess).map(|backup| backup.path).collect())
 }
 
 fn remove(directory: &Path, to_remove: Vec<PathBuf>) -> Result<Vec<PathBuf>, BackupError> {

@@ -447,7 +447,7 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
     // Keep two of the three intact backups.
     let pruned = prune(temp.path(), NODE, 2, &completed[3]).unwrap();
-    assert_eq!(pruned.len(), 1);
+    assert_eq!(pruned, completed[..1]);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
     assert_eq!(exists, [false, true, true, true]);
     assert!(foreign.exists() && other.exists());

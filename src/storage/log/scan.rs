@@ -493,7 +493,9 @@ fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut Verif
         match batches.next() {
             Ok(None) => break,
             Ok(Some(batch)) => {
-                result.corruptions.extend(last_error.take());
+                if let Some(error) = last_error.take() {
+                    result.add_corruption(error);
+                }
                 result.batches += 1;
                 if !batch.entries_are_intact() {
                     last_error = Some(error("entries do not match their checksum".into()));
@@ -502,7 +504,9 @@ fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut Verif
             Err(_) if is_unwritten(content, offset) => break,
             Err(reason) => {
                 let Some(next) = batches.next_readable(offset + 1) else {
-                    result.corruptions.extend(last_error.replace(error(reason)));
+                    if let Some(earlier) = last_error.replace(error(reason)) {
+                        result.add_corruption(earlier);
+                    }
                     break;
                 };
                 batches.resume(next);

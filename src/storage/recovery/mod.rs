@@ -533,10 +533,9 @@ fn create_db(dir: &StateDir, ring: &DekRing, options: &RaftStoreOptions) -> Resu
 
 fn remove_databases_except(dir: &StateDir, keep: Option<&Path>) -> Result<(), OpenError> {
     let root = dir.raft_db();
-    let read_error = |error| StateDirError::read(&root, error);
-    for path in children(&root).map_err(read_error)? {
+    for path in children(&root).map_err(|error| StateDirError::read(&root, error))? {
         if path.is_dir() && Some(path.as_path()) != keep {
-            fs::remove_dir_all(&path).map_err(read_error)?;
+            fs::remove_dir_all(&path).map_err(|error| StateDirError::io("remove", &path, error))?;
         }
     }
     Ok(())
