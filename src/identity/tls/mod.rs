@@ -464,8 +464,8 @@ impl SecurityConfig {
         &self.ca_passphrases
     }
 
-    /// Returns the recovery epoch of this node's raft data, or `None` if it has none. The node then
-    /// accepts managers of any epoch; see [`crate::identity::auth::epoch`].
+    /// Returns the recovery epoch of this node's raft data, or `None` if it has none. Without raft
+    /// data, a node accepts managers of any epoch; see [`crate::identity::auth::epoch`].
     pub(crate) fn epoch(&self) -> Option<u64> {
         *self.epoch.lock()
     }

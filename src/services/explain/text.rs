@@ -89,8 +89,7 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
     constraint.map_or("a constraint", String::as_str)
 }
 
-/// Describes rejected nodes, in a phrase that follows their count: `drained` in `3
-/// drained`.
+/// Describes rejected nodes, in a phrase that follows their count: `drained` in `3 drained`.
 pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     match &group.reason {
         Reason::Down => "down".to_owned(),

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::storage::Store;
 
 /// Time allowed for a service to load its state. Even a million tasks load in seconds, so a timeout
-/// indicates a hang. With this limit, another manager takes over within 30 seconds of one.
+/// indicates a hang. This limit lets another manager take over within 30 seconds.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time allowed for a cancelled service to return. It must fit within the ten seconds that a

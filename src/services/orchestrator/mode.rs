@@ -90,7 +90,7 @@ pub struct Pending {
     pub tasks: BTreeSet<String>,
     /// Nodes that have changed.
     pub nodes: BTreeSet<String>,
-    /// The slots (replica numbers) of jobs whose state must be recomputed, by service ID.
+    /// Job slots (replica numbers) whose state must be recomputed, by service ID.
     pub slots: BTreeMap<String, BTreeSet<u64>>,
 }
 

@@ -278,8 +278,7 @@ impl Nodes {
         index
     }
 
-    /// Gives every node a new `order` when [`IdOrder`] is out of gaps, and rebuilds the
-    /// ranking.
+    /// Gives every node a new `order` when [`IdOrder`] is out of gaps, and rebuilds the ranking.
     fn renumber(&mut self) {
         for (id, order) in self.order.renumber() {
             if let Some(index) = self.by_id.get(id)

@@ -6,10 +6,9 @@
 //! by recent failures of the service (if they reach a threshold), active tasks of the service,
 //! total active tasks, and ID. A task is *active* while it is desired to run.
 //!
-//! [`Candidates`] yields
-//! the nodes in this order for one group of interchangeable tasks. While the group is placed, a
-//! node's sort key changes only when it gets a task, and a node that the filters reject stays
-//! rejected. Each node is thus evaluated once, plus once per task it receives.
+//! [`Candidates`] yields the nodes in this order for one group of interchangeable tasks. While the
+//! group is placed, a node's sort key changes only when it gets a task, and a node that the filters
+//! reject stays rejected. Each node is thus evaluated once, plus once per task it receives.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};

@@ -102,6 +102,7 @@ impl Reconciler for Enforcer {
         for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
             let nodes = nodes.to_vec();
             let tasks_to_evict = read(&store, move |view| {
+                // One per view, so that the cached constraints are as recent as the tasks.
                 let mut evictor = Evictor::default();
                 let mut tasks_to_evict = Vec::new();
                 for node_id in nodes {

@@ -122,7 +122,7 @@ impl Reconciler for Reaper {
             |desired, observed| desired == REMOVE || observed == ORPHANED,
             |task| self.queue_for_task(task),
         )?;
-        // Tasks without a service, which are network attachments.
+        // Tasks without a service, such as network attachments.
         view.each::<Task>(By::ServiceId(String::new()), |task| {
             self.queue_for_task(task)
         })?;

@@ -102,8 +102,7 @@ fn is_outdated_on_its_node(tx: &Tx, service: &Service, task: &Task) -> Result<bo
 }
 
 /// Keeps `new_task`, which is up to date, and stops the others. With start-first, one old task
-/// keeps running until `new_task` runs. A terminated `new_task` is left to the restart
-/// policy.
+/// keeps running until `new_task` runs. A terminated `new_task` is left to the restart policy.
 fn keep_and_stop_others(
     tx: &mut Tx,
     service: &Service,
