@@ -210,16 +210,16 @@ impl Planner<'_> {
             && match self.current_signer() {
                 Ok(root) => root
                     .signing_pem()
-                    .is_some_and(|(_, current_cert)| public_key(current_cert) == public_key(key)),
+                    .is_some_and(|(_, current_key)| public_key(current_key) == public_key(key)),
                 Err(_) => self.stored.ca_key == key,
             }
     }
 
     /// Loads the signer of the current root, ignoring any rotation.
     fn current_signer(&self) -> Result<RootCa, LoadError> {
-        let current_cert = self.with_rotation(None);
+        let current_root = self.with_rotation(None);
         let passphrases = self.security.ca_passphrases();
-        load_local_signer(&current_cert, passphrases, Duration::ZERO, self.now)
+        load_local_signer(&current_root, passphrases, Duration::ZERO, self.now)
     }
 
     /// Returns the URLs of the requested external CAs that sign for the PEM `root`.
@@ -245,8 +245,8 @@ impl Planner<'_> {
     /// Starts a rotation to `root`, replacing any rotation in progress.
     async fn start_rotation(&self, root: &RootCa, key: &[u8]) -> Result<StoredRoot, ChangeError> {
         let cross_signed = if !self.stored.ca_key.is_empty() {
-            let current_cert = self.current_signer().map_err(cross_sign_error)?;
-            let signed = current_cert.cross_sign(root.roots_pem());
+            let signer = self.current_signer().map_err(cross_sign_error)?;
+            let signed = signer.cross_sign(root.roots_pem());
             signed.map_err(cross_sign_error)?
         } else if key.is_empty() {
             return Err(ChangeError::ExternalToExternal);

@@ -48,13 +48,10 @@ impl CaService {
         token: &str,
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         let pairing_token = self.pairing_tokens.create(node_id, token).ok();
-        let pairing_token =
-            pairing_token.and_then(|pairing_token| pairing_token.as_str().parse().ok());
-        let pairing_token = pairing_token.ok_or(AdmissionError::InvalidToken)?;
+        let value = pairing_token.and_then(|token| token.as_str().parse().ok());
+        let value = value.ok_or(AdmissionError::InvalidToken)?;
         let mut response = Response::new(IssueNodeCertificateResponse::default());
-        response
-            .metadata_mut()
-            .insert(METADATA_ENGINE_TOKEN, pairing_token);
+        response.metadata_mut().insert(METADATA_ENGINE_TOKEN, value);
         Ok(response)
     }
 

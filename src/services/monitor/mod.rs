@@ -153,10 +153,9 @@ impl Collector {
         };
         self.tasks_by_node
             .get(move || {
-                let tasks_by_node = sources.admin.store.view(page::count_tasks_by_node);
-                let tasks_by_node =
-                    tasks_by_node.inspect_err(|error| tracing::warn!(%error, "cannot count tasks"));
-                Arc::new(tasks_by_node.unwrap_or_default())
+                let tasks = sources.admin.store.view(page::count_tasks_by_node);
+                let tasks = tasks.inspect_err(|error| tracing::warn!(%error, "cannot count tasks"));
+                Arc::new(tasks.unwrap_or_default())
             })
             .await
     }

@@ -81,7 +81,7 @@ impl Fixture {
         };
         match update(self, KeyRotation::default(), change).await {
             Ok(_) => "OK".to_owned(),
-            Err(expected_text) => expected_text,
+            Err(text) => text,
         }
     }
 
