@@ -18,8 +18,7 @@ use crate::raft::membership::conf_change::Change;
 use crate::raft::storage::{DiskError, HistoryPart, TermStarts};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
-use crate::storage::Action;
-use crate::storage::{Proposal, ProposeError};
+use crate::storage::{Action, Proposal, ProposeError};
 
 /// The most queued proposals. The store limits its transactions in flight to fewer, so writers wait
 /// there instead of failing here.
