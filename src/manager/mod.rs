@@ -78,7 +78,9 @@ pub struct Manager {
     /// Stops the leader services and the loop that restarts them.
     stop_terms: CancellationToken,
     terms: JoinHandle<()>,
+    /// The task that reclaims disk space.
     reclaim: JoinHandle<()>,
+    /// The HTTP servers for metrics and the UI.
     monitoring: JoinHandle<()>,
     listeners: Vec<JoinHandle<()>>,
     /// Set when a component fails.
@@ -154,7 +156,7 @@ impl Manager {
         let diagnostics = Diagnostics {
             member: member.clone(),
             store: store.clone(),
-            directory: directory.clone(),
+            peers: directory.clone(),
             rearm_force_command: config
                 .force_new_cluster
                 .then(|| OneShotFlag::ForceNewCluster.rearm_command(config.state_dir.path())),
@@ -355,8 +357,8 @@ impl Manager {
 }
 
 /// Returns the unlock key for a new cluster with autolock: the one that already protects the key
-/// file, or else a new one. A new key is applied to the file only after it is committed, or a crash
-/// would leave the file locked with a lost key.
+/// file, or else a new one. A new key must be committed to the store before it encrypts the file.
+/// Otherwise a crash would leave the file locked with a lost key.
 fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, ManagerError> {
     if !config.autolock {
         return Ok(None);
@@ -375,8 +377,8 @@ fn spawn_until<T: Send + 'static>(
     tokio::spawn(stop.clone().run_until_cancelled_owned(task));
 }
 
-/// Starts the address update and the peer monitor. The returned channel gets the first failure of
-/// either, or of the raft member.
+/// Starts updating this member's address in the raft configuration, and starts the [`PeerMonitor`].
+/// The returned channel gets the first failure of either, or of the raft member.
 fn watch_failures(
     config: &ManagerConfig,
     member: &Handle,

@@ -12,7 +12,7 @@ use crate::api::admin::CapabilitiesRequest;
 use crate::api::admin::peer_client::PeerClient;
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::removal_epoch;
-use crate::identity::tls::connect::{claimed_subject, connect_manager};
+use crate::identity::tls::connect::{NotServing, claimed_subject, connect_manager};
 use crate::raft::membership::epoch::Epoch;
 use crate::raft::membership::start_mode::{OpaquePeer, PeerReport, Removal};
 use crate::raft::transport::handshake::{self, Hello};
@@ -20,14 +20,15 @@ use crate::storage::log::LogPosition;
 
 /// The most addresses taken from one peer's response.
 const PEER_ADDRS_MAX: usize = 64;
-/// The first feature level with epochs and the handshake.
+/// The first feature level (peer protocol version) with epochs and the [`handshake`].
 const HANDSHAKE_LEVEL: u32 = 2;
 
 /// The managers that responded to a round of probes.
 #[derive(Default)]
 pub struct Responses {
     pub peers: Vec<PeerReport>,
-    /// By address. Version 0.1 is also among the `peers`.
+    /// The managers whose logs cannot be compared with ours, by address. Those that run version 0.1
+    /// are also in `peers`.
     pub opaque: BTreeMap<String, OpaquePeer>,
 }
 
@@ -84,7 +85,6 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     let mut client = match connect_manager(security, addr).await {
         Ok(channel) => PeerClient::new(channel),
         Err(error) if error.is_refused() => return None,
-        Err(error) if error.is_locked() => return Some(Response::Opaque(OpaquePeer::Locked)),
         Err(_) => return probe_unverified(security, addr).await,
     };
     let peer = match client
@@ -134,10 +134,19 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     })
 }
 
-/// Checks whether a manager of this cluster runs at an address where mutual TLS has failed. The
-/// address may have been reused by another cluster or program.
+/// Checks whether a manager runs at an address where mutual TLS has failed: one that says why it
+/// does not serve, or one whose certificate names this cluster. The address may also have been
+/// reused by another cluster or program.
 async fn probe_unverified(security: &SecurityConfig, addr: &str) -> Option<Response> {
-    let subject = claimed_subject(addr).await.ok()?;
+    let subject = match claimed_subject(addr).await {
+        Ok(subject) => subject,
+        Err(error) => {
+            return Some(Response::Opaque(match error.not_serving()? {
+                NotServing::Locked => OpaquePeer::Locked,
+                NotServing::DiskFull => OpaquePeer::DiskFull,
+            }));
+        }
+    };
     let is_own_cluster = subject.organization == security.current().cluster_id();
     is_own_cluster.then_some(Response::Opaque(OpaquePeer::Untrusted))
 }

@@ -87,6 +87,8 @@ pub struct LocalServices<'a> {
 }
 
 impl Services {
+    /// Creates the services. `started` is the process's start time, `managers` the list from
+    /// `watch_managers`, and `incoming` the receiver of raft snapshots.
     pub fn new(
         config: &ManagerConfig,
         member: &Handle,
@@ -160,7 +162,7 @@ impl Services {
                 Arc::new(SecureDialBack(config.security.clone())),
                 Some(incoming),
             )
-            .with_directory(local.diagnostics.directory.clone())
+            .with_directory(local.diagnostics.peers.clone())
             .allow_engine_managers(config.allow_engine_managers)
             .with_node_check(node_exists(store)),
             node_id: credentials.node_id().to_owned(),
@@ -172,8 +174,8 @@ impl Services {
         }
     }
 
-    /// Returns the leader services in start order. They stop in reverse. The dispatcher is last,
-    /// because it must not serve before the others have restored their state.
+    /// Returns the leader services in start order. They stop in reverse. The dispatcher is last:
+    /// until the others have restored their state, it could send incomplete assignment sets.
     pub fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
         let scheduler = self.scheduler.clone();
         vec![
@@ -206,7 +208,7 @@ impl Services {
         self.root_key.clone()
     }
 
-    /// Returns the routes of the remote port. `stop` closes the peer streams.
+    /// Returns the routes of the remote port. `stop` closes the raft peer and Watch streams.
     pub fn remote_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
         let (node_id, member) = (self.node_id.clone(), self.member.clone());
         let capabilities = move || {
@@ -266,7 +268,7 @@ impl Services {
 }
 
 /// Returns the gossip member through which Docker Engines find each other. It listens on the same
-/// IP address as the remote API.
+/// IP address as the remote port.
 pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store) -> Rendezvous {
     Rendezvous {
         store: store.clone(),

@@ -9,14 +9,11 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use futures::StreamExt as _;
-use tokio::io::AsyncWriteExt as _;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
@@ -24,27 +21,22 @@ use zeroize::Zeroizing;
 use super::config::NodeConfig;
 use super::error::{LeaveError, NodeError, WrongKey};
 use super::local_server::{LocalServer, ephemeral_credentials};
+use super::refusal::{refuse_calls, refuse_peers};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
 use crate::identity::enroll::start::{certificates_dir, has_certificate};
 use crate::identity::keys::key_file::NoMatchingKey;
 use crate::identity::pki::cert::{Certificate, Subject};
-use crate::identity::tls::connect::LOCKED_ALERT;
+use crate::identity::tls::connect::NotServing;
 use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::runtime::blocking;
 use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
-use crate::services::server::{Listener, bind_remote};
 use crate::storage::files::disk_usage;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
-
-/// The most connections to the remote port that a locked manager holds at once.
-const REFUSALS_MAX: usize = 64;
-/// How long it waits for such a client to read the refusal and disconnect.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 const LOCKED_MESSAGE: &str =
     "node is locked, and needs a valid unlock key; give it with `swarmctl unlock`";
@@ -92,9 +84,9 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
     })
 }
 
-/// Erases a stopped node after a forced leave. A manager may hold the last copy of the cluster's
-/// state, and a lost unlock key may be found later, so in both cases the state is quarantined and
-/// its new path is returned. Blocks.
+/// Erases a stopped node after a forced leave. If the node has raft data or is locked, quarantines
+/// its state instead and returns the new path: the data may be the cluster's last copy, and a lost
+/// unlock key may be found later. Does blocking I/O.
 pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
     let mut path = None;
     if dir.has_raft_data() || is_locked(dir) {
@@ -156,7 +148,7 @@ impl LockedServer {
         let remote = tokio::spawn(
             cancel
                 .clone()
-                .run_until_cancelled_owned(refuse_peers(remote)),
+                .run_until_cancelled_owned(refuse_peers(remote, NotServing::Locked)),
         );
         let monitoring = tokio::spawn(async move {
             match binding.await {
@@ -190,34 +182,11 @@ impl LockedServer {
     }
 }
 
-/// Responds to every connection with [`LOCKED_ALERT`], so that peers do not take this manager for
-/// lost.
-async fn refuse_peers(address: SocketAddr) {
-    let Ok(Listener::Remote(listener)) = bind_remote(address).await else {
-        tracing::warn!(%address, "cannot listen on the remote port while locked");
-        return;
-    };
-    let refuse = |mut stream: TcpStream| async move {
-        stream.write_all(&LOCKED_ALERT).await?;
-        // Closing with unread data would reset the connection, and the alert could be lost.
-        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
-    };
-    TcpListenerStream::new(listener)
-        .for_each_concurrent(REFUSALS_MAX, |accepted| async move {
-            match accepted {
-                Ok(stream) => drop(tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream)).await),
-                Err(_) => tokio::time::sleep(REFUSAL_TIMEOUT).await,
-            }
-        })
-        .await;
-}
-
 fn routes(locked: LockedAdmin) -> Routes {
     let health = HealthService::default();
     health.set_serving(health::CONTROL_API, false);
     health.set_serving(health::RAFT, false);
-    let reject = async || locked_error().into_http::<axum::body::Body>();
-    Routes::from(axum::Router::new().fallback(reject))
+    refuse_calls(locked_error())
         .add_service(health.server())
         .add_service(AdminServer::new(locked))
 }

@@ -20,6 +20,7 @@ pub mod leave;
 mod local_server;
 pub mod locked;
 mod preflight;
+mod refusal;
 mod remotes;
 mod running;
 pub mod simulated;

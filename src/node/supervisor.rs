@@ -21,11 +21,12 @@ use super::addresses;
 use super::config::NodeConfig;
 use super::error::NodeError;
 use super::preflight::read_log;
+use super::refusal::refuse_peers;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
-use crate::identity::tls::connect::connect_control;
+use crate::identity::tls::connect::{NotServing, connect_control};
 use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
 use crate::raft::ROLLBACK_MARKER;
 use crate::raft::membership::start_mode::StartError;
@@ -108,9 +109,9 @@ enum StopReason {
 impl Supervisor {
     /// Gives up the state of a former manager. Does nothing unless the node is a worker.
     ///
-    /// The data key, the epoch history and the quarantined copies that the group is known to hold
-    /// are erased. Raft data that is still in place is quarantined instead: the group never
-    /// confirmed this member's removal, so it may lack some of that data.
+    /// Erases the data key, the epoch history and the quarantined copies whose writes the group is
+    /// known to hold. Raft data that is still in place is quarantined instead: this member's
+    /// removal was never confirmed, so the group may lack some of that data.
     pub async fn quarantine_raft_data_if_worker(&self) -> Result<(), NodeError> {
         if self.security.current().role() != Role::Worker {
             return Ok(());
@@ -260,13 +261,7 @@ impl Supervisor {
                     error @ NodeError::Manager(ManagerError::Start(StartError::NodeRemoved(_))),
                 ) => return Err(error),
                 Err(error) => {
-                    if matches!(&error, NodeError::Manager(error) if error.is_disk_full()) {
-                        backoff.reset();
-                    }
-                    let delay = backoff.next_delay();
-                    tracing::error!(%error, retry_in = ?delay, "cannot start manager");
-                    let retry = tokio::time::sleep(delay);
-                    self.cancel.run_until_cancelled(retry).await;
+                    self.back_off(&error, &mut backoff).await;
                     continue;
                 }
             };
@@ -305,6 +300,24 @@ impl Supervisor {
         Ok(())
     }
 
+    /// Logs a failed start and waits until the next attempt. With a full disk, the delay does not
+    /// grow, and the peers are told the reason meanwhile.
+    async fn back_off(&self, error: &NodeError, backoff: &mut Backoff) {
+        let is_disk_full = matches!(error, NodeError::Manager(error) if error.is_disk_full());
+        if is_disk_full {
+            backoff.reset();
+        }
+        let delay = backoff.next_delay();
+        tracing::error!(%error, retry_in = ?delay, "cannot start manager");
+        let wait = async {
+            if is_disk_full {
+                refuse_peers(self.config.listen_remote, NotServing::DiskFull).await;
+            }
+            self.cancel.cancelled().await;
+        };
+        let _ = tokio::time::timeout(delay, self.cancel.run_until_cancelled(wait)).await;
+    }
+
     async fn wait_for_stop(&self, manager: &Manager) -> StopReason {
         tokio::select! {
             biased;
@@ -338,9 +351,9 @@ impl Supervisor {
     }
 
     /// Finds out whether a removal from the raft group was a demotion, by renewing the certificate.
-    /// The leader changes the role just after the removal, so a second renewal follows the first.
-    /// With a worker certificate, the manager's state is given up. Without one, the caller joins
-    /// the group again.
+    /// Renews twice if needed, because the leader changes the role only after the removal. If a
+    /// worker certificate arrives, gives up the manager's state. Otherwise the caller joins the
+    /// group again.
     async fn complete_demotion(&self) -> Result<(), NodeError> {
         for _ in 0..2 {
             let mut renewals = self.renewals.clone();

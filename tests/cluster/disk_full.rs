@@ -1,15 +1,19 @@
 //! Managers on a full disk reject writes, serve reads, and resume when space is freed.
 
-use crate::harness::TIMEOUT;
-use crate::harness::members::config_spec;
+use crate::harness::members::{
+    NO_EXECUTOR, config_spec, kill_together, start_joiner, wait_converged,
+};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
+use crate::harness::{TIMEOUT, assert_contains, output_text, wait_for};
+use crate::recovery::set_flags;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use tonic::Code;
 use tonic::transport::Channel;
 
-/// Fits a manager's files and its reserve: the 96 MiB of free space below which it rejects writes.
+/// Large enough for a manager's files and its *reserve*: the 96 MiB of free space below which it
+/// rejects writes.
 const DISK_SIZE: &str = "256m";
 
 async fn try_create_config(
@@ -132,6 +136,49 @@ async fn kill_on_a_full_disk_loses_nothing() {
     }
     wait_until_writable(&mut client, "after").await;
     drop(node);
+    drop(disk);
+}
+
+#[test]
+fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
+    let Some((mut full, disk)) = prepare_on_small_disk() else {
+        return;
+    };
+    full.restart();
+    let other = start_joiner(&full, "manager", NO_EXECUTOR);
+    let mut nodes = [full, other];
+    wait_converged(&nodes);
+    kill_together(&mut nodes);
+    let [full, other] = &mut nodes;
+    disk.fill_leaving(0);
+    full.spawn();
+    full.wait_line("waiting for disk space");
+    set_flags(other, &[]);
+    other.restart_manager();
+
+    let reason = "is waiting for disk space";
+    for (node, command) in [
+        (&*full, &["cluster", "status"][..]),
+        (&*other, &["cluster", "status"]),
+        (&*other, &["node", "ls"]),
+        (&*other, &["doctor"]),
+    ] {
+        wait_for("the reason instead of advice to force", TIMEOUT, || {
+            let text = output_text(&node.ctl_output(command));
+            (text.contains(reason) && !text.contains("--force-new-cluster"))
+                .then_some(())
+                .ok_or(text)
+        });
+    }
+    other.kill();
+    set_flags(other, &["--force-new-cluster"]);
+    assert_contains(&other.start_expecting_failure(), reason);
+
+    disk.remove_filler();
+    set_flags(other, &[]);
+    other.restart_manager();
+    wait_converged(&nodes);
+    drop(nodes);
     drop(disk);
 }
 

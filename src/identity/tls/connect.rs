@@ -13,7 +13,6 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use hyper_util::rt::TokioIo;
-use rustls::AlertDescription::AccessDenied;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -33,11 +32,33 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default port of a manager's remote API.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
 
-/// The response to every connection while a manager waits for its unlock key: a TLS record with the
-/// fatal alert `access_denied`. Such a manager cannot read its own TLS key. If it presented a
-/// temporary certificate instead, a joining node would take it for another cluster and give up.
-/// The bytes are: alert record (21), TLS 1.2 (3, 3), length (0, 2), fatal (2), the alert (49).
-pub(crate) const LOCKED_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
+/// The reason why a running manager cannot start serving.
+///
+/// Such a manager responds to every connection with a fatal TLS alert, so that its peers do not take
+/// it for lost. It cannot complete a handshake, because it has not read its TLS key. If it presented
+/// a temporary certificate instead, a joining node would assume a different cluster and give up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NotServing {
+    /// Sent as the alert `access_denied`.
+    #[error("the manager is locked")]
+    Locked = 49,
+    /// Sent as an alert number that TLS does not assign.
+    #[error("the manager is waiting for disk space")]
+    DiskFull = 224,
+}
+
+impl NotServing {
+    /// Returns the TLS record: alert (21), TLS 1.2 (3, 3), length (0, 2), fatal (2), the number.
+    pub(crate) fn alert(self) -> [u8; 7] {
+        [21, 3, 3, 0, 2, 2, self as u8]
+    }
+
+    fn from_tls_error(error: &rustls::Error) -> Option<NotServing> {
+        [NotServing::Locked, NotServing::DiskFull]
+            .into_iter()
+            .find(|reason| *error == rustls::Error::AlertReceived((*reason as u8).into()))
+    }
+}
 
 /// The address of a manager.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -114,7 +135,7 @@ pub struct ConnectError {
     reason: String,
     untrusted: bool,
     refused: bool,
-    locked: bool,
+    not_serving: Option<NotServing>,
 }
 
 impl ConnectError {
@@ -127,7 +148,7 @@ impl ConnectError {
                 None => root_cause(error),
             },
             untrusted: matches!(tls_failure, Some(rustls::Error::InvalidCertificate(_))),
-            locked: tls_failure == Some(&rustls::Error::AlertReceived(AccessDenied)),
+            not_serving: tls_failure.and_then(NotServing::from_tls_error),
             refused: causes(error)
                 .filter_map(|cause| cause.downcast_ref::<io::Error>())
                 .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused),
@@ -139,9 +160,9 @@ impl ConnectError {
         self.refused
     }
 
-    /// Returns whether the manager sent [`LOCKED_ALERT`], which is not authenticated.
-    pub(crate) fn is_locked(&self) -> bool {
-        self.locked
+    /// Returns the reason that the manager gave for not serving. It is not authenticated.
+    pub(crate) fn not_serving(&self) -> Option<NotServing> {
+        self.not_serving
     }
 
     /// Returns whether this node rejected the server's certificate, such as another cluster's.
@@ -337,8 +358,10 @@ fn describe_tls_error(tls_failure: &rustls::Error) -> String {
         rustls::Error::InvalidCertificate(NotValidYetContext { time, not_before }) => {
             (time, "before", not_before)
         }
-        rustls::Error::AlertReceived(AccessDenied) => return "the manager is locked".to_owned(),
-        other => return other.to_string(),
+        other => {
+            return NotServing::from_tls_error(other)
+                .map_or_else(|| other.to_string(), |reason| reason.to_string());
+        }
     };
     let text = |time: &UnixTime| time::rfc3339_secs(time.as_secs().try_into().unwrap_or(i64::MAX));
     format!(
@@ -436,7 +459,8 @@ mod tests {
             let transport = TransportSecurity::unverified(&clock).unwrap();
             let error = connect(&address, transport).await.unwrap_err();
             assert_eq!(error.is_refused(), refused, "{error}");
-            // Close the listener. It dropped the first connection, and the second is refused.
+            // The first connection was accepted and dropped. Close the listener so that the second
+            // is refused.
             accepting.abort();
             while !accepting.is_finished() {
                 tokio::task::yield_now().await;

@@ -10,7 +10,7 @@ use crate::api::network::DEFAULT_SUBNET_SIZE;
 use crate::docker_api::lifecycle::{ClusterOptions, NodeOptions};
 use crate::docker_api::{Error, Result};
 use crate::identity::JoinToken;
-use crate::identity::tls::connect::claimed_subject;
+use crate::identity::tls::connect::{NotServing, claimed_subject};
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_socket_addr};
 use crate::storage::safety::OneShotFlag;
@@ -21,7 +21,8 @@ const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_JOIN_ADDRS: usize = 5;
 
-/// The parameters of one start of the node. `settings` take precedence over `config`.
+/// The parameters of one start of the node. `settings`, which were given through the Docker API,
+/// take precedence over the daemon's flags in `config`.
 #[derive(Clone)]
 pub struct Launch {
     pub config: NodeConfig,
@@ -79,7 +80,7 @@ impl Launch {
         launch.settings.join_addr = None;
         launch.config.force_new_cluster = true;
         // The command-line flag acts only once, because it may stay in a systemd unit. An API
-        // request must always act.
+        // request must always act, so claim the flag: a claimed flag acts even if it has before.
         launch.config.claimed_flag = Some(OneShotFlag::ForceNewCluster);
         Ok(launch)
     }
@@ -154,7 +155,7 @@ impl Launch {
                 "advertise address must be a non-zero IP address or network interface (with \
                  optional port number)",
             )),
-            // Drop the hint about our flag: the Docker CLI appends one about its own.
+            // Drop the hint about `swarmd`'s flag: the Docker CLI appends one about its own flag.
             Err(error) => Err(Error::invalid(
                 error.to_string().replace(addresses::FLAG_HINT, ""),
             )),
@@ -172,12 +173,13 @@ fn check_data_path_addr(text: &str) -> Result<()> {
     }
 }
 
-async fn is_locked(manager: &str) -> bool {
+async fn reason_not_serving(manager: &str) -> Option<NotServing> {
     let response = tokio::time::timeout(CONNECT_TIMEOUT, claimed_subject(manager)).await;
-    matches!(response, Ok(Err(error)) if error.is_locked())
+    response.ok()?.err()?.not_serving()
 }
 
-/// Returns the first reachable, unlocked manager, and our source address on the route to it.
+/// Returns the first manager that serves, and our source address on the route to it. Tries
+/// at most [`MAX_JOIN_ADDRS`] managers.
 pub(super) async fn first_reachable(managers: &[String]) -> Result<(String, IpAddr)> {
     let mut failures = Vec::new();
     for manager in managers.iter().take(MAX_JOIN_ADDRS) {
@@ -191,8 +193,10 @@ pub(super) async fn first_reachable(managers: &[String]) -> Result<(String, IpAd
                 .local_addr()
         };
         match connect.await {
-            Ok(_) if is_locked(&addr).await => failures.push(format!("{addr}: it is locked")),
-            Ok(source) => return Ok((addr, source.ip())),
+            Ok(source) => match reason_not_serving(&addr).await {
+                Some(reason) => failures.push(format!("{addr}: {reason}")),
+                None => return Ok((addr, source.ip())),
+            },
             Err(error) => failures.push(format!("{addr}: {error}")),
         }
     }

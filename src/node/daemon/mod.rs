@@ -4,7 +4,7 @@
 //! Inactive ──init, join──▶ Starting ──▶ Running ──force-new-cluster──▶ Starting
 //! Locked ─────unlock─────▶    │ ▲
 //!                             ▼ │ retry, force-new-cluster
-//!                            Failed
+//!                       Failed, DiskFull
 //! ```
 //!
 //! `leave` returns to `Inactive` from any phase, or exits if there is no Docker API. The daemon
@@ -23,23 +23,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use futures::FutureExt as _;
 use http::StatusCode;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
 
 use super::error::{LeaveError, NodeError};
 use super::leave;
-use super::local_server::ephemeral_credentials;
+use super::local_server::{LocalServer, ephemeral_credentials};
 use super::locked::{self, LockedServer};
+use super::refusal::{refuse_calls, refuse_peers};
 use super::{Node, NodeConfig};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
+use crate::identity::tls::connect::NotServing;
 use crate::identity::{UnlockKey, files};
 use crate::runtime::blocking;
+use crate::services::server::control_socket::ControlSocket;
 use crate::storage::quarantine;
 use crate::storage::recovery::OPEN_BYTES_MIN;
 use crate::storage::safety::{FlagState, OneShotFlag};
@@ -80,6 +85,8 @@ enum Phase {
     Starting(Box<StartRequest>),
     /// The start to retry, and the error to show meanwhile.
     Failed(Box<Launch>, String),
+    /// Like `Failed`, for a start that found the disk full.
+    DiskFull(Box<Launch>, String),
     Exit,
 }
 
@@ -118,7 +125,7 @@ enum StopReason {
     Restart(Phase),
 }
 
-/// Claims a recovery flag for this process: if `flag` is armed, disarms it on disk and returns it.
+/// Claims a one-shot flag for this process: if `flag` is armed, disarms it on disk and returns it.
 ///
 /// The flag may stay in a systemd unit. Were it still armed after a failed or interrupted start, it
 /// would act at some later reboot, in circumstances that the operator has not seen.
@@ -218,6 +225,7 @@ impl Daemon {
                 Phase::Locked(launch) => self.while_locked(*launch).await?,
                 Phase::Starting(start) => self.while_starting(*start).await?,
                 Phase::Failed(launch, error) => self.while_failed(*launch, error).await?,
+                Phase::DiskFull(launch, error) => self.while_disk_full(*launch, error).await?,
             };
         }
         Ok(())
@@ -226,8 +234,8 @@ impl Daemon {
     fn first_phase(&self) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
-        // Record omitted one-shot flags only here: restarts within this process drop the flags even
-        // though they are still on the command line.
+        // Record which one-shot flags the command line omits. Only the first start can tell: later
+        // starts in this process clear the flags in their `config`.
         for (flag, given) in config.one_shot_flags() {
             if !given {
                 flag.mark_omitted(&self.state_dir)?;
@@ -280,7 +288,8 @@ impl Daemon {
                     pairing.check_inactive().await.map_err(unavailable)?;
                 }
                 let launch = launch.init(node, cluster)?;
-                // Unlike a start without flags, this is an explicit request for a new cluster.
+                // This file keeps a removed node from creating a cluster by accident. `init` asks
+                // for one explicitly.
                 files::remove(&self.state_dir.join_pending()).map_err(unavailable)?;
                 Ok(launch)
             }
@@ -418,13 +427,14 @@ impl Daemon {
         error: anyhow::Error,
     ) -> anyhow::Result<Phase> {
         let message = error.to_string();
+        // The start failed before `--force-new-cluster` took effect.
         let is_force_refused = launch.config.force_new_cluster
             && OneShotFlag::ForceNewCluster.state(&self.state_dir)? != FlagState::Used;
         let next = match on_failure {
             OnFailure::Keep if is_force_refused => return Err(error),
             OnFailure::Keep if self.is_disk_full(&error) => {
                 tracing::warn!(retry_in = ?START_RETRY_DELAY, "waiting for disk space");
-                Phase::Failed(launch.into(), message.clone())
+                Phase::DiskFull(launch.into(), message.clone())
             }
             OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
             OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
@@ -478,6 +488,29 @@ impl Daemon {
         }
     }
 
+    /// Runs [`Daemon::while_failed`]. Meanwhile a manager tells its peers and `swarmctl` that it
+    /// waits for disk space.
+    async fn while_disk_full(&self, launch: Launch, error: String) -> anyhow::Result<Phase> {
+        if !self.state_dir.has_raft_data() {
+            return self.while_failed(launch, error).await;
+        }
+        let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
+        let status = Status::resource_exhausted(format!("{}: {error}", NotServing::DiskFull));
+        // Binding fails if the socket is on the full disk too.
+        let control =
+            ControlSocket::bind(&launch.config.control_socket, launch.config.control_group)
+                .map(|socket| LocalServer::start(socket, security, refuse_calls(status)));
+        let refusing = refuse_peers(launch.listen_addr(), NotServing::DiskFull);
+        let next = tokio::select! {
+            next = self.while_failed(launch, error) => next,
+            never = refusing.then(|()| std::future::pending()) => never,
+        };
+        if let Ok(control) = control {
+            control.stop().await;
+        }
+        next
+    }
+
     async fn while_failed(&self, launch: Launch, error: String) -> anyhow::Result<Phase> {
         self.set_state(NodeState::Failed(error));
         let retry_at = tokio::time::Instant::now() + START_RETRY_DELAY;
@@ -503,7 +536,7 @@ impl Daemon {
     }
 
     /// Serves commands until the node must stop. `on_started` is answered at once, and `on_ready`
-    /// when the node has registered and is paired with its Engine, if it has one.
+    /// when the node has registered and any pairing with an Engine has succeeded or keeps failing.
     async fn while_running(
         &self,
         node: Node,

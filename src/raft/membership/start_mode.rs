@@ -50,8 +50,8 @@ pub struct LocalLog {
 }
 
 impl LocalLog {
-    /// Returns whether this is a backup started at a new address, as when rehearsing a restore. It
-    /// may then run beside its live cluster.
+    /// Returns whether this is a backup started at a new address, as when rehearsing a restore.
+    /// Such a copy may be forced even while the original cluster runs.
     fn is_restore_drill(&self) -> bool {
         self.restored && self.new_address
     }
@@ -70,7 +70,7 @@ pub struct PeerReport {
     pub last: LogPosition,
     /// The leader that the peer is in contact with.
     pub leader: Option<u64>,
-    /// The peer's view of the probing manager.
+    /// Whether the peer knows that the probing manager was removed.
     pub removal: Removal,
     /// The addresses at which the peer knows other members.
     pub peer_addrs: Vec<String>,
@@ -87,10 +87,12 @@ impl PeerReport {
 pub enum OpaquePeer {
     /// A Docker Engine.
     Engine,
-    /// Version 0.1, which would give up its data for a forced manager.
+    /// Version 0.1, which has no epochs and would let a forced manager overwrite its data.
     OldVersion,
     /// A manager that waits for its unlock key.
     Locked,
+    /// A manager that waits for disk space before it can start.
+    DiskFull,
     /// A manager that claims this cluster's ID, but with which mutual TLS fails.
     Untrusted,
 }
@@ -101,7 +103,8 @@ pub enum Removal {
     /// The peer knows of no removal.
     #[default]
     None,
-    /// The raft ID was removed from the peer's group. The `TermStarts` identify that group's log.
+    /// The raft ID was removed from the peer's group. The `TermStarts` (a committed index for each
+    /// recent raft term) identify that group's log.
     Member(TermStarts),
     /// The node was removed from the cluster, and its certificate is denied.
     Node,
@@ -141,8 +144,8 @@ pub enum StartMode {
     Rejoin(JoinTarget),
 }
 
-/// The group that a manager may join. In a split brain, the managers that it knows belong to
-/// different groups.
+/// The group that a manager may join. This matters in a split brain, when the managers that it
+/// knows belong to different groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinTarget {
     /// The group of any known manager, unless this manager has left that group's epoch.
@@ -210,6 +213,13 @@ pub enum StartError {
          unlock it and start without the flag. To give up its data, stop it first"
     )]
     PeerLocked(String),
+    /// `--force-new-cluster` although a manager waits for disk space at this address.
+    #[error(
+        "cannot force a new cluster (raft data unchanged): the manager at {0} is waiting for disk \
+         space, not lost; free space there and start without the flag. To give up its data, stop \
+         it first"
+    )]
+    PeerDiskFull(String),
     /// `--force-new-cluster` although a manager that fails mutual TLS runs at this address.
     #[error(
         "cannot force a new cluster (raft data unchanged): a manager of this cluster runs at {0}, \
@@ -236,7 +246,7 @@ pub enum StartError {
          of a split brain; choose one with --join-addr"
     )]
     AmbiguousRejoin(String, String),
-    /// `--rejoin` without `--join-addr`, and the epoch at this address does not cover the log.
+    /// `--rejoin` without `--join-addr`, and the epoch at this address may lack local entries.
     #[error(
         "cannot rejoin (raft data unchanged): the manager at {0} is on another side of a forced \
          recovery and may lack writes that this one has; start without the flag, or add \
@@ -272,8 +282,8 @@ pub enum StartError {
 
 /// Chooses the start mode.
 ///
-/// Intact data is replaced without `--rejoin` only if a successor epoch holds all of it and the
-/// local epoch has no leader.
+/// Intact data is replaced without `--rejoin` only if the local epoch has no leader, and an epoch
+/// forked from it has one and holds every committed local entry.
 pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     if let Some(peer) = peer_reporting_removal(facts) {
         return Err(StartError::NodeRemoved(peer.addr.clone()));
@@ -300,9 +310,9 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     }
 }
 
-/// Decides a forced start that [`choose`] has allowed, given the `opaque` peers by address.
-/// `members` is the group size. Engines do not report a leader, so a running quorum is assumed to
-/// have one.
+/// Checks a forced start that [`choose`] has allowed against the `opaque` peers, keyed by address.
+/// `members` is the group size. Engines do not report a leader, so if the running peers form a
+/// quorum with an Engine in it, they are assumed to have one.
 pub fn check_force_against_opaque(
     facts: &StartFacts<'_>,
     opaque: &BTreeMap<String, OpaquePeer>,
@@ -313,6 +323,7 @@ pub fn check_force_against_opaque(
         OpaquePeer::Engine => has_quorum.then(|| StartError::EngineQuorum(addr.clone())),
         OpaquePeer::OldVersion => Some(StartError::PeerTooOld(addr.clone())),
         OpaquePeer::Locked => Some(StartError::PeerLocked(addr.clone())),
+        OpaquePeer::DiskFull => Some(StartError::PeerDiskFull(addr.clone())),
         OpaquePeer::Untrusted => Some(StartError::PeerUntrusted(addr.clone())),
     });
     let is_drill = matches!(facts.data, RaftData::Intact(log) if log.is_restore_drill());
@@ -325,9 +336,9 @@ pub fn check_force_against_opaque(
 
 /// Returns a peer that reports this node's removal from the cluster.
 ///
-/// A removal in another epoch does not stop an ordinary start. A report is also ignored if a peer
-/// that has a leader accepts this node, because a removal can be undone and the reporting peer may
-/// lag.
+/// An ordinary start with intact data considers only the peers in its own epoch. Reports are
+/// ignored if a peer names a leader, which only a peer that accepts this node does: a removal can
+/// be undone, and the reporting peer may lag.
 fn peer_reporting_removal<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
     let mut peers = facts
         .peers
@@ -377,7 +388,7 @@ fn resume(
         return Err(StartError::Duplicate(peer.addr.clone()));
     }
     let own_group = || peers_with_leader(log, peers).filter(|peer| peer.epoch.id == log.epoch);
-    // A sole member would elect itself beside that leader.
+    // The group went on after this data was written. A sole member would become a second leader.
     if log.sole_member
         && let Some(peer) = own_group().find(|peer| peer.has_later_log(log))
     {
@@ -483,8 +494,8 @@ mod tests {
         let drill = Intact(LocalLog { restored: true, new_address: true, ..log });
 
         let addr = || "m2:2377".to_owned();
-        // Peers. An idle one has no leader; a stale one still names the starting member as leader;
-        // a copy has its raft ID; one that denies reports that the starting node was removed.
+        // Peers. `idle` has no leader and `live` has one. `stale` still names the starting manager
+        // as leader, `copy` has that manager's raft ID, and `denies` reports its node as removed.
         let idle = PeerReport { addr: addr(), epoch: Epoch::new(7), raft_id: 2, ..Default::default() };
         let live = PeerReport { leader: Some(2), ..idle.clone() };
         let longer = PeerReport { last: at(11), ..idle.clone() };

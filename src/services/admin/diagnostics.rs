@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use prost_types::Timestamp;
 use tokio::sync::watch;
 
+use crate::api::time;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::transport::handshake::PeerDirectory;
@@ -14,6 +16,10 @@ use crate::services::members::{Member, check_removal};
 use crate::services::server::proxy::Group;
 use crate::storage::Store;
 
+/// The seconds after which a demotion counts as deferred although enough managers are reachable.
+/// It normally takes less than one.
+const DEMOTION_SECS_MAX: i64 = 5;
+
 // The monitoring checks recognize warnings by the following texts.
 
 /// The start of the warning about a split brain: managers of this cluster that a forced recovery
@@ -23,6 +29,8 @@ pub const SPLIT_BRAIN_PREFIX: &str = "split brain";
 pub const UNREACHABLE_SUFFIX: &str = "unreachable; start it, then run `swarmctl unlock` there";
 /// The end of the warning about a locked manager.
 pub const LOCKED_SUFFIX: &str = "is locked; run `swarmctl unlock` there";
+/// The end of the warning about a manager that cannot start because its disk is full.
+pub const DISK_FULL_SUFFIX: &str = "is waiting for disk space; free some there";
 /// The end of the warning about a manager with which mutual TLS fails.
 pub const UNTRUSTED_SUFFIX: &str = "is running, but TLS fails because a certificate has expired or \
     predates a root CA rotation; compare `swarmctl cluster status` there";
@@ -36,9 +44,9 @@ pub struct Diagnostics {
     /// The local store, for the autolock setting and the desired roles.
     pub store: Store,
     /// The handshake results of other managers, which reveal a split brain.
-    pub directory: Arc<PeerDirectory>,
-    /// `--force-new-cluster` acts only once. If it is set and has acted, this is the command that
-    /// enables it again.
+    pub peers: Arc<PeerDirectory>,
+    /// The command that lets the one-shot flag `--force-new-cluster` act again. `None` if this
+    /// manager was started without the flag.
     pub rearm_force_command: Option<String>,
 }
 
@@ -49,21 +57,29 @@ impl Diagnostics {
 }
 
 /// Describes the demotions that wait because the remaining managers would have no quorum.
-fn deferred_demotions(store: &Store, members: &[Member]) -> Vec<String> {
+fn deferred_demotions(store: &Store, members: &[Member], now: Timestamp) -> Vec<String> {
     // Without a leader, the lost quorum is the problem to report.
     if !members.iter().any(|member| member.leader) {
         return Vec::new();
     }
     let describe = |member: &Member| {
-        let shortage = check_removal(members, member.raft_id).err()?;
         let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
-        (node.spec().desired_role() == NodeRole::Worker).then(|| {
-            format!(
-                "demotion of manager {0} is deferred: {shortage}; start or demote the \
-                 unreachable managers, or cancel with `swarmctl node promote {0}`",
-                member.node_id
-            )
-        })
+        if node.spec().desired_role() != NodeRole::Worker {
+            return None;
+        }
+        let cause = match check_removal(members, member.raft_id) {
+            Err(shortage) => format!("{shortage}; start or demote the unreachable managers"),
+            // The leader's check is stricter: it counts only the voters that have caught up.
+            Ok(()) if now.seconds - node.meta().updated_at?.seconds > DEMOTION_SECS_MAX => {
+                "a remaining manager is catching up or out of disk space; wait or free space".into()
+            }
+            Ok(()) => return None,
+        };
+        Some(format!(
+            "demotion of manager {0} is deferred: {cause}, or cancel with `swarmctl node promote \
+             {0}`",
+            member.node_id
+        ))
     };
     members.iter().filter_map(describe).collect()
 }
@@ -83,7 +99,7 @@ impl Group for Diagnostics {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let split_peers = self.directory.split_brain().into_iter();
+        let split_peers = self.peers.split_brain().into_iter();
         let other_side: Vec<_> = split_peers.map(|peer| peer.addr).collect();
         if let Some(other) = other_side.first() {
             warnings.push(format!(
@@ -91,11 +107,11 @@ impl Group for Diagnostics {
                  {}. To discard this side, restart its managers with --rejoin --join-addr {other}; \
                  to discard the other side, restart those with --rejoin --join-addr {}",
                 other_side.join(", "),
-                self.directory.hello().addr
+                self.peers.hello().addr
             ));
         }
         let status = self.member.status();
-        let mut failed_handshakes = self.directory.opaque_peers();
+        let mut failed_handshakes = self.peers.opaque_peers();
         for member in &status.members {
             let handshake_failure = failed_handshakes.remove(&member.addr);
             let fault = if member.raft_id == status.raft_id {
@@ -104,6 +120,8 @@ impl Group for Diagnostics {
                 member.capabilities.as_ref().map(|peer| peer.fault.as_str())
             } else if handshake_failure == Some(OpaquePeer::Locked) {
                 Some(LOCKED_SUFFIX)
+            } else if handshake_failure == Some(OpaquePeer::DiskFull) {
+                Some(DISK_FULL_SUFFIX)
             } else if handshake_failure == Some(OpaquePeer::Untrusted) {
                 Some(UNTRUSTED_SUFFIX)
             } else if !other_side.contains(&member.addr) && self.autolock_enabled() {
@@ -138,7 +156,7 @@ impl Group for Diagnostics {
             ));
         }
         let members = self.members().unwrap_or_default();
-        warnings.extend(deferred_demotions(&self.store, &members));
+        warnings.extend(deferred_demotions(&self.store, &members, time::now()));
         warnings
     }
 }
@@ -152,6 +170,7 @@ mod tests {
     #[tokio::test]
     async fn demotion_is_reported_while_it_would_cost_the_quorum() {
         let store = TestStore::new();
+        let now = time::now();
         for (id, role) in [("m1", NodeRole::Manager), ("m2", NodeRole::Worker)] {
             let mut node = Node {
                 id: id.into(),
@@ -168,14 +187,21 @@ mod tests {
             reachable: true,
             learner: false,
         });
-        assert!(deferred_demotions(&store, &members).is_empty());
+        assert!(deferred_demotions(&store, &members, now).is_empty());
+
+        let later = Timestamp {
+            seconds: now.seconds + 60,
+            ..now
+        };
+        let warnings = deferred_demotions(&store, &members, later);
+        assert!(warnings[0].contains("catching up"), "{warnings:?}");
 
         members[2].reachable = false;
-        let warnings = deferred_demotions(&store, &members);
+        let warnings = deferred_demotions(&store, &members, now);
         assert_eq!(warnings.len(), 1);
         assert!(warnings[0].starts_with("demotion of manager m2 is deferred"));
 
         members[0].leader = false;
-        assert!(deferred_demotions(&store, &members).is_empty());
+        assert!(deferred_demotions(&store, &members, now).is_empty());
     }
 }

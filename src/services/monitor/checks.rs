@@ -14,7 +14,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::services::admin::diagnostics::{
-    LOCKED_SUFFIX, SPLIT_BRAIN_PREFIX, UNREACHABLE_SUFFIX, UNTRUSTED_SUFFIX,
+    DISK_FULL_SUFFIX, LOCKED_SUFFIX, SPLIT_BRAIN_PREFIX, UNREACHABLE_SUFFIX, UNTRUSTED_SUFFIX,
 };
 
 pub(super) const WARNING: &str = "warning";
@@ -37,7 +37,8 @@ const DISK_CRITICAL_BYTES: u64 = 256 << 20;
 const CERTIFICATE_LEFT_PERCENT: i64 = 15;
 /// Maximum advance notice of an expiry, which matters for long-lived certificates such as the root.
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
-/// Time that a task may wait for the allocator or the scheduler, or a replica for its task.
+/// Time that a task may wait for the allocator or the scheduler. Also the time after a service
+/// update during which replicas may have no task.
 const PENDING_SECS_MAX: i64 = 30;
 /// Time allowed for an update's new task to start, including the image pull and stopping the
 /// previous task.
@@ -122,7 +123,7 @@ impl Checks<'_> {
         self.findings
     }
 
-    /// Returns whether the status has the warning `suffix` about the manager at `addr`.
+    /// Returns whether the local status has the warning `suffix` about the manager at `addr`.
     fn has_warning(&self, addr: &str, suffix: &str) -> bool {
         let end = format!(" at {addr}: {suffix}");
         let warnings = &self.facts.local.status.warnings;
@@ -145,6 +146,8 @@ impl Checks<'_> {
         };
         let fix = if any_member(LOCKED_SUFFIX) {
             "run `swarmctl unlock` on the locked managers"
+        } else if any_member(DISK_FULL_SUFFIX) {
+            "free disk space on the managers that wait for it"
         } else if any_member(UNTRUSTED_SUFFIX) {
             "compare `swarmctl cluster status` on all managers"
         } else if reachable < needed {
@@ -164,11 +167,15 @@ impl Checks<'_> {
         let facts = self.facts;
         for member in facts.voters() {
             let (id, name) = (&member.node_id, facts.node_name(&member.node_id));
+            // `consistency` reports these two warnings.
+            let is_running = [DISK_FULL_SUFFIX, UNTRUSTED_SUFFIX]
+                .iter()
+                .any(|suffix| self.has_warning(&member.addr, suffix));
             if self.has_warning(&member.addr, LOCKED_SUFFIX) {
                 let message = format!("manager {name} at {} is locked", member.addr);
                 let fix = "run `swarmctl unlock` there";
                 self.add("manager_unreachable", WARNING, name, message, fix);
-            } else if !member.reachable && !self.has_warning(&member.addr, UNTRUSTED_SUFFIX) {
+            } else if !member.reachable && !is_running {
                 let message = format!("manager {name} at {} is unreachable", member.addr);
                 let mut fix = "run `systemctl start swarmd` there".to_owned();
                 if facts.workload.autolock {

@@ -17,6 +17,8 @@ use swarm_manager::cli::output::print_line;
 
 /// Interval for polling a node's role.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between progress lines while waiting.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time that `node rm --force` waits for a manager to leave the raft group.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +71,7 @@ async fn set_roles(
     for reference in &args.nodes {
         nodes.push(resolve::node(context, reference).await?);
     }
-    // A demoted manager closes its control socket, so the connected one changes last.
+    // A demoted manager closes its control socket, so demote the one we are connected to last.
     let connected_id = context.status().await?.node_id;
     let closes_socket = |node: &Node| node.id == connected_id && target == NodeRole::Worker;
     let (connected, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(closes_socket);
@@ -114,6 +116,7 @@ async fn wait_for_role(
     deadline: Instant,
     is_done: impl Fn(&Node) -> bool,
 ) -> anyhow::Result<()> {
+    let mut next_progress = Instant::now() + PROGRESS_INTERVAL;
     loop {
         let node = resolve::node(context, id).await?;
         if is_done(&node) {
@@ -125,6 +128,10 @@ async fn wait_for_role(
             target.as_str_name().to_lowercase(),
             pending_step(&node, target)
         );
+        if Instant::now() >= next_progress {
+            next_progress += PROGRESS_INTERVAL;
+            eprintln!("Waiting for node {id}: {}.", pending_step(&node, target));
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -151,7 +158,9 @@ fn awaits_worker_certificate(before: &Node, current: &Node) -> bool {
 fn pending_step(node: &Node, target: NodeRole) -> &'static str {
     let is_member = node.manager_status.is_some();
     match (target, has_certificate_for(node, target)) {
-        (NodeRole::Worker, _) if is_member => "it is still a member of the raft group",
+        (NodeRole::Worker, _) if is_member => {
+            "it is still a member of the raft group (see `swarmctl cluster status`)"
+        }
         (_, false) if !is_ready(node) => "it is offline and cannot renew its certificate",
         (_, false) => "it has no certificate for that role yet",
         (NodeRole::Manager, true) if is_member => {
