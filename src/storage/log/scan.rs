@@ -3,8 +3,9 @@
 //! raft-engine treats *any* error in the last file as a torn write, so one flipped byte silently
 //! drops everything after it. We sync each batch before writing the next, so only the final batch
 //! can be torn. An error followed by valid data, an error in an older file or a missing file
-//! therefore means that durable data is corrupt. [`scan`] finds the first such error at startup;
-//! [`verify_all`] verifies every checksum and lists all errors.
+//! therefore means that durable data is corrupt. [`scan`] finds the first such error at startup,
+//! but checks the entries' checksum only in each file's last batch. [`verify_all`] checks every
+//! checksum and lists all errors.
 //!
 //! In raft-engine 0.4 (format versions 1 and 2), a file is a header followed by batches. Sizes are
 //! in bytes, and *items* are entry locations, commands and key-value records:
@@ -27,7 +28,7 @@ const BATCH_HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
 /// Digits of a file's number in its name.
 const NUMBER_DIGITS: usize = 16;
-/// The shortest possible list of items: a count of one byte and its checksum.
+/// Size of an empty list of items: a one-byte count and the checksum.
 const ITEMS_BYTES_MIN: usize = 1 + CHECKSUM_BYTES;
 
 // raft-engine's type bytes for items, commands and key-value operations.
@@ -194,7 +195,7 @@ fn scan_file(
     } else if queue == Queue::Append && batches.next_readable(offset + 1).is_some() {
         let reason = format!("{reason}, but readable data follows");
         result.report(Corruption { location, reason });
-    } else {
+    } else if !is_unwritten(&content, offset) {
         // A torn write. In the rewrite queue, readable data may follow, because that queue is not
         // synced per batch. Data lost there is detected later as a missing record or entry.
         result.torn = Some(location);
@@ -308,7 +309,7 @@ impl<'a> Batches<'a> {
         while offset < self.content.len() {
             // Skip the megabytes of preallocated zeros at the end of an active file.
             while self.content[offset..].starts_with(&ZEROS) {
-                // A batch may start with up to seven zeros, so do not skip those.
+                // A batch may start with up to seven zeros, so keep the block's last seven bytes.
                 offset += ZEROS.len() - (FIRST_WORD_BYTES - 1);
             }
             let parse =
@@ -349,7 +350,7 @@ struct Batch<'a> {
     bytes: usize,
     /// The encoded entries and their checksum; empty if the batch has no entries.
     block: &'a [u8],
-    /// The indexes of each run of entries.
+    /// The index range of each run of consecutive entries.
     entries: Vec<RangeInclusive<u64>>,
 }
 
@@ -438,13 +439,13 @@ pub struct VerifyReport {
     pub bytes: u64,
     /// Batches whose items match their checksum.
     pub batches: u64,
-    /// Missing files, and errors followed by readable data.
+    /// Missing files, and errors that cannot be torn writes.
     pub corruptions: Vec<Corruption>,
     /// Errors in a final batch, which may be torn writes or corruption.
     pub torn_tails: Vec<Corruption>,
 }
 
-/// The number of errors at which `add_corruption` stops recording further ones.
+/// Maximum length of [`VerifyReport::corruptions`].
 const ERRORS_MAX: usize = 1000;
 
 impl VerifyReport {

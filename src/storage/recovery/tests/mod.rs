@@ -262,10 +262,25 @@ fn torn_last_write_is_dropped() {
         let file = fs::OpenOptions::new().write(true).open(file).unwrap();
         file.set_len(cut).unwrap();
         check_log(&open(copy.path(), &options()).unwrap(), 9);
-        // Space that was reserved but never written.
+        // Append zeros, like space that was reserved but never written.
         file.set_len(cut + 5000).unwrap();
         check_log(&open(copy.path(), &options()).unwrap(), 9);
     }
+}
+
+#[test]
+fn preallocated_space_is_not_reported_as_torn() {
+    let temp = TempDir::new().unwrap();
+    let stores = create_member(temp.path(), 9);
+    let log_dir = stores.log.dir().to_owned();
+    let location = scan::locate(&log_dir, 9).unwrap();
+    drop(stores);
+    let file = fs::OpenOptions::new().write(true).open(location.file);
+    let file = file.unwrap();
+    file.set_len(file.metadata().unwrap().len() + 5000).unwrap();
+    assert!(scan::scan(&log_dir, 0).unwrap().torn.is_none());
+    file.set_len(location.offset + 20).unwrap();
+    assert!(scan::scan(&log_dir, 0).unwrap().torn.is_some());
 }
 
 #[test]
