@@ -403,11 +403,12 @@ impl Sealer {
         if active.seals.fetch_add(1, Ordering::Relaxed) < self.seals_per_generation_max {
             return Ok(active);
         }
-        // Racing threads each install a new generation, which is harmless.
         let ring = self.ring.load();
         let next = Arc::new(new_generation(&ring.current, &self.salt, &self.label)?);
         next.seals.store(1, Ordering::Relaxed);
-        self.active.store(next.clone());
+        // Do not replace a key that another thread has installed meanwhile: `set_keys` may have
+        // derived it from a newer data key.
+        self.active.compare_and_swap(&active, next.clone());
         Ok(next)
     }
 
