@@ -47,17 +47,19 @@ impl Block {
 
     /// Encodes the block, with `Proc-Type` first and the other headers in byte order.
     pub fn encode(&self) -> Zeroizing<String> {
-        // Reserve room for the base64, its line breaks and the delimiters, because a reallocation
-        // would leave a copy that is not zeroized.
+        // Reserve room for the headers, the base64, its line breaks and the delimiters, because a
+        // reallocation would leave a copy that is not zeroized.
         let body_len = BASE64.encode_len(self.der.len());
-        let capacity = body_len + body_len / BASE64_LINE_LEN + 256;
+        let header_len = |(name, value): &(String, String)| name.len() + value.len() + 3;
+        let headers_len: usize = self.headers.iter().map(header_len).sum();
+        let capacity = headers_len + body_len + body_len / BASE64_LINE_LEN + 256;
         let mut text = Zeroizing::new(String::with_capacity(capacity));
         text.push_str(&format!("{BEGIN}{}{DASHES}\n", self.label));
         if !self.headers.is_empty() {
             let mut headers: Vec<&(String, String)> = self.headers.iter().collect();
             headers.sort_by_key(|(name, _)| (name != PROC_TYPE, name.as_bytes()));
             for (name, value) in headers {
-                text.push_str(&format!("{name}: {value}\n"));
+                text.extend([name, ": ", value, "\n"]);
             }
             text.push('\n');
         }
