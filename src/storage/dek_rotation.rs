@@ -3,7 +3,7 @@
 //! New data is sealed with the new key immediately; existing data is resealed in the background:
 //!
 //! 1. The new key is durably recorded as *pending* in the key file.
-//! 2. The database and raft log switch to it, and the retained entries are rewritten in one batch.
+//! 2. The database and raft log switch to it, and the log's entries are rewritten in one batch.
 //! 3. Every sealed row and record is rewritten, a few at a time.
 //! 4. The database is compacted so that no SST file holds an old version.
 //! 5. The pending key becomes the only key in the key file.
@@ -11,9 +11,9 @@
 //! After a crash, the manager reads with both keys and [`rotate`] resumes at step 2, skipping rows
 //! that already use the new key.
 //!
-//! The old key stays in memory until the next rotation or restart, because older views may still
-//! need it. Raft log files with overwritten entries are purged at the next start. A corrupt row is
-//! reported and skipped; it does not block the rotation.
+//! The old key stays in memory until the next rotation or restart, because older store views may
+//! still need it. The old copies of the log entries stay in the log files until the next start. A
+//! corrupt row is reported and skipped; it does not block the rotation.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -38,7 +38,7 @@ const STEP_DELAY_MIN: Duration = Duration::from_millis(1);
 /// Maximum attempts to reseal the raft log.
 const LOG_ATTEMPTS_MAX: usize = 600;
 const LOG_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Free space to preserve. Exceeds the threshold at which the manager rejects writes.
+/// Disk space that a rotation leaves free. It is more than a manager needs to accept writes.
 const RESERVE_BYTES: u64 = 128 << 20;
 /// Maximum number of corrupt rows listed by name.
 const LISTED_CORRUPT_MAX: usize = 20;
@@ -54,9 +54,9 @@ pub trait KeyHolder: Send + Sync {
 
 /// The raft log's part in a rotation.
 pub trait LogKeys: Send + Sync {
-    /// Switches to the ring's current key, reseals all entries and returns their count. Entries up
-    /// to `synced_index` may be compacted instead. Returns `None` if the remaining entries are too
-    /// large for one batch; retry later.
+    /// Switches to the ring's current key, reseals all entries and returns their count. The store
+    /// is synced up to `synced_index`, so entries up to it may be compacted instead. Returns `None`
+    /// if the remaining entries are too large for one batch; retry later.
     fn reseal(&self, ring: DekRing, synced_index: u64) -> Result<Option<u64>, RotationError>;
 }
 
@@ -123,7 +123,7 @@ pub struct RotationProgress {
     pub rows_seen: u64,
     /// Rows and records resealed.
     pub rows_resealed: u64,
-    /// Objects in the store when the scan began. Excludes auxiliary records.
+    /// Objects in the store when the scan began. Unlike `rows_seen`, it excludes index records.
     pub rows_total: u64,
     /// The number of rows that cannot be decrypted.
     pub corrupt: u64,

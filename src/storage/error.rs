@@ -6,8 +6,8 @@ use super::failure::FailureKind;
 /// Maximum encoded request size: 1.5 MiB, as in SwarmKit.
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 
-/// A read or transaction error. The messages of `Exist` to `NoKind` match SwarmKit's and must not
-/// change.
+/// A read or transaction error. The messages of the variants from `Exist` through `NoKind` match
+/// SwarmKit's and must not change.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// Create with an ID that is already present.

@@ -57,6 +57,7 @@ impl FailureKind {
         }
     }
 
+    /// Returns the kind of the first of [`OS_ERRORS`] that `matches`, or else `Inaccessible`.
     fn of_matching_errno(matches: impl Fn(Errno) -> bool) -> FailureKind {
         let row = OS_ERRORS.into_iter().find(|(errno, _)| matches(*errno));
         row.map_or(FailureKind::Inaccessible, |(_, kind)| kind)

@@ -46,8 +46,8 @@ pub enum Kind {
     Raft,
     /// The identity and raft data of a removed node. The agent keeps its task records.
     Removed,
-    /// All state of a node that left its cluster without its unlock key, or of a manager that was
-    /// forced to leave.
+    /// All state of a node, including its task records. Used for a manager that was forced to
+    /// leave, and for a locked node that left or was removed.
     Node,
 }
 
@@ -118,12 +118,12 @@ pub(crate) fn list_in(root: &Path, kind: Kind) -> Result<Vec<PathBuf>, StateDirE
     Ok(copies)
 }
 
-/// Erases the copies that a quorum is known to hold.
+/// Erases the `Superseded` copies, whose writes a quorum is known to hold.
 pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
     for path in list(dir, Kind::Superseded)? {
         erase(&path)?;
     }
-    // swarmd 0.1 leaves this directory behind if its erasure is interrupted.
+    // swarmd 0.1 leaves this directory behind if it is interrupted while erasing raft data.
     erase(&dir.path().join("raft.discarded"))?;
     remove_if_empty(&dir.quarantine());
     Ok(())

@@ -6,7 +6,7 @@
 //! ```text
 //! raft/checkpoints/<index>/  named after its applied index
 //!   CHECKPOINT               metadata; written last
-//!   certificates             symlink to the node's directory, which holds the data key
+//!   certificates             symlink to the node's certificates/, which holds the data key
 //!   raft/FORMAT, raft/db/    as in a state directory
 //! ```
 //!

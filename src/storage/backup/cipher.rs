@@ -33,10 +33,10 @@ const CHECK_BYTES: usize = 8;
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes that sealing adds to a chunk.
 pub const CHUNK_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
-/// Even a slow key derivation cannot protect a shorter passphrase from guessing.
+/// Minimum length. Even a slow key derivation cannot protect a shorter passphrase from guessing.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 const PASSPHRASE_BYTES_MAX: usize = 1024;
-/// The value of [`CipherParams::algorithm`]. "Pieces" are chunks.
+/// The value of [`CipherParams::algorithm`]. The stored format calls chunks "pieces".
 const ALGORITHM: &str = "pbkdf2-hmac-sha256, aes-256-gcm in pieces";
 
 /// A backup passphrase. Zeroized on drop and never printed.

@@ -98,8 +98,8 @@ impl Writer<'_> {
                 cipher.seal(position, &mut chunk)?;
             }
             if !is_linked {
-                // The backup may be on the manager's file system, and its checkpoint pins SST files
-                // that would otherwise be deleted.
+                // The manager's disk can fill up even if the backup goes to another one, because
+                // the backup's checkpoint pins SST files that would otherwise be deleted.
                 if let Some(state_dir) = self.live_state_dir {
                     require_reserve(state_dir, chunk.len() as u64)?;
                 }
@@ -159,8 +159,8 @@ fn read_chunk(source: &mut impl BufRead, bytes: usize) -> io::Result<(Vec<u8>, b
     Ok((chunk, source.fill_buf()?.is_empty()))
 }
 
-/// Streams a decrypted file to `sink` and verifies it against the manifest. Files are numbered
-/// from 1. The data must not be trusted until this returns `Ok`.
+/// Streams a decrypted file to `sink` and verifies it against the manifest. `file_number` is the
+/// position of `entry` in the manifest, from 1. The data is untrusted until this returns `Ok`.
 pub fn read(
     backup: &Path,
     file_number: u32,

@@ -133,7 +133,8 @@ fn associated_data(header: &BackupHeader, sealing: &CipherParams) -> Result<Stri
         .map_err(|_| BackupError::Crypto("encode the manifest"))
 }
 
-/// Describes the manifest as the only chunk of file 0. Passing `aad` as its name authenticates it.
+/// Describes the manifest to the cipher as the only chunk of file 0. The cipher authenticates the
+/// file name, so the associated data `aad` is passed as the name.
 fn manifest_position(aad: &str) -> ChunkPosition<'_> {
     ChunkPosition {
         file: 0,

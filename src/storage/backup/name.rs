@@ -11,7 +11,7 @@ use super::error::BackupError;
 const PREFIX: &str = "backup-";
 /// The name suffix of a backup in progress.
 const PARTIAL_SUFFIX: &str = ".partial";
-/// UTC, to the millisecond; names sort by time.
+/// UTC, to the millisecond; the names of one node's backups sort by time.
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]T[hour][minute][second]-[subsecond digits:3]");
 /// Longest node ID in a name.
@@ -96,7 +96,7 @@ mod tests {
             "backup--20231114T221320-123",
             "backup-a/c-20231114T221320-123",
             "my-backup-abc123-20231114T221320-123",
-            "backup-abc123-20231314T221320-123",
+            "backup-abc123-20231314T221320-123", // Month 13.
         ] {
             assert_eq!(BackupName::parse(foreign), None, "{foreign}");
         }

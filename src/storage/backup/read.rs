@@ -27,7 +27,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Opens a finished backup. `passphrase` is needed if it is sealed.
+    /// Opens a finished backup. `passphrase` is needed if the backup is encrypted.
     pub fn open(path: &Path, passphrase: Option<&Passphrase>) -> Result<Backup, BackupError> {
         if !path.is_dir() {
             return Err(BackupError::Incomplete {
@@ -73,7 +73,7 @@ impl Backup {
         sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let (entry, cipher) = (&self.manifest.files[number], self.cipher.as_ref());
-        // For the cipher, file 0 is the manifest.
+        // The cipher numbers these files from 1, because 0 is the manifest.
         files::read(&self.path, number as u32 + 1, entry, cipher, meter, sink)
     }
 

@@ -27,8 +27,9 @@ const OVERHEAD_BYTES: u64 = 32 << 20;
 /// The top-level entries of a restored directory.
 const TOP_LEVEL_NAMES: [&str; 3] = ["certificates", "state.json", "raft"];
 
-/// Verifies a backup and restores it to an absent or empty directory. `ring` must decrypt its
-/// database. The result starts only with `--force-new-cluster` or `--rejoin`. Cleans up on error.
+/// Verifies a backup and restores it to an absent or empty directory. Cleans up on error.
+/// `ring` must decrypt the backup's database. A manager starts from the restored directory only
+/// with `--force-new-cluster` or `--rejoin`.
 pub fn restore(
     backup: &Backup,
     target: &Path,

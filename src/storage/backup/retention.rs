@@ -31,7 +31,7 @@ impl PartialLock {
     }
 }
 
-/// Removes a node's abandoned partial backups.
+/// Removes a node's partial backups that have no [`PartialLock`], and returns their paths.
 pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Vec<PathBuf>, BackupError> {
     let to_remove = list(directory)?
         .into_iter()
@@ -40,7 +40,7 @@ pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Vec<PathBuf>, 
     remove(directory, to_remove.map(|backup| backup.path).collect())
 }
 
-/// Removes a node's oldest complete backups until `keep` remain, and returns their paths.
+/// Removes a node's oldest complete backups until `keep` remain. Returns the removed paths.
 ///
 /// The backup `newest` must have been verified. It is always kept, even if a clock change makes it
 /// look older. Corrupt backups are neither counted nor removed, so that an operator can examine

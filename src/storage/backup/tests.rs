@@ -312,7 +312,7 @@ async fn restore_requires_empty_directory_and_matching_data_key() {
     // A directory with only `lost+found` counts as empty.
     fs::create_dir(target.join("lost+found")).unwrap();
     restore_to(&completed.path, None, &target).unwrap();
-    // The keys must be those of the backup.
+    // A restore fails with a data key other than the one that encrypts the backup.
     let other = DekRing::single(crate::storage::crypto::seal::Dek::generate().unwrap());
     let backup = Backup::open(&completed.path, None).unwrap();
     let second = temp.path().join("second");

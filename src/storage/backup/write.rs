@@ -266,7 +266,8 @@ fn write_contents(
     })
 }
 
-/// Fails early if the backup cannot fit. Hard links need no space.
+/// Fails early if the backup cannot fit. An unencrypted backup on the checkpoint's device needs no
+/// space, because it hard-links the database files.
 fn require_space(
     plan: &Plan<'_>,
     partial: &Path,

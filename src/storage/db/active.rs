@@ -6,7 +6,7 @@ use std::{fs, io};
 use crate::storage::files::if_exists;
 use crate::storage::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
-/// Number of the first database; each installed snapshot takes the next.
+/// The first database's number. Installing a snapshot creates a database with the next number.
 pub const FIRST_NUMBER: u64 = 1;
 
 /// Returns the directory of the database with this number.

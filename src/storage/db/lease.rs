@@ -2,8 +2,8 @@
 //!
 //! After a node leaves a cluster and quickly joins again, readers may still hold the old database
 //! although its directory has been moved or erased. RocksDB deletes obsolete files by path when it
-//! closes, so a new database must not touch that path until then. RocksDB's own lock does not help,
-//! because RocksDB touches the directory before it takes that lock.
+//! closes, so a new database must not use that path until the old one has closed. RocksDB's own
+//! lock does not help, because RocksDB touches the directory before it takes that lock.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

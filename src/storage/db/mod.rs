@@ -9,7 +9,8 @@
 //! If such a file is later missing or corrupt, the database does not open.
 //!
 //! RocksDB can still lose writes and keep later ones, for example if its manifest is truncated. So
-//! each batch puts a numbered key and deletes that of its predecessor: a gap leaves two such keys.
+//! each batch puts a key with its own number and deletes the previous batch's key. If a batch is
+//! lost and a later one is kept, two such keys remain, which [`Db::open`] detects.
 //!
 //! Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB compression is
 //! enabled only for indexes.
@@ -91,7 +92,7 @@ pub enum ColumnFamily {
     Task,
     /// The unique name index of `Resource` objects.
     Uniq,
-    /// All other index entries, name records and task counts.
+    /// All other index entries, plus the name records and task counts of `tables::records`.
     Idx,
 }
 
@@ -150,7 +151,7 @@ pub struct Db {
     options: DbOptions,
     /// Removes a replaced database. Declared after `db`, so it runs after the files are closed.
     cleanup: DirCleanup,
-    /// Dropped last.
+    /// Declared last, so that its resource is held until the files are closed and removed.
     mode: OpenMode,
 }
 
@@ -420,8 +421,8 @@ impl Db {
         changes.commit_synced()
     }
 
-    /// Flushes the database and compacts every family but `uniq`, which has no sealed values. This
-    /// removes their overwritten data from the SST and WAL files. Slow for large databases.
+    /// Flushes and compacts the database, which removes overwritten values from the SST and WAL
+    /// files. Does not compact `uniq`, which has no sealed values. Slow for large databases.
     pub fn flush_and_compact(&self) -> Result<(), DbError> {
         self.flush()?;
         let mut options = CompactOptions::default();

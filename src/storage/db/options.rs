@@ -10,7 +10,7 @@ use rocksdb::{
 use super::ColumnFamily;
 use super::error::{DbError, rocksdb_error};
 
-/// Memory and disk limits. Nothing is allocated up front.
+/// Memory and disk limits. No memory is allocated up front.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DbOptions {
     /// Total memtable size across column families.
@@ -49,8 +49,9 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     db.set_bytes_per_sync(WRITE_BACK_BYTES);
     db.set_wal_bytes_per_sync(WRITE_BACK_BYTES);
     db.set_db_write_buffer_size(options.write_buffer_bytes);
-    // The WAL keeps the families consistent. With atomic flushes, a RocksDB 7.8 with assertions
-    // aborts if a flush, compaction or checkpoint overlaps an automatic flush.
+    // The WAL keeps the families consistent, so atomic flushes are not needed. With them, RocksDB
+    // 7.8 built with assertions aborts if a flush, compaction or checkpoint overlaps an automatic
+    // flush.
     db.set_atomic_flush(false);
     db.set_max_background_jobs(2);
     db.set_max_open_files(256);
@@ -69,8 +70,8 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     Ok(db)
 }
 
-/// The file growth after which writeback starts. Without it, dirty pages accumulate and stall the
-/// next sync, including the raft log's.
+/// Bytes appended to a file after which RocksDB starts writeback. Otherwise dirty pages accumulate
+/// and stall the next sync, including the raft log's.
 const WRITE_BACK_BYTES: u64 = 512 << 10;
 
 /// An options file that enables WAL tracking in the manifest, which the Rust bindings cannot set.
@@ -84,7 +85,7 @@ const WAL_TRACKING_OPTIONS: &str = "\
 [CFOptions \"default\"]
 ";
 
-/// Returns a function that wraps the error of a temporary file for the database at `path`.
+/// Returns a function that wraps an I/O error on a temporary file. `path` is the database's path.
 pub(super) fn temp_file_error(path: &Path) -> impl FnOnce(std::io::Error) -> DbError {
     move |error| {
         DbError::Files(format!(
@@ -130,7 +131,7 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     let mut cf = Options::default();
     let buffer_bytes = match family {
         ColumnFamily::Meta => 1 << 20,
-        // 8 MiB by default. Even an idle RocksDB preallocates a WAL slightly larger than this.
+        // Only 8 MiB by default, because even an idle RocksDB preallocates a slightly larger WAL.
         _ => (options.write_buffer_bytes / 8).max(1 << 20),
     };
     cf.set_write_buffer_size(buffer_bytes);

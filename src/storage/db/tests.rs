@@ -18,7 +18,8 @@ fn put(db: &Db, family: ColumnFamily, key: &[u8], value: &[u8]) {
     changes.commit().unwrap();
 }
 
-// A RocksDB 7.8 with assertions, such as Debian's, aborts if the two kinds of flush overlap.
+// With `atomic_flush` enabled, a RocksDB 7.8 built with assertions (as on Debian) would abort when
+// a manual flush overlaps an automatic one.
 #[test]
 fn flush_succeeds_while_automatic_flushes_are_queued() {
     let temp = tempfile::tempdir().unwrap();
@@ -97,7 +98,7 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
     for index in 0..30 {
         put_in_all_families(&db, index);
         match index {
-            // A manifest that ends before this flush lacks the first five batches.
+            // Batches 0 to 4 now exist only in SST files, which a truncated manifest may not list.
             4 => db.flush().unwrap(),
             9 => db.db.flush_cf(db.family(ColumnFamily::Obj)).unwrap(),
             19 => db.db.flush_cf(db.family(ColumnFamily::Meta)).unwrap(),
@@ -127,7 +128,7 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
             .iter()
             .filter(|file| file.extension() == Some("log".as_ref())),
     );
-    // Each flush starts a new WAL file, so they hold batches 5 to 9, 10 to 19 and 20 to 29.
+    // Each flush starts a new WAL file. Those left hold batches 5 to 9, 10 to 19 and 20 to 29.
     assert_eq!(wals.len(), 3);
     for wal in &wals {
         let mut content = std::fs::read(wal).unwrap();
@@ -287,7 +288,7 @@ fn checkpoint_opens_read_only_and_stays_unchanged() {
     assert_eq!(names(&copy), before);
 }
 
-// After a quick demotion and promotion, a reader may still hold the old, moved database.
+// A demotion moves the database aside. After a quick promotion, a reader may still have it open.
 #[test]
 fn create_waits_for_previous_database_to_close() {
     let temp = tempfile::tempdir().unwrap();

@@ -120,7 +120,7 @@ struct DerivedData {
     objects: TableCounts,
 }
 
-/// Checks all derived data in a running store. Reads the entire store and blocks meanwhile.
+/// Checks all derived data in a running store. Blocks the caller while it reads the entire store.
 pub fn check_store(store: &Store) -> Result<Report, StoreError> {
     check(&store.db().view())
 }
@@ -230,7 +230,7 @@ impl DerivedData {
 /// An entry's column family, key and decrypted value.
 type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
-/// Returns the index entries and the name record that should be stored for an object.
+/// Returns the index entries and the name record (see [`records`]) that an object should have.
 fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::has_disk_entry) {

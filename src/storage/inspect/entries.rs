@@ -45,7 +45,7 @@ pub struct EntryLine {
 #[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "snake_case")]
 pub enum EntryKind {
-    /// A new leader's first entry or a marker at which all managers hash their state.
+    /// An entry without data: a new leader's first, or one at which all managers hash their state.
     Empty,
     /// A transaction.
     Request,
@@ -81,7 +81,7 @@ pub struct MemberChange {
     /// `add`, `add_learner`, `update`, `remove` or `unknown`.
     pub change: &'static str,
     pub raft_id: u64,
-    /// Empty for a removal.
+    /// May be empty for a removal, as may `address`.
     pub node_id: String,
     pub address: String,
 }
@@ -202,7 +202,7 @@ fn action_line(action: &RawAction) -> ActionLine {
 
 fn member_change(change: &raftpb::ConfChange) -> MemberChange {
     use raftpb::ConfChangeType as Type;
-    // A removal has no member context.
+    // The context of a removal may be absent or hold only the raft ID.
     let member = RaftMember::decode(change.context()).unwrap_or_default();
     MemberChange {
         change: match Type::try_from(change.r#type.unwrap_or_default()) {

@@ -11,13 +11,13 @@ use crate::storage::AnyObject;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ObjectLine {
     pub id: String,
-    /// Empty if it has none.
+    /// Empty if the object has no name.
     pub name: String,
-    /// A short description of its state.
+    /// A short description of the object's state.
     pub detail: String,
     /// The version for optimistic concurrency control.
     pub version: u64,
-    /// RFC 3339; empty if unknown.
+    /// The time of the last update, in RFC 3339. Empty if unknown.
     pub updated: String,
 }
 

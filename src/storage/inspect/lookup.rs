@@ -85,7 +85,7 @@ pub fn each_in_index(
         None => vec![table as u8, index as u8],
     };
     let is_unique = index == Index::Name && table.has_unique_names();
-    // Unique names are kept in name records; only `Resource` objects have entries in `Uniq`.
+    // Only `Resource` names have entries in `Uniq`. Other unique names are in the name records.
     if is_unique && table != Table::Resource {
         let mut ids = Vec::new();
         records::each_name_record(view, table, |id, names| {

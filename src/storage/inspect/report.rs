@@ -88,7 +88,7 @@ pub struct DbReport {
     pub path: String,
     /// The version of the database's row and index format.
     pub layout: u32,
-    /// Release that created it.
+    /// The release that created the database.
     pub created_by: String,
     pub applied: u64,
     pub applied_term: u64,

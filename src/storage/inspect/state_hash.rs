@@ -102,7 +102,7 @@ impl StateHashes {
         self.results.borrow().back().cloned()
     }
 
-    /// Waits up to `timeout` for a result after `index`.
+    /// Waits up to `timeout` for the result of a marker after `index`.
     pub async fn after(&self, index: u64, timeout: Duration) -> Option<HashResult> {
         self.wait(timeout, |result| result.index > index).await
     }
@@ -266,6 +266,7 @@ pub(crate) mod tests {
         let db = store.db();
         let mut changes = db.changes();
         let payload = service(id, name).encode_to_vec();
+        // 3 is the log index in the row's header, which is not hashed.
         rows::put(&mut changes, &key, 3, &payload).unwrap();
         changes.commit().unwrap();
     }

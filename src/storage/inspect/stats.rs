@@ -76,7 +76,7 @@ pub struct LogStats {
     pub entry_bytes: u64,
     /// Bytes of all files of the log.
     pub file_bytes: u64,
-    /// Changes by table, omitting unchanged tables.
+    /// The object changes that the entries contain, by table. Unchanged tables are omitted.
     pub changes: Vec<TableChanges>,
 }
 
@@ -183,7 +183,7 @@ fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
     }
 }
 
-/// Measures a table and records its largest and unreadable rows in `all`.
+/// Measures a table, and updates `all.largest` and `all.unreadable_rows` with its rows.
 fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats, StoreError> {
     let mut stats = TableStats {
         table: table.name(),
@@ -241,7 +241,7 @@ fn family_stats(db: &Arc<Db>, family: ColumnFamily) -> Result<FamilyStats, Store
 const LOG_FILES: &str = "log files";
 const REWRITTEN_LOG_FILES: &str = "rewritten log files";
 
-/// Classifies a file by its path.
+/// Classifies a file by its path relative to the state directory.
 fn kind_of(path: &Path) -> &'static str {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let ends = |suffix: &str| name.ends_with(suffix);

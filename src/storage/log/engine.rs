@@ -31,7 +31,8 @@ impl Default for LogOptions {
     }
 }
 
-/// Opens raft-engine on `engine_dir`; errors name `dir`. If raft-engine panics on corruption that
+/// Opens raft-engine on `engine_dir`, which is the log directory `dir` or, when read-only, a
+/// directory of links to its files. Errors name `dir`. If raft-engine panics on corruption that
 /// [`scan::scan`] missed, returns an error instead.
 pub fn open_engine<F: FileSystem>(
     dir: &Path,
@@ -57,7 +58,7 @@ pub fn open_engine<F: FileSystem>(
     let config = Config {
         dir: path.to_owned(),
         recovery_mode: RecoveryMode::TolerateTailCorruption,
-        // Entries are sealed and do not compress.
+        // 0 disables compression, which is useless for encrypted entries.
         batch_compression_threshold: ReadableSize(0),
         target_file_size: ReadableSize(options.file_bytes),
         purge_threshold: ReadableSize(options.purge_bytes),
@@ -92,8 +93,8 @@ pub fn open_engine<F: FileSystem>(
     ))
 }
 
-/// Removes all log files but the newest of the append queue. The oldest go first, as in
-/// raft-engine, so the log is valid after a crash at any point.
+/// Removes all log files but the newest of the append queue. Each queue loses its oldest file
+/// first, as in raft-engine, so the log is valid after a crash at any point.
 pub fn remove_all_but_newest(dir: &Path) -> io::Result<()> {
     let mut appended = scan::list(dir, Queue::Append)?;
     appended.pop();

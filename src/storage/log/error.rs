@@ -11,7 +11,7 @@ use crate::storage::failure::FailureKind;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
-    /// Nothing was acknowledged; the same write may be tried again.
+    /// The disk is full. The write was not acknowledged and may be retried.
     #[error("no space left for the raft log {dir} ({reason}); free space on its file system")]
     NoSpace { dir: String, reason: String },
     /// A failure in raft-engine or its files.

@@ -127,7 +127,7 @@ impl Handle for DiskFile {
     }
 
     fn sync(&self) -> Result<()> {
-        // raft-engine would panic on the error too, but without the file or a remedy.
+        // raft-engine would panic on the error too, but without naming the file or a remedy.
         if let Err(error) = self.sync_data() {
             panic!(
                 "cannot sync the raft log file {}: {error}; check the disk, then start the \

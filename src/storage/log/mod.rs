@@ -1,4 +1,4 @@
-//! The raft log: sealed entries and metadata records, stored in raft-engine.
+//! The raft log: sealed entries and plaintext metadata records, stored in raft-engine.
 //!
 //! [`RaftLog::append`] writes entries and hard state as one batch with one sync. **Every write is
 //! synced.** A change to only the commit index is deferred to the next batch. As a result a crash
@@ -55,10 +55,10 @@ pub(super) use watermark::{Watermark, WatermarkFile};
 /// raft-engine supports many raft groups; a manager has one.
 const GROUP: u64 = 1;
 
-/// Maximum size of a rewrite while the manager runs. It takes about 100 ms on a slow disk.
+/// The most entry data that [`RaftLog::reseal`] rewrites. That takes about 100 ms on a slow disk.
 const RESEAL_BYTES_MAX: u64 = 16 << 20;
-/// Maximum size of a rewrite at startup. A larger log keeps its old files until they are purged or
-/// a later start finds it smaller.
+/// The most entry data that [`RaftLog::rewrite_files`] copies at startup. A larger log keeps its
+/// old files until they are purged, or until a later start finds the log small enough.
 pub(super) const STARTUP_REWRITE_BYTES_MAX: u64 = 64 << 20;
 /// The amount of entry data that [`RaftLog::verify`] reads at a time.
 const VERIFY_BATCH_BYTES: u64 = 4 << 20;
@@ -91,14 +91,15 @@ pub struct RaftLog<F: FileSystem = Disk> {
     watermark_path: PathBuf,
     /// `None` until the log is claimed, and when opened read-only.
     watermark: Option<WatermarkFile>,
+    /// The size of the log files above which [`RaftLog::purge`] acts.
     purge_bytes: u64,
     identity: Option<Identity>,
     /// The last compacted entry.
     truncated: LogPosition,
     /// The last entry, or `truncated` if the log is empty.
     last: LogPosition,
-    /// The last applied entry when the log was opened. Raft needs that entry's term even if the
-    /// entry is corrupt.
+    /// The last applied entry when the log was opened. It supplies that entry's term, which raft
+    /// needs, if the entry is corrupt in the log.
     applied_at_open: LogPosition,
     hard_state: HardStateRecord,
     /// True if the commit index in memory is newer than the one on disk.
@@ -416,7 +417,8 @@ impl<F: FileSystem> RaftLog<F> {
 }
 
 impl RaftLog<Overlay> {
-    /// Applies, in memory only, the [`RaftLog::reset`] that the next start would perform.
+    /// Applies a [`RaftLog::reset`] in memory only, so that a log opened read-only looks as it
+    /// would after the next start.
     pub(super) fn simulate_reset(&mut self, at: LogPosition) {
         self.hard_state = self.hard_state.after_reset(at);
         (self.truncated, self.last) = (at, at);
@@ -561,8 +563,8 @@ impl RaftLog {
         self.write(batch, "write a marker of")
     }
 
-    /// Writes entries and hard state in one synced batch, replacing any conflicting suffix. If only
-    /// the commit index changed, the write is deferred to the next batch.
+    /// Writes entries and hard state in one synced batch. `entries` overwrite the log from their
+    /// first index on. If only the commit index changed, the write is deferred to the next batch.
     pub fn append(
         &mut self,
         entries: &[Entry],

@@ -13,7 +13,7 @@ pub mod key {
     pub const TRUNCATED: &[u8] = b"ts";
     pub const IDENTITY: &[u8] = b"id";
     pub const FORMAT: &[u8] = b"fmt";
-    /// Random public salt of this log, raw bytes.
+    /// The log's random salt, as raw bytes. It is not secret.
     pub const SALT: &[u8] = b"salt";
     /// The recovery epoch, as a protobuf `Epoch`.
     pub const EPOCH: &[u8] = b"epoch";
@@ -23,7 +23,8 @@ pub mod key {
 
 /// Marks a log that was restored from a backup and not started since. Its text names the backup.
 pub const RESTORED_MARKER: &str = "restored";
-/// Marks a forced recovery that is not yet recorded in `safety/`. Its text is a timestamp.
+/// Marks a forced recovery whose one-shot flag is not yet recorded as used in `safety/`. Its text
+/// is a timestamp.
 pub const FORCED_MARKER: &str = "forced";
 /// Marks a log whose files still contain data sealed with a previous data key. It has no text.
 pub const RESEALED_MARKER: &str = "resealed";

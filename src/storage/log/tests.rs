@@ -316,7 +316,7 @@ fn entries_are_sealed_on_disk() {
     }
 }
 
-/// Raft messages are limited by uncompressed size.
+/// The read limit bounds the size of raft messages, which carry the entries uncompressed.
 #[test]
 fn read_limit_uses_uncompressed_size() {
     let fixture = Fixture::new();
@@ -361,11 +361,11 @@ fn purging_bounds_the_directory() {
             log.size_bytes()
         );
     }
-    let truncated = log.last_compacted();
+    let compacted = log.last_compacted();
     drop(log);
-    fixture.set_applied(truncated.index, truncated.term);
+    fixture.set_applied(compacted.index, compacted.term);
     let log = fixture.open();
-    assert_eq!(log.last_compacted(), truncated);
+    assert_eq!(log.last_compacted(), compacted);
     assert_eq!(log.last_index(), next - 1);
     assert_eq!(log.identity(), Some(&identity()));
 }

@@ -14,7 +14,7 @@ use crate::storage::log::{LogError, LogPosition, RaftLog};
 use crate::storage::quarantine::CORRUPT_LOG_PREFIX;
 use crate::storage::state_dir::{self, StateDirError};
 
-/// Maximum number of preserved copies of corrupt logs.
+/// Exclusive upper bound on the number of preserved copies of corrupt logs.
 const COPIES_MAX: u32 = 10_000;
 
 /// A report of discarded log entries.
@@ -112,8 +112,8 @@ impl LogLoss {
         self.reasons.push(error.to_string());
         self.record_lost(index, log.last_index());
         if index == applied.index + 1 {
-            // No unapplied entry is left. Overwriting would read the term of the previous entry,
-            // which may be unreadable too, so restart the log after the applied one.
+            // All unapplied entries are lost, so restart the log after the applied one. The append
+            // below would read the term of the applied entry, which may be unreadable too.
             return Ok(log.reset(applied)?);
         }
         // Overwriting entry `index` with an empty entry also truncates the later ones.
@@ -149,7 +149,7 @@ fn copy_log_files(log_dir: &Path) -> Result<PathBuf, OpenError> {
     Ok(copy_dir)
 }
 
-/// Truncates the corrupt file at the error and removes all later files.
+/// Truncates the corrupt file at the error and removes all later files of its [`Queue`].
 fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
     let corrupt = &corruption.location.file;
     let queue = match corrupt.extension().and_then(|extension| extension.to_str()) {

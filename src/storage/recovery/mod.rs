@@ -5,8 +5,8 @@
 //! durable end of the log), and verifies every unapplied entry before raft starts. A mismatch is
 //! reported with the file, index and remedy; it never causes a panic.
 //!
-//! With `accept_log_loss`, a single manager starts from the intact part of the log and reports a
-//! [`LogLoss`].
+//! With `accept_log_loss`, the only voter of a group starts from the intact part of the log and
+//! reports a [`LogLoss`].
 
 mod loss;
 mod read_only;
@@ -40,13 +40,13 @@ pub use loss::LogLoss;
 pub use read_only::{ReadOnlyStores, missing_log_reason};
 pub use validate::ValidationError;
 
-/// The text before the version number in `FORMAT`.
+/// The text before the version number in the file `raft/FORMAT`.
 const FORMAT_PREFIX: &str = "swarm-manager raft data, format ";
 /// Disk space needed at startup: 9 MiB for RocksDB's WAL, 2 MiB of raft log, and small files.
 pub(crate) const OPEN_BYTES_MIN: u64 = 16 << 20;
 /// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
-/// Bound on repair iterations. Each kind of loss occurs at most once.
+/// Bound on the rounds of `Recovery::reconcile`. Each kind of loss needs at most one round.
 const REPAIR_ROUNDS_MAX: usize = 8;
 
 /// Options for [`RaftStores::open`].
@@ -56,7 +56,7 @@ pub struct RaftStoreOptions {
     pub log: LogOptions,
     /// The cluster ID from the node's certificate. Data from another cluster is rejected.
     pub cluster_id: Option<String>,
-    /// Start from the intact part of a corrupt log. Allowed only for a single manager.
+    /// Start from the intact part of a corrupt log. Allowed only if there is no other voter.
     pub accept_log_loss: bool,
 }
 
@@ -301,7 +301,7 @@ impl Recovery<'_> {
     }
 }
 
-/// Checks that there is space to flush the database's WAL and install a pending snapshot.
+/// Checks that there is space to flush the database's WAL (`*.log`) and install a pending snapshot.
 fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     let unflushed = active_database(dir)?.map_or(0, |path| total_file_bytes(&path, ".log"));
     let needed = unflushed + snapshot::space_needed_to_install(dir) + OPEN_BYTES_MIN;
@@ -376,8 +376,9 @@ fn read_disk_state<F: FileSystem>(
         match is_in_log.then(|| log.term(index)).transpose() {
             // An unreadable entry cannot be compared. It is truncated later unless already applied.
             Err(_) if options.accept_log_loss => Ok(None),
-            // If the applied entry's term matches, so do all earlier entries (raft's log matching
-            // property). Compaction later drops the corrupt entry.
+            // An entry before the last applied one need not be compared: if that one's term
+            // matches, so do all earlier ones (raft's log matching property). Compaction later
+            // drops the corrupt entry.
             Err(_) if index < applied.index => Ok(None),
             term => term,
         }

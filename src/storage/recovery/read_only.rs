@@ -1,8 +1,8 @@
 //! Read-only access to a stopped node's raft data, even on a read-only mount.
 //!
-//! RocksDB has a read-only mode. raft-engine does not, so it runs on a temporary directory of links
-//! through a file system that keeps writes in memory. The database and raft log open independently:
-//! if one fails, the other can still be inspected.
+//! RocksDB has a read-only mode. raft-engine does not, so it opens a temporary directory of
+//! symlinks to the log files, and [`Overlay`] keeps its writes in memory. The database and raft log
+//! open independently: if one fails, the other can still be inspected.
 
 use std::io;
 use std::os::unix::fs::symlink;

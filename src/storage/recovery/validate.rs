@@ -1,5 +1,5 @@
-//! The consistency check between RocksDB, the raft log and the watermark, a file that records the
-//! durable end of the log. It performs no I/O.
+//! The consistency check between RocksDB, the raft log and the watermark, a file that records a
+//! lower bound on the durable end of the log. The check performs no I/O.
 //!
 //! With A = applied index, T = last compacted index, L = last index and C = commit index:
 //!

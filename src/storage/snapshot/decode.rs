@@ -1,7 +1,8 @@
 //! The field numbers of `Snapshot` messages, and a streaming decoder for them.
 //!
-//! Our chunks are complete messages, but SwarmKit splits at arbitrary offsets, even inside a
-//! varint. Incomplete data is buffered, so at most one object and one chunk are in memory.
+//! A snapshot arrives in chunks. Each of ours is a complete message, but SwarmKit splits at
+//! arbitrary offsets, even inside a varint. The decoder buffers only undecoded input, so at most
+//! one object and one chunk are in memory.
 
 use prost::Message as _;
 use prost::bytes::{Buf as _, Bytes, BytesMut};
@@ -11,7 +12,7 @@ use super::error::{SnapshotError, corrupt};
 use crate::api::types::ClusterSnapshot;
 use crate::storage::tables::Table;
 
-/// Maximum accepted chunk size. An object fits in a raft entry, so it is at most 1.5 MiB.
+/// Maximum accepted size of a chunk or an object. Valid objects fit in a raft entry (1.5 MiB).
 pub const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 // Field numbers of `Snapshot`.
 const FIELD_VERSION: u32 = 1;

@@ -8,8 +8,8 @@
 //! file, which names the database in use, so a crash leaves either the old or the new state. At
 //! startup, `install_at_startup` repeats an interrupted install.
 //!
-//! Any subset of the chunks would decode as a snapshot. Each spooled chunk is therefore sealed with
-//! its number, and an empty chunk marks the end.
+//! Any subset of the chunks would decode as a snapshot. To detect missing ones, each spooled chunk
+//! is sealed with its number, and an empty chunk marks the end.
 
 mod decode;
 mod error;
@@ -86,8 +86,8 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Passes each chunk to `sink` until it returns false. Returns true if all chunks were
-    /// accepted. Blocks on disk I/O.
+    /// Passes each chunk to `sink`. Stops and returns false as soon as `sink` returns false. Blocks
+    /// on disk I/O.
     pub fn write(&self, mut sink: impl FnMut(Vec<u8>) -> bool) -> Result<bool, StoreError> {
         let head = Snapshot {
             membership: Some(ClusterSnapshot {
@@ -108,7 +108,7 @@ impl OutgoingSnapshot {
                     StoreError::corrupt("row belongs to an unknown table".to_owned())
                 })?;
                 let payload = rows::open(view.db(), key, sealed)?.payload;
-                // The field's key takes at most 2 bytes.
+                // The protobuf field's tag takes at most 2 bytes.
                 let bytes = 2 + encoded_len_varint(payload.len() as u64) + payload.len();
                 if !objects.is_empty()
                     && objects.len() + bytes > CHUNK_BYTES
@@ -139,7 +139,7 @@ pub struct Incoming {
 /// The state that an [`Incoming`] shares with its [`Spool`]s.
 struct Shared {
     state_dir: Arc<StateDir>,
-    /// The last entry of the fully received snapshot. Locked while spool files are renamed.
+    /// The last entry of the snapshot in the `RECEIVED` file. Locked while spool files are renamed.
     received: Mutex<Option<LogPosition>>,
     /// Incremented for each chunk received or installed.
     progress: AtomicU64,
@@ -199,8 +199,8 @@ impl Incoming {
         Ok(spool)
     }
 
-    /// Durably marks the received snapshot for install. Returns false, without changes, if it is
-    /// not the one at `index` and `term`; the leader then sends it again.
+    /// Durably marks the received snapshot for install. Returns false, without changes, unless its
+    /// last entry has this `index` and `term`; the leader then sends a snapshot again.
     pub fn accept(&self, index: u64, term: u64) -> Result<bool, SnapshotError> {
         let mut received = self.shared.received.lock();
         if *received != Some(LogPosition { index, term }) {
@@ -408,7 +408,7 @@ fn build_accepted(
         let db = Arc::new(Db::create(&path, &sealer.keys(), &options)?);
         fail::fail_point!("snapshot::before_build");
         build(&mut chunks, &db, should_continue)?;
-        // The database has no other user: the store that built it is gone.
+        // `build` has closed its temporary store, so nothing writes after this flush.
         db.flush()?;
         fail::fail_point!("snapshot::before_active");
         active::set_active(dir, number + 1)?;

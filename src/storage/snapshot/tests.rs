@@ -217,7 +217,8 @@ async fn snapshot_round_trips() {
     assert_eq!(stores.applied.index, 1000);
 }
 
-/// The chunk count can exceed the raft index, as in a new cluster with one large service.
+/// The install applies each chunk as a made-up log entry. Their count can exceed the raft index of
+/// the snapshot, as in a new cluster with one large service.
 #[tokio::test]
 async fn large_snapshot_at_a_low_raft_index_is_installed() {
     let store = TestStore::new();
@@ -417,7 +418,8 @@ async fn interrupted_install_is_repeated() {
     assert_eq!(stores.applied.index, 1000);
 }
 
-/// Spools an encoded snapshot in chunks of the given size.
+/// Spools an encoded snapshot in chunks of `bytes` bytes, and accepts it. An empty chunk precedes
+/// each one, to check that it is not taken for the spool's end marker.
 fn receive_in_chunks(
     state_dir: &Arc<StateDir>,
     outgoing: &OutgoingSnapshot,
@@ -628,7 +630,8 @@ async fn unknown_fields_survive_byte_for_byte() {
 mod failpoints {
     use super::*;
 
-    /// The rename of `ACTIVE` may reach the disk even if the following sync fails.
+    /// The rename of `ACTIVE`, the file that names the database in use, may reach the disk even if
+    /// the following sync fails. The new database must therefore not be deleted.
     #[tokio::test]
     async fn active_database_is_kept_after_failed_sync() {
         let (_dir, state_dir) = member_with_accepted_snapshot().await;

@@ -56,11 +56,13 @@ pub(super) struct ApplyBatch {
     base: Arc<State>,
     /// Entries with changes, in order.
     commits: Vec<Commit>,
-    /// The changes of the first `commits_in_overlay` commits, visible to replayed entries.
+    /// The changes of the first `commits_in_overlay` commits. Only a replayed entry reads them, so
+    /// `replay` adds the remaining commits on demand.
     overlay: Arc<Overlay>,
     commits_in_overlay: usize,
+    /// The in-memory names and counts, as of the last entry.
     summary: Summary,
-    /// The records of `summary` that the changes affect, which are written with them.
+    /// The records of `summary` that have changed. They are written in the same RocksDB batch.
     dirty: DirtyRecords,
     /// The indexes of the invalid entries.
     discarded: Vec<u64>,

@@ -24,8 +24,8 @@ const BATCH_BYTES_MAX: usize = MAX_REQUEST_BYTES / 4 * 3;
 /// Maximum number of parts in flight when the next call begins.
 const PARTS_IN_FLIGHT_MAX: usize = 1;
 
-/// Maximum time for which [`Batch::update_each`] holds the store's writer lock. Enough for dozens
-/// of changes, yet small compared with a commit.
+/// Time after which [`Batch::update_each`] releases the store's writer lock between two items.
+/// Enough for dozens of changes, yet small compared with a commit.
 const LOCK_HOLD_MAX: Duration = Duration::from_micros(500);
 
 /// A long series of small changes, split into log entries. An entry ends with the call that reaches
@@ -228,7 +228,8 @@ impl Drop for Batch {
 }
 
 impl OpenPart {
-    /// Proposes the part and reports the outcome to its batch. The caller holds the writer lock.
+    /// Proposes the part and reports the outcome to its batch. Discards the part if the batch has
+    /// failed or was dropped. The caller holds the writer lock.
     pub(super) fn propose(self, store: &Store) {
         let mut status = self.owner.lock();
         if status.dropped || status.error.is_some() {

@@ -13,7 +13,7 @@ use crate::storage::tables::{AnyObject, Table};
 
 /// Number of shards for tasks; other objects get as many. Sharding reduces lock contention.
 const SHARDS: usize = 16;
-/// Larger objects, typically secrets and configs, are not cached.
+/// Objects with a larger encoded size (*payload*), typically secrets and configs, are not cached.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// Estimated per-entry overhead: key, map slot and list links.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
@@ -188,7 +188,7 @@ impl IdBloomFilter {
     /// Returns the block, word and bit mask for a row key.
     fn locate(row: &[u8]) -> (usize, usize, u64) {
         let hash = twox_hash::XxHash3_64::oneshot(row);
-        // Each 6 bits of the hash's low half select a bit, and the high half selects the word.
+        // Each group of 6 low bits of the hash selects a bit, and the high half selects the word.
         let bits = (0..BITS_PER_KEY).fold(0, |bits, bit| bits | 1u64 << ((hash >> (6 * bit)) & 63));
         let word = (hash >> 32) as usize;
         (word / BLOCK_WORDS % FILTER_BLOCKS, word % BLOCK_WORDS, bits)
@@ -235,11 +235,11 @@ mod tests {
         assert!(cache.get(&row, 4).is_none());
         assert_eq!(cache.get(&row, 5), Some(object.clone()));
 
-        // A view at index 5 that reads late must not put the removed object back.
+        // The object is removed at index 6. A view that is still at index 5 must not put it back.
         cache.apply_change(&row, None, 6);
         cache.fill(&row, &object, 10, 5, 5);
         assert!(cache.get(&row, 6).is_none());
-        // The cache trusts a view that is up to date.
+        // The same fill from a view at index 6 is accepted: the cache trusts an up-to-date view.
         cache.fill(&row, &object, 10, 5, 6);
         assert!(cache.get(&row, 6).is_some());
     }

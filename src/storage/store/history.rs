@@ -2,7 +2,7 @@
 //! gaps or duplicates.
 //!
 //! History reaches back only as far as the retained log, and is read in chunks on demand. The live
-//! subscription starts when little is left to replay, so its queue cannot overflow meanwhile.
+//! subscription starts only when little is left to replay. A long replay would overflow its queue.
 //!
 //! Entries that the store discarded as invalid are skipped. The log does not contain previous
 //! object versions, so replayed updates have no old object and match an interest only through the
@@ -50,7 +50,7 @@ pub struct ResumedWatch {
     live: Option<Live>,
 }
 
-/// A subscription that queues the changes after index `start`, up to which the log is replayed.
+/// The subscription to the changes after index `start`. Those up to `start` come from the log.
 struct Live {
     start: u64,
     subscription: Subscription,

@@ -105,15 +105,15 @@ pub(super) struct Inner {
 /// The state guarded by the writer lock.
 #[derive(Default)]
 struct Writer {
-    /// The part of a batch that is not proposed yet.
+    /// The part of a [`Batch`] that is not proposed yet.
     open: Option<batch::OpenPart>,
 }
 
 /// The result of running a transaction closure.
 enum TxResult<R, E> {
-    /// Its changes are proposed. The outcome is their own.
+    /// Its changes are proposed. The outcome tells whether they commit.
     Proposed(R, Outcome),
-    /// It failed or changed nothing. The outcome is that of the uncommitted changes it could read.
+    /// It failed or changed nothing. The outcome tells whether the changes it could read commit.
     Unchanged(Result<R, E>, Outcome),
 }
 
@@ -123,8 +123,8 @@ impl Store {
         Store::open_with(db, &StoreOptions::default())
     }
 
-    /// Opens a store and upgrades an old layout (database format). Loads names and counts, but no
-    /// objects.
+    /// Opens a store and upgrades an old layout (database format). Loads the names and counts of
+    /// objects, but not the objects themselves.
     pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         upgrade(&db)?;
         Store::load(db, options)
@@ -242,7 +242,7 @@ impl Store {
         }
     }
 
-    /// Proposes the unproposed part of a batch, if there is one.
+    /// Proposes the unproposed part of a [`Batch`], if there is one.
     fn propose_open_part(&self, writer: &mut Writer) {
         if let Some(part) = writer.open.take() {
             part.propose(self);
@@ -253,7 +253,7 @@ impl Store {
     fn begin(&self) -> (Tx, TxStart) {
         let position = self.proposer().and_then(|proposer| proposer.position());
         let mut pipeline = self.inner.pipeline.lock();
-        // Load the state under the lock, so that every change is in either it or the overlay.
+        // Load under the pipeline lock, so that every change is in the state or in the overlay.
         let state = self.inner.state.load_full();
         let (overlay, tx_start) = pipeline.begin(position, state.applied.index);
         drop(pipeline);

@@ -26,7 +26,8 @@ const PENDING_BYTES_MAX: usize = 14 << 20;
 
 /// The pending transactions and their combined changes.
 pub(super) struct Pipeline {
-    /// The current raft term, while this member is the leader and has applied its whole log.
+    /// The raft term in which transactions are accepted. `None` unless this member is the leader,
+    /// has applied its whole log and can write.
     term: Option<u64>,
     /// Incremented by each `fail_uncommitted`. Comparing `term` is not enough: writes can resume in
     /// the same raft term, for example after a full disk, without the pending transactions.
@@ -227,9 +228,9 @@ impl Pipeline {
     /// Begins a transaction on the published state with index `applied`. Returns the changes that
     /// are not yet in that state.
     pub fn begin(&mut self, position: Option<Position>, applied: u64) -> (Arc<Overlay>, TxStart) {
-        // Objects are versioned with the index preceding the entry's expected index. The version
-        // must exceed that of every pending transaction, and the log may also have grown by other
-        // entries.
+        // Objects are versioned with the index preceding the entry's expected index. That is the
+        // log's last index, unless pending transactions are not in the log yet: the version must
+        // exceed all of theirs.
         let object_version = position.map(|position| match self.pending.back() {
             Some(newest) => position.last.max(newest.tx.object_version + 1),
             None => position.last.max(applied),
@@ -352,8 +353,9 @@ impl Pipeline {
     /// Fails the uncommitted transactions with `reason`. Afterwards, transactions are accepted in
     /// `term`, or not at all if it is `None`.
     pub fn fail_uncommitted(&mut self, reason: ProposeError, term: Option<u64>) -> FailedWaiters {
-        // Keep the previous reason when a term resumes, for example after a full disk. A caller
-        // that was wrongly told it lost leadership would wait forever for the term to end.
+        // Keep the previous reason when writes resume, for example after a full disk. Transactions
+        // that began earlier are still rejected with it, and a caller that was wrongly told it lost
+        // leadership would wait forever for the term to end.
         if term.is_none() || self.term.is_some() {
             self.end_reason = reason.clone();
         }

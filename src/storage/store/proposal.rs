@@ -66,7 +66,7 @@ pub trait Proposer: Send + Sync + 'static {
     /// Returns the log position, or `None` if the raft member is not running.
     fn position(&self) -> Option<Position>;
 
-    /// Returns the indexes and requests of the normal entries in `(from, to]`. Blocks on disk I/O.
+    /// Returns the requests in the log range `(from, to]` with their indexes. Blocks on disk I/O.
     fn changes_between(&self, from: u64, to: u64) -> Result<Vec<(u64, Vec<u8>)>, HistoryError>;
 }
 

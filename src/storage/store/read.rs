@@ -1,4 +1,5 @@
 //! Selector evaluation for views and transactions. Results are ordered by index key, then by ID.
+//! [`By::ServiceId`] orders by ID alone, and [`By::Or`] concatenates the results of its selectors.
 //!
 //! A *plain* index key is one whose strings are not hashed. `T I value` is such a key without its
 //! object ID: the table byte, the index byte and the indexed value. See [`keys`].
@@ -34,6 +35,7 @@ pub struct State {
     pub view: View,
     /// The last applied entry.
     pub applied: LogPosition,
+    /// The names and counts of the objects, kept in memory.
     pub summary: Summary,
     pub cache: Arc<ObjectCache>,
 }
@@ -140,7 +142,7 @@ impl Reader<'_> {
         check_selector(table, by)?;
         let visit = &mut |any: AnyObject| {
             let object = T::from_any(&any).cloned();
-            // Leaves `f` with the only reference to an uncached object, so it need not copy it.
+            // If the object is not cached, `f` then has the only reference and can avoid a copy.
             drop(any);
             object.map_or(Ok(()), &mut f)
         };

@@ -43,12 +43,12 @@ pub(crate) struct Summary {
     service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
     task_totals: TaskCounts,
     counts: TableCounts,
-    /// Filled on first use, and shared by later states until a node goes down or a down node
-    /// changes.
+    /// Sorted. Filled on first use, and shared by later states until a node goes down or a down
+    /// node changes.
     pub(super) down_node_ids: Arc<OnceLock<Vec<String>>>,
     /// Like `down_node_ids`, and also reset when a task on a down node changes.
     pub(super) running_on_down_nodes: Arc<OnceLock<RunningOnDownNodes>>,
-    /// Shared by all states, since it only grows.
+    /// The row keys of the tables with unique names. Shared by all states, since it only grows.
     id_filter: Arc<IdBloomFilter>,
 }
 

@@ -249,7 +249,7 @@ impl Tx {
     }
 
     /// Records a validated change. `payload` is the encoded `object`, and `old` is the stored
-    /// version, if there is one.
+    /// object that an update replaces or a removal deletes.
     fn record(
         &mut self,
         action: Action,
@@ -315,7 +315,8 @@ impl Tx {
         self.bytes
     }
 
-    /// Encodes the changes as a request. `request_id` must have its top bit set.
+    /// Encodes the changes as a request. `request_id` must have its top bit set, so that it takes
+    /// exactly [`REQUEST_ID_BYTES`].
     pub(super) fn encode(&self, request_id: u64) -> Vec<u8> {
         let changes = self.changes.iter();
         let actions = changes.map(|change| (change.change.action, change.table(), &change.payload));
@@ -328,9 +329,9 @@ impl Tx {
         self.changes
     }
 
-    /// Moves the changes since `savepoint` into a new transaction, whose later writes get the next
-    /// version. Returns `None` if both halves touch the same object, because two entries would then
-    /// write it with the same version.
+    /// Moves the changes since `savepoint` into a new transaction. The moved changes keep their
+    /// version, and later writes get the next one. Returns `None` if both halves touch the same
+    /// object, because two log entries would then write it with the same version.
     pub(super) fn split_off(&mut self, savepoint: &Savepoint) -> Option<Tx> {
         let (first, second) = self.changes.split_at(savepoint.changes);
         let touched: HashSet<&Key> = first.iter().map(|change| &change.row).collect();
@@ -375,8 +376,9 @@ fn index_changes(
             changes.push((removed.to_owned(), None));
         }
         let unchanged = before.next_if(|old| *old == key).is_some();
-        // As in SwarmKit, an update reclaims its unique name. This matters only for `Resource`
-        // objects, which can share a name because replayed updates do not check it.
+        // As in SwarmKit, an update points the name index at the updated object, even if the name
+        // is unchanged. This matters only for `Resource` objects, which can share a name because
+        // replayed updates do not check it.
         let reclaimed = object.table() == Table::Resource && key.is_unique();
         if !unchanged || reclaimed {
             let owner = owner.get_or_insert_with(|| Id::from(object.id()));

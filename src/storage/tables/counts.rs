@@ -10,8 +10,8 @@ use crate::api::naming::lower;
 use crate::api::types::{Task, TaskState};
 use crate::storage::codec::Record;
 
-/// The most entries in `ServiceTasks::names`. Beyond it, every lookup by task name has to read the
-/// service's tasks.
+/// The most entries in `ServiceTasks::names`. A further name sets `names_overflowed`, and every
+/// lookup by task name then has to read the service's tasks.
 const SERVICE_NAMES_MAX: usize = 32;
 /// A longer name also sets `names_overflowed`. Valid names have at most 63 bytes.
 const SERVICE_NAME_BYTES_MAX: usize = 1024;
@@ -84,7 +84,8 @@ impl TaskCounts {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTasks {
     pub counts: TaskCounts,
-    /// Lower-cased service names from which task names derive. May contain stale names.
+    /// The lower-cased service names in the tasks, from which the task names derive. A name may
+    /// remain after its last task is deleted.
     pub names: Vec<String>,
     /// True if `names` overflowed, so the tasks may have any name.
     pub names_overflowed: bool,

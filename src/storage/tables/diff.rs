@@ -1,5 +1,6 @@
 //! Comparison of the objects in two databases, as a constant-memory merge in ID order. Unknown
-//! protobuf fields are compared by presence, not by value. Raft logs are not compared.
+//! protobuf fields are compared only by presence, and one that is zero or empty counts as absent.
+//! Raft logs are not compared.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -171,7 +172,7 @@ mod tests {
                 Ok(DecryptedRow { index: 1, payload }),
             ))
         };
-        // Field 99 is unknown. Engines also encode some fields that are not set.
+        // Field 99 is unknown. With value 0 it counts as absent, because Engines encode unset fields.
         for (value, changed) in [(1, 1), (0, 0)] {
             let mut summary = DiffSummary::default();
             compare(&row(&[0x98, 0x06, value]), &row(&[]), &mut summary);

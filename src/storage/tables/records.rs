@@ -2,8 +2,8 @@
 //! log entries that were discarded as invalid.
 //!
 //! In `idx`, the second key byte is an index number or a record kind, so index scans skip records.
-//! Records that contain user-supplied strings are sealed. Below, `T` is the table byte and numbers
-//! are hexadecimal.
+//! Records that contain user-supplied strings are sealed. Index keys on disk hold hashed names, so
+//! a *name record* keeps the originals. Below, `T` is the table byte and numbers are hexadecimal.
 //!
 //! ```text
 //! names          T 81 created_at id  -> the object's unhashed name and custom index keys, sealed
@@ -95,7 +95,7 @@ fn open_sealed(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StoreError
 pub fn names_key(object: &AnyObject) -> Vec<u8> {
     let created = object.meta().and_then(|meta| meta.created_at);
     let created = created.unwrap_or_default();
-    // Truncation is harmless: the key only has to be reproducible.
+    // Truncation to 32 bits is harmless: the key only has to be reproducible.
     let created_at = [created.seconds as u32, created.nanos as u32].map(u32::to_be_bytes);
     let head = [object.table() as u8, NAMES];
     [&head, created_at.as_flattened(), object.id().as_bytes()].concat()
@@ -218,6 +218,7 @@ mod tests {
         let names: Vec<Key> = vec![
             Key::from(*b"a"),
             Key::from(*b""),
+            // Too large for `codec`.
             Key::from(vec![7; 2 << 20]),
         ];
         let bytes = encode_names(&names);

@@ -2,7 +2,7 @@
 //!
 //! A row is sealed with its column family and key as associated data. Its plaintext header holds
 //! the raft index at which it was written and the payload length. An entry of a unique index holds
-//! the ID of its object; other index entries have empty values.
+//! the ID of its object; other index entries have empty values. [`keys`] describes the keys.
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ pub fn family_of_row(key: &[u8]) -> ColumnFamily {
     table_of(key).map_or(ColumnFamily::Obj, family_of)
 }
 
-/// Seals and writes a row on behalf of the log entry `index`.
+/// Seals and writes a row. `index` is the raft index of the log entry that is being applied.
 pub fn put(
     changes: &mut Changes<'_>,
     key: &[u8],
@@ -144,8 +144,8 @@ pub fn payload_len(sealed: &[u8]) -> Option<u64> {
     Some(u64::from(u32::from_be_bytes(length)))
 }
 
-/// Returns, in order, the suffix of each index key under `value_prefix`, which consists of the
-/// table byte, the index byte and the unhashed value.
+/// Looks up a value in an index and returns the rest of each matching key, in order. `value_prefix`
+/// consists of the table byte, the index byte and the value, which must not be hashed yet.
 pub fn index_suffixes(view: &View, value_prefix: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
     let prefix = keys::disk_prefix(value_prefix, view.db().hasher());
     let mut rows = view.rows_with_prefix(ColumnFamily::Idx, &prefix);

@@ -14,7 +14,7 @@ use crate::storage::StoreError;
 pub trait Schema {
     fn annotations(&self) -> Option<&Annotations>;
 
-    /// Returns the name in its original case, or `None` if the object has none.
+    /// Returns the name in its original case; it may be empty. Only a node can return `None`.
     fn name(&self) -> Option<Cow<'_, str>> {
         Some(self.annotations().map_or("", |a| a.name.as_str()).into())
     }
@@ -120,7 +120,7 @@ impl Schema for Node {
     }
 }
 
-/// The names of `Resource` objects are unique across all kinds.
+/// The name of a `Resource` is unique among all resources, whatever their `kind` field.
 impl Schema for Resource {
     fn kind(&self) -> Option<&str> {
         Some(&self.kind)

@@ -43,7 +43,7 @@ impl Table {
     }
 
     /// Returns whether names are unique within the table, ignoring case. Nodes are named by
-    /// hostname, which may collide.
+    /// hostname, which may collide, and task names are not indexed.
     pub(crate) fn has_unique_names(self) -> bool {
         !matches!(self, Table::Node | Table::Task)
     }

@@ -1,8 +1,9 @@
 //! The upgrade of databases from layout (format version) 2, which swarmd 0.1 wrote.
 //!
 //! Layout 2 has the same rows, but more index entries per task. This release ignores the extra
-//! entries, so a layout 2 database can be inspected as it is. It does not update them either, so
-//! before the first write it marks the database with the current layout, which 0.1 refuses to open.
+//! entries, so a layout 2 database can be inspected as it is. It does not update them either, and
+//! 0.1 must not read them once they are stale. Before the first write, the database is therefore
+//! marked with the current layout, which 0.1 refuses to open.
 
 use std::sync::{Arc, LazyLock};
 
@@ -24,6 +25,7 @@ static OBSOLETE_PREFIXES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
         index(Index::Runtime).bytes(),
         index(Index::Secret).bytes(),
         index(Index::Config).bytes(),
+        // The entries of tasks without a node.
         index(Index::Node).text("").bytes(),
         index(Index::DesiredState).bytes(),
         index(Index::TaskState).bytes(),

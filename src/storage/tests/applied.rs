@@ -158,7 +158,7 @@ async fn replicas_are_byte_identical() {
     let bytes = payload(&leader, Table::Service, "a");
     assert_eq!(payload(&follower, Table::Service, "a"), bytes);
 
-    // Unknown fields, here number 1007, are preserved.
+    // Unknown fields are preserved. The bytes are the tag of field 1007, a length and a value.
     let unknown_field = [bytes.as_slice(), &[0xfa, 0x3e, 0x02, 0x08, 0x07]].concat();
     let request_id = bytes.len() as u64;
     let unknown = raw_update_entry(9, request_id, 3, &unknown_field);

@@ -64,8 +64,8 @@ async fn large_changes_are_split_below_the_limit() {
     assert_eq!(store.len(Table::Service), 100);
 }
 
-/// If two entries shared a version, a writer that read the object between the entries could
-/// overwrite the second.
+/// If two entries gave an object the same version, a writer that read the object between them
+/// could overwrite the second entry's change without a version conflict.
 #[tokio::test]
 async fn each_batch_entry_gets_a_new_version() {
     let store = TestStore::new();
@@ -260,6 +260,7 @@ async fn idle_batch_does_not_delay_other_writers() {
 }
 
 /// After a full disk the leader resumes in the same raft term, but its pending writes are gone.
+/// A batch that has read one of them must fail with the same error.
 #[tokio::test]
 async fn batch_fails_with_the_transactions_it_depends_on() {
     let store = TestStore::new();
@@ -275,7 +276,8 @@ async fn batch_fails_with_the_transactions_it_depends_on() {
     assert_eq!(store.proposer().take_held().len(), 1);
     store.release();
     store.lead(1);
-    // Reporting lost leadership here would make a control loop wait for its leadership term to end.
+    // The error must not be lost leadership: a control loop would then wait for its leadership term
+    // to end, although the term continues.
     assert!(matches!(
         batch.commit().await,
         Err(StoreError::Propose(ProposeError::DiskFull(_)))

@@ -1,4 +1,4 @@
-//! Name and ID uniqueness.
+//! Name and ID uniqueness, and the name index.
 
 use super::support::*;
 use crate::api::types::*;

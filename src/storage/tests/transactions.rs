@@ -107,7 +107,7 @@ async fn transaction_sees_uncommitted_predecessor() {
 }
 
 /// A rejected or read-only transaction returns only once the pending changes that it read are
-/// committed. It fails if they are not.
+/// committed. If those changes fail, so does the transaction.
 #[tokio::test]
 async fn read_only_results_wait_for_pending_transactions() {
     async fn conflict_and_read(
@@ -191,6 +191,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     ));
     assert_eq!(store.view(|tx| tx.get::<Service>("a")).unwrap(), None);
 
+    // Without the entry that reads the corrupt row, the retry succeeds.
     store.apply(vec![local_entry]).unwrap();
     store.release();
     // Lead again, in raft term 3.

@@ -171,8 +171,8 @@ async fn replay_contains_only_effective_changes() {
     let pending_create = start_uncommitted_create(&store, service("b", "two")).await;
     let mut old_leader_entries = store.lose_leadership();
     assert!(pending_create.await.unwrap().is_err());
-    // Another service takes the name before the old leader's entry commits, so applying that entry
-    // discards it. Entry 10 is not added to the history, so it is not replayed either.
+    // Entry 10 takes the name (names ignore case) before the old leader's entry commits, so the
+    // latter is discarded. Entry 10 is not added to the history, so it is not replayed either.
     let same_name = store_action::Target::Service(service("c", "TWO"));
     store.apply(vec![entry(10, [(CREATE, same_name)])]).unwrap();
     old_leader_entries[0].index = 12;

@@ -35,7 +35,7 @@ const PROGRESS_ROWS: u64 = 4096;
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Verification {
     pub parts: Vec<PartSummary>,
-    /// The first `LISTED_FAULTS_MAX` faults.
+    /// The first `LISTED_FAULTS_MAX` faults, and all faults in [`Part::NodeFiles`].
     pub faults: Vec<Fault>,
     /// Total number of faults.
     pub fault_count: u64,
@@ -258,8 +258,8 @@ fn verify_watermark(path: &Path, report: &mut Verification) {
         Ok(0) => {}
         Ok(1) => report.add_note(path, "one slot is corrupt; the other is valid"),
         Ok(_) => report.add_fault(Part::LogFiles, path, Some(0), "both slots are corrupt"),
-        // The file is absent until the log has a member identity. After that, the startup check
-        // reports a missing file.
+        // The file is absent until the log has a member identity. If it is missing after that, the
+        // node would not start, which `verify` reports from `stores.status`.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => report.add_fault(Part::LogFiles, path, None, error),
     }
@@ -446,7 +446,7 @@ impl RowVerifier<'_> {
         }
     }
 
-    /// Reports an error once. Returns the first key after the block that it names, if any.
+    /// Reports an error once. If the error names a block, returns the first key after that block.
     fn report_read_error(&mut self, text: String) -> Option<Vec<u8>> {
         let is_new = self.reported_errors.insert(text.clone());
         let Some((file, offset)) = parse_location(&text) else {
@@ -467,8 +467,8 @@ impl RowVerifier<'_> {
         self.report.add_fault(self.part, path, None, reason);
     }
 
-    /// Checks the row count against the recorded one. A corrupt block can hide neighbouring rows,
-    /// even in other files.
+    /// Checks the row count against the recorded one. Skipping a corrupt block also skips the rows
+    /// that other files hold in its key range.
     fn check_row_count(&mut self) {
         // An unreadable count is reported with the local records.
         let Ok(counts) = records::read_table_counts(self.view) else {

@@ -13,7 +13,7 @@ use super::table_file::{CorruptRegion, mask_crc};
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 const LOG_NUMBER_BYTES: usize = 4;
-/// Record types: full, first, middle and last.
+/// Record types: a whole write, and the first, middle and last fragment of one that spans blocks.
 const REGULAR_TYPES: std::ops::RangeInclusive<u8> = 1..=4;
 /// The same types in reused WAL files, whose records also have a log number.
 const RECYCLED_TYPES: std::ops::RangeInclusive<u8> = 5..=8;

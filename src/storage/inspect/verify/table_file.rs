@@ -14,7 +14,7 @@ const FOOTER_BYTES: usize = 53;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 /// The compression byte and checksum after each block.
 const TRAILER_BYTES: usize = 5;
-/// Largest block that is read; the filter of an 8 MiB file takes about 20 KiB.
+/// Largest block that is read. Real ones are far smaller: an 8 MiB file has a 20 KiB filter.
 const BLOCK_BYTES_MAX: u64 = 256 << 20;
 // RocksDB's `ChecksumType`.
 const CHECKSUM_NONE: u8 = 0;
@@ -79,7 +79,8 @@ pub fn verify(path: &Path) -> io::Result<BlockReport> {
     Ok(report)
 }
 
-/// Returns a key that separates the block at `offset` from the next, if the index is readable.
+/// Returns the key to seek to in order to skip the data block at `offset`: the successor of the
+/// block's separator key. Returns `None` if the index is unreadable or does not list the block.
 pub fn key_after_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
     let entries = SstFile::open(path).ok()?.read_index().ok()?;
     let (mut key, _) = entries
@@ -206,7 +207,7 @@ fn index_entries(block: &[u8]) -> Option<Index> {
         let key_bytes = usize::try_from(take_varint(&mut entries)?).ok()?;
         let (key, rest) = entries.split_at_checked(key_bytes)?;
         entries = rest;
-        // Every index entry is a restart point, so keys share no prefix.
+        // Every index entry is a restart point, which means that its key is stored in full.
         if shared_prefix_bytes != 0 {
             return None;
         }
@@ -220,7 +221,7 @@ pub fn mask_crc(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// Computes RocksDB's XXH3 block checksum, which mixes in the compression byte.
+/// Computes RocksDB's XXH3 checksum of `body`, which is a block followed by its compression byte.
 fn xxh3(body: &[u8]) -> u32 {
     let (compression, block) = body.split_last().unwrap_or((&0, &[]));
     let hash = twox_hash::XxHash3_64::oneshot(block) as u32;

@@ -44,7 +44,8 @@ fn corrupt_entry_error_names_file_and_index() {
     assert_eq!(stores.loss, None);
 }
 
-/// A clean shutdown writes a record after the last entry, so this cannot be a torn write.
+/// A clean shutdown writes a record after the last entry, so corruption of that entry is not
+/// mistaken for a torn write.
 #[test]
 fn corrupt_unapplied_last_entry_is_discarded_on_request() {
     let temp = TempDir::new().unwrap();
@@ -74,7 +75,8 @@ fn corrupt_unapplied_last_entry_is_discarded_on_request() {
     assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
 
-/// Validation reads the applied entry's term, and that entry may itself be corrupt.
+/// Validation reads the term of the applied entry, 6. That entry is unreadable too, because it
+/// shares a batch with the corrupt entry 7.
 #[test]
 fn corrupt_entries_around_applied_index_are_discarded_on_request() {
     let temp = TempDir::new().unwrap();
@@ -407,7 +409,7 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
     );
 }
 
-/// Covers the applied index itself, and the last batch of both an older and the newest file.
+/// The corrupt entries include the one at the applied index, and the last one in each log file.
 #[test]
 fn corruption_in_every_applied_entry_is_tolerated() {
     const APPLIED: u64 = 100;

@@ -126,7 +126,7 @@ fn foreign_database_is_rejected() {
         &foreign.path().join("raft/db/1"),
         &copy.path().join("raft/db/1"),
     );
-    // The foreign database's applied index is below the raft log's truncated index.
+    // The foreign database has applied 20 entries, and the raft log is compacted beyond that.
     let error = open(copy.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("raft"), "{error}");
     assert!(

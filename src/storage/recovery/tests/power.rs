@@ -47,7 +47,7 @@ fn power_loss_never_requires_repair() {
             2 => stores.log.update_watermark().unwrap(),
             _ => {}
         }
-        // This entry is in flight and unacknowledged.
+        // The copy is the disk at the power loss, when this entry is still unacknowledged.
         append(&mut stores, last + 1);
         let location = scan::locate(stores.log.dir(), last + 1).unwrap();
         let copy = TempDir::new().unwrap();
