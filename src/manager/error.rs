@@ -57,8 +57,8 @@ pub enum ManagerError {
     /// every entry that the member committed, unless a disk was rolled back.
     #[error("{}", RaftError::MemberRemoved)]
     Removed,
-    /// The manager must be restarted to join the group that a forced recovery created at this
-    /// address.
+    /// The manager at the given address has created a new group by forced recovery. This manager
+    /// must be restarted to join it.
     #[error("the cluster was recovered by the manager at {0}")]
     Superseded(String),
     /// The manager must be restarted to reopen its data.

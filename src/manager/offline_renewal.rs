@@ -66,8 +66,8 @@ pub enum RenewalError {
     File(#[from] FileError),
 }
 
-/// Issues a new key and certificate to a stopped manager. A locked manager needs one of
-/// `unlock_keys`. Performs blocking I/O.
+/// Issues a new key and certificate to a stopped manager. If it is locked, `unlock_keys` must
+/// include its unlock key. Performs blocking I/O.
 pub fn renew_certificate(
     dir: &Path,
     unlock_keys: &[UnlockKey],

@@ -37,7 +37,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The probe timeout with a recovery flag or at a new address, where overlooking a slow peer causes
 /// a split brain or lets a copied state directory run beside its original.
 const RECOVERY_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The interval between probes while peers may still report a leader that they have lost.
+/// The interval between probes while a forced start waits for the peers to lose or elect a leader.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The time a member has to apply its log and elect itself after a forced recovery.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,7 +94,8 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
     };
     tracing::info!(?mode, "starting raft member");
     if let StartMode::Rejoin(JoinTarget::Peer { epoch, .. }) = mode {
-        // That epoch holds the whole log, so it may demote this node instead of admitting it.
+        // The peer's epoch covers the whole local log, so trust its managers from now on. They may
+        // demote this node instead of admitting it.
         config.security.set_epoch(Some(epoch));
     }
     let data = match &mode {
@@ -212,6 +213,7 @@ fn requested_recovery(
     } else {
         return Ok(RecoveryRequest::None);
     };
+    // A claimed flag is one that this process has disarmed on disk. It still acts in this start.
     let is_claimed = config.claimed_flag == Some(flag) && !already_acted.contains(&flag);
     let is_armed = is_claimed || !flag.is_disarmed(&config.state_dir)?;
     Ok(if is_armed {
@@ -315,7 +317,8 @@ async fn choose_mode(
         let elapsed = start.elapsed();
         let Responses { peers, mut opaque } =
             probe_all(&config.security, &hello, &addrs, timeout).await;
-        // An Engine must not count towards the quorum again under another address.
+        // `opaque` holds the peers whose logs cannot be compared. Keep an Engine only under its
+        // member address, so that it does not count twice towards the quorum.
         opaque.retain(|addr, peer| *peer != OpaquePeer::Engine || is_member(addr));
         let facts = StartFacts {
             request,
@@ -361,7 +364,8 @@ fn bootstrap(config: &ManagerConfig, mut data: OpenData) -> Result<OpenData, Man
     Ok(data)
 }
 
-/// Joins with an empty log. The raft ID is stored first, which makes the request idempotent.
+/// Joins with a log that has no committed entries. The raft ID is stored first, which makes the
+/// request idempotent.
 async fn join(
     config: &ManagerConfig,
     mut data: OpenData,
@@ -384,7 +388,8 @@ async fn join(
     let can_resume = was_admitted && *target == JoinTarget::Known;
     let rounds = if can_resume { 1 } else { join::ROUNDS_MAX };
     let admission = match join::join(joiner, &managers, &accepts_epoch, rounds).await {
-        // A group with Engines has made this node a voter, and may have no quorum until it runs.
+        // In an earlier start, a group with Engines admitted this node as a voter. The group may
+        // have no quorum to answer the request until this node runs.
         Err(error) if can_resume && !error.is_permanent() => {
             tracing::info!("resuming an earlier admission");
             return Ok(data);
@@ -430,7 +435,7 @@ async fn rejoin(
         }) => {
             store.close();
             id_policy.previous = id_policy.previous.or(log.identity().map(|own| own.raft_id));
-            // Data from a backup or from version 0.1 is not in the history yet.
+            // If the data is from a backup or from version 0.1, the history lacks its epoch.
             if history.current().is_none() {
                 EpochHistory::record_epoch(&config.state_dir, log.epoch()?.id, None)?;
             }
@@ -464,7 +469,7 @@ async fn rejoin(
     })
     .await?;
     if is_requested {
-        // From here on, a start that ignores the flag completes the join.
+        // The old data is gone, so after a crash an ordinary start completes the join.
         OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
     }
     fail::fail_point!("join::quarantined");
@@ -516,7 +521,8 @@ fn joiner<'a>(
     }
 }
 
-/// Stores the raft ID, epoch and unlock key of the group that admitted this manager.
+/// Stores this manager's raft ID and the epoch of the group that admitted it. Also adopts the
+/// group's unlock key, unless the group may have no leader until this manager runs.
 async fn store_admission(
     config: &ManagerConfig,
     mut data: OpenData,
@@ -622,7 +628,8 @@ async fn launch(
     for member in &members {
         directory.record_address(member.raft_id, &member.addr);
     }
-    // If the log ends before the entry that adds this member, it may not list the leader either.
+    // A log that ends before the entry that adds this member may not list the leader either. Use
+    // the addresses that were saved at the admission.
     if members.iter().all(|member| member.raft_id != raft_id)
         && let Some(json) = log.marker(ADMITTED_MARKER)?
     {

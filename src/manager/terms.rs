@@ -25,7 +25,7 @@ use crate::storage::Store;
 
 /// The initial backoff after a failed term.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
-/// The timeout of each write made before the services start. Only a stalled store exceeds it.
+/// The timeout of each setup step before the services start. Only a stalled store exceeds it.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum backoff, so that a persistent failure is logged at least this often.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -127,6 +127,7 @@ impl LeaderTermContext {
                     new_cluster = is_new,
                     "leadership term started"
                 );
+                // A new cluster keeps its CA key in a file until the cluster object is stored.
                 if let Err(error) = remove_pending_ca_key(&self.state_dir) {
                     tracing::warn!(%error, "failed to remove the pending CA key file");
                 }

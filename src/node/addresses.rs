@@ -149,9 +149,9 @@ pub fn advertise(
     Ok(advertise)
 }
 
-/// Returns whether a listener can receive connections to `advertise`. Within an address family,
-/// port forwarding is assumed if the ports differ, or if `advertise` is not local and the listener
-/// is not on loopback.
+/// Returns whether a listener can receive connections to `advertise`. A listener on another IP of
+/// the same family can do so through port forwarding. That is assumed if the ports differ, or if
+/// `advertise` is not local and the listener is not on loopback.
 fn covers(listen: SocketAddr, advertise: SocketAddr, local: &[InterfaceAddress]) -> bool {
     let (listen_ip, ip) = (listen.ip().to_canonical(), advertise.ip().to_canonical());
     if listen_ip.is_unspecified() {

@@ -59,7 +59,7 @@ impl ChangeHandler {
         }
     }
 
-    /// Requests renewals while the certificate's role differs from the desired one.
+    /// Starts renewals if the certificate's role differs from `desired`, or stops them if not.
     fn reconcile_role(&self, desired: Option<Role>) {
         let Some(desired) = desired else {
             return;

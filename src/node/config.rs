@@ -60,7 +60,7 @@ pub struct NodeConfig {
     pub discard_uncommitted: bool,
     /// Moves the raft data aside and fetches a new copy from the other managers.
     pub rejoin: bool,
-    /// The recovery flag that this process has claimed. It acts in this start although the state
+    /// The one-shot flag that this process has claimed. It acts in this start although the state
     /// directory records it as disarmed; see [`claim_flag`](super::daemon::claim_flag).
     pub claimed_flag: Option<OneShotFlag>,
     /// Key-encryption settings.
@@ -69,7 +69,7 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
-    /// Returns each recovery flag that acts only once, and whether it is given.
+    /// Returns each one-shot flag (a recovery flag that acts only once), and whether it is given.
     pub(super) fn one_shot_flags(&self) -> [(OneShotFlag, bool); 3] {
         [
             (OneShotFlag::ForceNewCluster, self.force_new_cluster),

@@ -5,7 +5,8 @@
 //! its tasks, which may take a minute, and finally erases its state. If it crashes before erasing,
 //! it can be restarted and leave again.
 //!
-//! A forced leave also tries the demotion, to spare the quorum, but proceeds if it fails.
+//! A forced leave also tries the demotion, so that the raft group is not left with an unreachable
+//! voter, but proceeds if it fails.
 //!
 //! The node object stays in the cluster, marked down, until an operator removes it.
 
@@ -36,6 +37,7 @@ use crate::storage::state_dir::StateDir;
 const SOCKET: &str = "node.sock";
 /// The time the leader has to accept a demotion. Without a quorum, a forced leave takes this long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time an accepted demotion has to take effect on this node.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Status updates also change the node's version, so a demotion may need retries.
 const DEMOTION_ATTEMPTS: u32 = 10;

@@ -1,4 +1,5 @@
-//! A gRPC server on a Unix socket that works without the node's key.
+//! A gRPC server on a Unix socket. It does not need the node's TLS key, so it can serve unlock and
+//! leave requests while that key is locked or missing.
 
 use std::sync::Arc;
 use std::time::Duration;

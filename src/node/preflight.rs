@@ -26,7 +26,8 @@ use crate::storage::state_dir::{FILE_MODE, StateDir, StateDirError, create_dir, 
 /// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout with `--rejoin`. It is longer, because a rejoin needs that manager anyway.
+/// The same timeout with `--rejoin`. It is longer, because a rejoin cannot proceed without the
+/// manager at `--join-addr`.
 const REJOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A flag that contradicts the node's identity.
@@ -72,8 +73,9 @@ pub enum IdentityState {
     Quarantined,
 }
 
-/// Returns the first one-shot recovery flag that is given and has not acted yet. Fails if a used
-/// flag was omitted in a later start and is now given again.
+/// Returns the one-shot flag that acts in this start: [`NodeConfig::claimed_flag`], or else the
+/// first given flag that has not acted yet. Fails if a given flag is [`FlagState::Withdrawn`], for
+/// example because it has acted, was omitted in a later start and is now given again.
 pub fn pending_flag(
     dir: &StateDir,
     config: &NodeConfig,
@@ -97,8 +99,8 @@ pub fn pending_flag(
 ///
 /// These flags stay in unit files for years, so an unreachable address or an outdated token is
 /// not an error. If the cluster has removed this node, its identity is quarantined so that it can
-/// join as a new node. That is not done if `pending`, the recovery flag that acts in this start, is
-/// any other than `--rejoin`.
+/// join as a new node. `pending` is the one-shot flag that acts in this start. With `--rejoin`, a
+/// node that the cluster does not know is quarantined too. With any other flag, none is.
 pub async fn check_join_flags(
     dir: &StateDir,
     security: &SecurityConfig,
@@ -113,7 +115,8 @@ pub async fn check_join_flags(
     } else {
         PROBE_TIMEOUT
     };
-    // Ignore a removal in another epoch: it was made by the other side of a split brain.
+    // Without `--rejoin`, ignore a removal in another epoch: it was made by the other side of a
+    // split brain.
     let is_removed_in_own_epoch = |conflict: &Conflict| match conflict {
         Conflict::Removed { epoch } => {
             local_epoch(dir, security).map(|local| local.is_none_or(|local| local == *epoch))
@@ -164,8 +167,8 @@ enum Conflict {
     UnknownNode,
 }
 
-/// Asks the manager at `addr` about this node. Returns `None` if the manager is unreachable or
-/// accepts the node.
+/// Asks the manager at `addr` about this node. Returns `None` unless the response proves a
+/// conflict. Checks for [`Conflict::UnknownNode`] only if `is_rejoin`.
 async fn probe(
     security: &SecurityConfig,
     addr: &str,
@@ -201,7 +204,7 @@ async fn probe(
     }
 }
 
-/// Returns the epoch of a manager's raft data, or `None` if it has no entries.
+/// Returns the epoch of the node's raft data, or `None` for a worker or an absent or empty log.
 fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Result<Option<u64>, PreflightError> {
     let is_absent = |path: PathBuf| matches!(path.try_exists(), Ok(false));
     if security.current().role() != Role::Manager

@@ -34,6 +34,7 @@ impl NodeManagers {
         }
     }
 
+    /// Moves the selection weight of the remote manager at `address` towards `weight`.
     fn observe(&self, address: &Address, weight: i64) {
         for remote in self.remotes.list() {
             if matches!(address, Address::Tcp(addr) if *addr == remote.addr) {

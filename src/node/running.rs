@@ -191,8 +191,8 @@ impl Node {
         leave::demote(&self.security, &self.running).await
     }
 
-    /// Removes the node's tasks, stops it and erases its state. With `force`, a manager's state is
-    /// quarantined instead, and tasks that cannot be removed are not an error: returns their count.
+    /// Removes the node's tasks, stops it and erases its state. Fails if tasks cannot be removed.
+    /// With `force`, returns their count instead, and quarantines a manager's state.
     pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
         let tasks_left = self.agent.leave().await?;
         let state_dir = self.state_dir.clone();
@@ -217,6 +217,7 @@ impl Node {
         Ok(agent_result?)
     }
 
+    /// Stops the background tasks, and waits for the supervisor to stop the manager, if one runs.
     async fn stop_manager(self) -> Result<(), NodeError> {
         self.cancel.cancel();
         self.supervision.await.map_err(|_| NodeError::Interrupted)?;
@@ -251,8 +252,8 @@ async fn checked_identity(
     quarantine::resume(state_dir)?;
     let pending = preflight::pending_flag(state_dir, config)?;
     if !has_certificate(state_dir.path()) {
-        // A one-shot flag implies existing state, so fail if there is none. The exception is an
-        // already used flag together with `--join-addr`, since a join cannot create a new cluster.
+        // A one-shot flag implies existing state. If there is none, fail rather than create a new
+        // cluster. An already used flag is tolerated with `--join-addr`, since a join creates none.
         let flag_on_command_line = config
             .one_shot_flags()
             .into_iter()
@@ -321,14 +322,14 @@ fn known_managers(
     };
     let remotes = SharedRemotes::new([Remote::at(addresses::with_default_port(addr))]);
     if !is_new_identity {
-        // `--join-addr` is also the remedy for an unreadable list.
+        // Ignore an unreadable list, because `--join-addr` is the remedy for one.
         remotes.add_fallbacks(saved().unwrap_or_default());
     }
     Ok(remotes)
 }
 
-/// Opens the agent's data key and keeps it encrypted with the same unlock key as the node key. Must
-/// run before the unlock key can change.
+/// Opens the agent's data key and keeps it encrypted with the same unlock key as the node's TLS
+/// key. Must run before the unlock key can change.
 fn open_worker_key(
     state_dir: &StateDir,
     security: &SecurityConfig,

@@ -25,8 +25,8 @@ use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
 
 /// The number of concurrent joins; more would only queue at the managers.
 const MAX_CONCURRENT_JOINS: usize = 32;
-/// Retries of a failed join. One failure would abort the whole fleet, so the retries outlast an
-/// election.
+/// Retries of a failed join, one per second. A node that gives up aborts the whole fleet, so the
+/// retries must outlast an election.
 const JOIN_RETRY: ConstantBuilder = ConstantBuilder::new().with_max_times(10);
 
 pub struct FleetConfig {

@@ -1,8 +1,9 @@
 //! The applier, the only writer of the state machine, and the bounded queue that feeds it.
 //!
-//! Entries that queued up during a write are applied as one batch. Other applier tasks, such as a
-//! sync, run in queue order between the entries. On a full disk the applier waits for space. Any
-//! other failure is fatal, because a member that skipped an entry would diverge from its peers.
+//! Entries that queued up during a write are applied in batches. Other applier tasks, such as a
+//! sync, run in queue order between the entries. On a full disk the applier waits for space, or has
+//! the member restart if the store must be reopened. Any other failure is fatal, because a member
+//! that skipped an entry would diverge from its peers.
 
 use super::config::Retention;
 use super::convert;
@@ -407,6 +408,7 @@ impl<M> Drop for Applier<M> {
 /// The object store as a state machine.
 pub struct StoreMachine {
     store: Store,
+    /// The receiver of snapshots. `None` if this member does not accept any.
     incoming: Option<Arc<Incoming>>,
     /// The index and term of an accepted snapshot that is waiting for disk space.
     accepted: Option<(u64, u64)>,
@@ -535,8 +537,8 @@ pub enum ReplayError {
 
 /// Applies the rest of a stopped member's log to a copy of its store, and returns the entry count.
 ///
-/// Entries beyond the stored commit index are included: they may have been acknowledged, and the
-/// copy can only ever start a new group.
+/// Entries beyond the stored commit index are included, because they may have been acknowledged.
+/// That is safe even if they never commit: the copy can only start a new group.
 pub fn replay<F: FileSystem>(log: &RaftLog<F>, store: &Store) -> Result<u64, ReplayError> {
     let first = store.applied() + 1;
     let mut next = first;

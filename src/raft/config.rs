@@ -49,7 +49,8 @@ pub struct Config {
     pub incoming: Option<Arc<Incoming>>,
     /// Called after the raft or apply thread failed and the cause was logged. It should not return.
     pub on_fatal: OnFatal,
-    /// Polled at each tick. A corrupt member reports the fault and transfers leadership.
+    /// Polled at each tick. A corrupt member reports the fault and, if it leads, transfers
+    /// leadership.
     pub corruption: CorruptionCheck,
 }
 

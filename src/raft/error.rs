@@ -29,7 +29,7 @@ pub enum RaftError {
     /// The member stopped in order to reopen its data, after an unusable snapshot or a full disk.
     #[error("the raft member must be restarted")]
     RestartRequired,
-    /// The member failed.
+    /// The member failed with a [`Fatal`] error or a panic.
     #[error("the raft member has stopped: {0}")]
     Stopped(String),
     #[error("cannot start the raft member: {0}")]

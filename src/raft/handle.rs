@@ -99,8 +99,8 @@ pub struct Status {
     pub applied: u64,
     /// All voters and learners, ordered by raft ID.
     pub members: Vec<MemberView>,
-    /// The reason this member cannot store writes: it is out of space or corrupt, or has detected
-    /// that a disk was reverted to an older state.
+    /// This member's storage fault: it is out of space or corrupt, or has detected that a disk was
+    /// rolled back to an older state.
     pub storage_error: Option<String>,
     /// The applier or the raft thread has stalled for a reason other than a full disk.
     pub wedged: bool,
@@ -310,8 +310,8 @@ impl Handle {
         result.unwrap_or(Err(RaftError::NoClusterLeader))
     }
 
-    /// Sets whether removing this member skips the quorum check, until this node stops leading. The
-    /// last voter can never be removed.
+    /// Sets whether removing member `raft_id` skips the quorum check, until this node stops
+    /// leading. The last voter can never be removed.
     pub(crate) fn set_force_removal(&self, raft_id: u64, force: bool) {
         let members = self.configuration();
         let mut forced_removals = self.shared.forced_removals.lock();
@@ -323,12 +323,13 @@ impl Handle {
         forced_removals.retain(|raft_id| members.member(*raft_id).is_some());
     }
 
-    /// Returns whether removing this member skips the quorum check.
+    /// Returns whether removing member `raft_id` skips the quorum check.
     pub(crate) fn is_removal_forced(&self, raft_id: u64) -> bool {
         self.shared.forced_removals.lock().contains(&raft_id)
     }
 
-    /// Transfers leadership to the most up-to-date reachable voter, and waits for the new leader.
+    /// Transfers leadership to a reachable voter (see `Node::transferee`), and waits for the new
+    /// leader.
     pub(crate) async fn transfer_leadership(&self) -> Result<(), RaftError> {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let mut leadership = self.leadership();
@@ -370,8 +371,8 @@ impl Handle {
         }
     }
 
-    /// Stops the member gracefully: commits and applies queued proposals, syncs, and joins both
-    /// threads. Idempotent.
+    /// Stops the member gracefully: waits briefly for queued proposals to commit, applies those
+    /// that did, syncs, and joins the raft and apply threads. Idempotent.
     pub async fn stop(&self) -> ExitStatus {
         self.shared.inbox.stop();
         self.ended().await

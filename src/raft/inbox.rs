@@ -20,8 +20,8 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
 use crate::storage::{Action, Proposal, ProposeError};
 
-/// The most queued proposals. The store limits its transactions in flight to fewer, so writers wait
-/// there instead of failing here.
+/// The most queued proposals. The store's limit on transactions in flight is lower, so writers wait
+/// in the store instead of failing here.
 const PROPOSALS_MAX: usize = 8192;
 /// The most queued proposal bytes; likewise above the store's limit.
 const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
@@ -37,7 +37,7 @@ const REQUESTS_MAX: usize = 4096;
 /// A limit on new proposals while disk space is short.
 pub struct Restriction {
     pub error: ProposeError,
-    /// Deletions may use the reserved disk space, because they are the way to free space.
+    /// Whether deletions are exempt. They free space, so they may use the disk's reserve.
     pub allows_deletions: bool,
 }
 
@@ -49,8 +49,8 @@ pub enum Request {
         to: u64,
         reply: crossbeam_channel::Sender<Result<HistoryPart, HistoryError>>,
     },
-    /// Re-encrypt the log with a new data key. May compact up to `durable`, the store's synced
-    /// index. Replies with the entry count, or `None` if the log is too long to rewrite.
+    /// Re-encrypt the log with a new data key. May first compact it up to `durable`, the store's
+    /// synced index. Replies with the entry count, or `None` if the log is too long to rewrite.
     Reseal {
         ring: DekRing,
         durable: u64,
@@ -97,7 +97,8 @@ pub struct ApplyProgress {
     pub synced: u64,
     /// The write error, while the disk is full.
     pub disk_full_error: Option<String>,
-    /// The number of times the disk was full. A shortage may end before the raft loop sees it.
+    /// The number of times the disk was full. Reveals an error that was cleared before the raft
+    /// loop saw it in `disk_full_error`.
     pub disk_full_count: u64,
     /// The log retention as of `applied`.
     pub retention: Retention,
@@ -129,7 +130,7 @@ pub struct WakeOn {
 
 #[derive(Default)]
 struct State {
-    /// The term whose proposals are accepted.
+    /// The raft term whose proposals are accepted.
     term: Option<u64>,
     restriction: Option<Restriction>,
     proposals: VecDeque<Proposal>,
@@ -232,7 +233,7 @@ impl Inbox {
         self.wake_up(state);
     }
 
-    /// Accepts proposals of `term`. `None` rejects all and drops those that are queued.
+    /// Accepts only proposals of `term`. `None` rejects all and drops those that are queued.
     pub fn set_accepted_term(&self, term: Option<u64>) {
         let mut state = self.state.lock();
         state.term = term;

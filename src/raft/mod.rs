@@ -16,8 +16,8 @@
 //!
 //! * Nothing is acknowledged to a client or peer before it is durable in the log.
 //! * Entries are applied in log order, exactly once.
-//! * Leadership is announced only after all earlier entries are applied. Its end is announced before
-//!   the term's transactions fail.
+//! * Leadership is announced only after all earlier entries are applied. Its loss is announced
+//!   before the pending transactions are failed.
 //! * If either thread fails, the process aborts.
 //!
 //! Services use a member through its [`Handle`]. See `docs/design/raft.md` for the design.

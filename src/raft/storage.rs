@@ -25,11 +25,11 @@ const HISTORY_PART_BYTES: u64 = 1024 * 1024;
 /// The marker (a named string stored with the log) that holds `LogStore::lost_position` as
 /// `raft_id:index:term`. It is ignored if the log now has another raft ID.
 pub(crate) const ROLLBACK_MARKER: &str = "rolled-back";
-/// The marker that holds `raft_id:` and the [`TermStarts`] as JSON; likewise tied to the raft ID.
+/// The marker that holds the [`TermStarts`] as `raft_id:JSON`. It too is ignored under another ID.
 const TERM_STARTS_MARKER: &str = "term-starts";
 
-/// The lowest known index of a committed entry in each recent term, by term. It outlives
-/// compaction.
+/// A map from each recent term to the lowest index known to be committed in it. The map is kept
+/// when those entries are compacted.
 pub type TermStarts = BTreeMap<u64, u64>;
 
 /// A failed read or write of the log or the state machine.
@@ -54,7 +54,7 @@ pub trait LogStore: Send + 'static {
     fn last_index(&self) -> u64;
     /// Returns the term of an entry in `first_index() - 1..=last_index()`.
     fn term(&self, index: u64) -> Result<u64, DiskError>;
-    /// Returns the entries of `[low, high)` that fit into `bytes_max`, and at least one.
+    /// Returns the entries of `[low, high)` that fit into `bytes_max`, but always at least one.
     fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError>;
     fn hard_state(&self) -> HardState;
     /// Writes entries and the hard state atomically and durably, replacing any conflicting suffix.
@@ -71,8 +71,8 @@ pub trait LogStore: Send + 'static {
         Ok(())
     }
     /// Re-encrypts the log with the ring's current key. A log that is too long to rewrite is first
-    /// compacted, up to the first index in `targets` that makes it short enough. Returns the entry
-    /// count, or `None` if it is still too long.
+    /// compacted, up to the first index in `targets` that makes it short enough. Returns the number
+    /// of entries rewritten, or `None` if the log is still too long.
     fn reseal(&mut self, _ring: &DekRing, _targets: &[u64]) -> Result<Option<u64>, DiskError> {
         Ok(Some(0))
     }
@@ -200,9 +200,11 @@ fn raft_id_prefix(log: &RaftLog) -> String {
 /// The cause of a failed log read. raft-rs then panics, and this text replaces the panic message.
 pub type ReadFailure = Arc<Mutex<Option<String>>>;
 
-/// The indexes and data of the non-empty normal entries in a log range that ends at `through`.
+/// The result of [`LogView::history`].
 pub struct HistoryPart {
+    /// The index and data of each non-empty normal entry.
     pub requests: Vec<(u64, Vec<u8>)>,
+    /// The index of the last entry read.
     pub through: u64,
 }
 
@@ -275,8 +277,8 @@ impl<L: LogStore> LogView<L> {
         Ok(())
     }
 
-    /// See [`LogStore::compact`]. Does nothing if the entry at `index` is corrupt, because its term
-    /// is needed; the repair then compacts at a later index.
+    /// See [`LogStore::compact`]. Compaction needs the term of the entry at `index`. If that entry
+    /// is corrupt, only saves the error for `take_corruption`, which leads to a later compaction.
     pub fn compact(&mut self, index: u64) -> Result<(), DiskError> {
         if let Err(error) = self.log.term(index) {
             return self.schedule_repair(index, error);

@@ -1,7 +1,7 @@
 //! Test doubles for a member on real threads: an in-memory log and a recording state machine.
 //!
 //! Both share their state with the test, which can inspect it, inject failures, block calls, and
-//! restart a member on it.
+//! reuse the state for a restarted member.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -13,9 +13,9 @@ const POLLS_PER_ITERATION_MAX: u32 = 3;
 
 /// A detector for a raft thread that hangs in a write.
 ///
-/// The thread sends no heartbeats, so peers elect a new leader. Local services must be told from
-/// another thread, or agents would stay connected to this manager while the new leader marks their
-/// nodes down.
+/// The thread sends no heartbeats, so peers elect a new leader. Another thread must tell the local
+/// services that leadership has ended, or agents would stay connected to this manager while the new
+/// leader marks their nodes down.
 #[derive(Default)]
 pub(super) struct StallDetector {
     polls_since_iteration: u32,

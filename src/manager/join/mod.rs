@@ -57,11 +57,12 @@ pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
 const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time the stub server has to close its connections.
 const STUB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time to wait for a vote request. A leaderless Engine campaigns every 10 to 20 seconds.
+/// The time that [`JoinClient::admission_by_vote`] still gets after all rounds have failed. A
+/// leaderless Engine campaigns every 10 to 20 seconds.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A marker stored in the raft log when this node finds itself missing from the member list. Any
-/// raft ID listed for it later was therefore issued for this log. If the group's only member was an
-/// Engine (a "sole Engine"), the marker holds that Engine's `raft_id:address`.
+/// A marker stored in the raft log when this node finds itself missing from the member list. It
+/// proves that any raft ID listed for this node later was issued for this log. If the group's only
+/// member was an Engine (a "sole Engine"), the marker holds that Engine's `raft_id:address`.
 const UNLISTED_MARKER: &str = "unlisted";
 /// The log marker of an admission to a group that may have Docker Engines. It holds the members'
 /// addresses by raft ID, as JSON.
@@ -206,7 +207,7 @@ pub struct Joiner<'a> {
     /// The remote port.
     pub remote: &'a Listener,
     pub advertise: SocketAddr,
-    /// The response to the leader's probe, including the requested raft ID.
+    /// What the stub server reports to the leader, including the requested raft ID.
     pub capabilities: Capabilities,
     pub id_policy: RaftIdPolicy,
     /// The log that the new member will use, if it exists yet.
@@ -345,8 +346,8 @@ pub async fn update_address(
             tokio::time::sleep(RETRY_DELAY).await;
             Ok(())
         };
-        // Start over under a new leader. If this member is now the leader, the peers would forward
-        // the request in flight to its old address.
+        // Start over when leadership changes. If this member has become the leader, the peers would
+        // forward the pending request to this member's old address.
         tokio::select! {
             Ok(()) = leadership.changed() => {}
             result = attempt => result?,
@@ -423,7 +424,8 @@ impl JoinClient<'_> {
         log.lock().set_marker(UNLISTED_MARKER, Some(&marker))
     }
 
-    /// Returns the sole Engine that may have added this node; `None` once an admission is stored.
+    /// Returns the Engine named in [`UNLISTED_MARKER`], which may have added this node. Returns
+    /// `None` once [`ADMITTED_MARKER`] is set.
     fn sole_engine(&self) -> Option<RaftMember> {
         let marker = self.marker(UNLISTED_MARKER).ok()??;
         let (raft_id, addr) = marker.split_once(':')?;
@@ -650,7 +652,8 @@ fn stub_routes(capabilities: Capabilities, raft: RaftStub, stop: CancellationTok
         .add_service(RaftServer::new(raft).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-/// The `Raft` service of a node that is not a member yet. It drops all but vote requests.
+/// The `Raft` service of a node that is not a member yet. It passes vote requests to
+/// [`JoinClient::admission_by_vote`] and drops all other messages.
 struct RaftStub(mpsc::Sender<Message>);
 
 #[tonic::async_trait]
@@ -770,7 +773,7 @@ mod tests {
         stop.cancel();
         // Without cancellation, the first attempt alone would take `DIAL_TIMEOUT` (5 s).
         let joined = tokio::time::timeout(Duration::from_secs(4), joining).await;
-        let refused = joined.expect("join is cancelled").err();
-        assert!(matches!(refused, Some(JoinGroupError::Stopped)));
+        let error = joined.expect("join is cancelled").err();
+        assert!(matches!(error, Some(JoinGroupError::Stopped)));
     }
 }

@@ -20,6 +20,7 @@ pub struct JoinProgress {
     /// The advertised address.
     pub address: String,
     pub store: Store,
+    /// The receiver of the leader's snapshot.
     pub incoming: Arc<Incoming>,
 }
 

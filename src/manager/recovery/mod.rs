@@ -25,7 +25,7 @@ pub struct Preview {
     pub plan: ForcePlan,
     /// Whether `--force-new-cluster` has already been used and would not act again.
     pub already_used: bool,
-    /// The other members, with their hostnames where known.
+    /// All members but this manager, with their hostnames where known.
     pub members_to_remove: Vec<(RaftMember, Option<String>)>,
     /// The applied index.
     pub applied: u64,

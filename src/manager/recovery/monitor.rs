@@ -65,6 +65,7 @@ impl PeerMonitor {
             let hello = self.directory.hello();
             let Responses { peers, opaque } =
                 probe_all(&self.security, hello, &targets, PROBE_TIMEOUT).await;
+            // Opaque peers are running managers whose logs cannot be compared with ours.
             self.directory.set_opaque_peers(opaque);
             let epoch = self.directory.epoch().id;
             for peer in peers.iter().filter(|peer| peer.epoch.id == epoch) {

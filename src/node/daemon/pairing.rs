@@ -39,7 +39,8 @@ use crate::node::control::{get_node, update_node};
 use crate::services::server::bind_remote;
 use crate::storage::state_dir::StateDir;
 
-/// Selects only the Engine's rare `daemon` events.
+/// An event stream that is held open only to notice the Engine's exit. The filter selects the rare
+/// `daemon` events.
 const QUIET_EVENTS_URI: &str = "/events?filters=%7B%22type%22:%5B%22daemon%22%5D%7D";
 const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -69,7 +70,8 @@ impl SwarmInfo {
 pub struct Pairing {
     engine: Engine,
     state_dir: Arc<StateDir>,
-    /// The API socket and the time at which it was bound, until stale mounts have been handled.
+    /// The Docker API socket that this process created, and the time at which it was bound. Cleared
+    /// by [`Pairing::kill_tasks_with_stale_socket`].
     created_socket: Mutex<Option<(PathBuf, SystemTime)>>,
     migrating: AtomicBool,
 }
@@ -94,7 +96,7 @@ impl Pairing {
         self.swarm_info().await.map(drop)
     }
 
-    /// Fails if the Engine is in no swarm. A worker saves no join token, so it cannot fix that.
+    /// Fails if the Engine is in no swarm. A `swarmd` worker saves no token to join it with later.
     pub async fn check_joined(&self) -> anyhow::Result<()> {
         ensure!(
             !self.swarm_info().await?.is_inactive(),
@@ -262,8 +264,8 @@ impl Pairing {
     }
 
     /// Kills the task containers that mount a previous process's API socket. A file mount pins the
-    /// inode, so they can never connect again. A graceful stop could exit with status 0, which the
-    /// `on-failure` restart policy would not replace.
+    /// inode, so they can never connect again. A container that is stopped gracefully could exit
+    /// with status 0, and the `on-failure` restart policy would then not replace it.
     pub async fn kill_tasks_with_stale_socket(&self) -> anyhow::Result<()> {
         let Some((socket, bound_at)) = self.created_socket.lock().clone() else {
             return Ok(());
@@ -336,8 +338,8 @@ impl Pairing {
     }
 
     /// Fails if the Engine knows only manager addresses that are unreachable. An Engine learns new
-    /// addresses only through a session, and making it join again would stop its tasks and change
-    /// its ID.
+    /// addresses only from a manager. Making it join again would stop its tasks and change its ID,
+    /// so that is left to the operator.
     async fn check_knows_a_manager(
         &self,
         engine: &SwarmInfo,
@@ -356,9 +358,9 @@ impl Pairing {
         Ok(())
     }
 
-    /// Unlocks an Engine that was paired before. A promoted Engine first dials the address that it
-    /// once joined through. If no manager is there, the Engine restarts its node and forgets the
-    /// unlock key.
+    /// Unlocks the Engine if it was paired before. An Engine can become locked when it is promoted:
+    /// it dials the address that it once joined through, and if no manager is there, it restarts
+    /// its swarm node and forgets the unlock key.
     async fn unlock(&self, manager: Channel) -> anyhow::Result<SwarmInfo> {
         let kek = request_kek(manager, None, RPC_TIMEOUT).await?;
         if Settings::load(&self.state_dir)?.engine_id.is_some()
@@ -414,7 +416,7 @@ impl Pairing {
 }
 
 /// Directs tasks to this host's Engine while the leader is an Engine, which cannot record a pair.
-/// The first call gives a new Engine its labels and availability; the next drains `swarmd`.
+/// If the Engine has just joined, sets its labels and availability. Otherwise drains `swarmd`.
 async fn redirect_tasks(
     manager: Channel,
     swarmd_id: &str,

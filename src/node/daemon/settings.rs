@@ -20,10 +20,11 @@ pub struct Settings {
     pub join_addr: Option<String>,
     /// The node ID of the Docker Engine that is paired with this node; see `pairing`.
     pub engine_id: Option<String>,
-    /// Set from just before the Engine joins until the pair is recorded. The Engine joins paused,
-    /// so after a crash this distinguishes it from a worker that an operator has paused.
+    /// Set from just before the Engine joins until the pair is recorded. The Engine joins with
+    /// availability `pause`; after a crash, this tells that apart from a pause by an operator.
     pub engine_joining: bool,
-    /// This node's availability (the protobuf enum value) before a migration could drain it.
+    /// This node's availability (the protobuf enum value) before pairing or a migration drained it.
+    /// The Engine inherits it.
     pub initial_availability: Option<i32>,
 }
 
@@ -52,7 +53,7 @@ impl Settings {
         if self.advertise_addr.is_some() {
             config.advertise_remote.clone_from(&self.advertise_addr);
         }
-        // With `--rejoin`, an address would count as the choice of a side.
+        // With `--rejoin`, the join address selects the epoch to join, which is up to the operator.
         if config.join_addr.is_none() && !config.rejoin && !dir.state_json().exists() {
             config.join_addr.clone_from(&self.join_addr);
         }

@@ -17,8 +17,8 @@ use crate::node::addresses::parse_socket_addr;
 use crate::node::{Node, NodeConfig};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The interval between pairing checks, which detect an Engine that was made to leave through its
-/// own socket. Also caps the retry delay.
+/// The interval between pairing checks, which detect an Engine that was told, through its own
+/// socket, to leave the swarm. Also caps the retry delay.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The recheck interval in a migration. Only a `swarmd` leader can record the pair, and one may
 /// take over at any time.

@@ -15,7 +15,7 @@ pub use crate::api::admin::Epoch;
 /// Maximum fork points per epoch. Each is the last entry that a recovery kept. A member that missed
 /// more recoveries than this needs `--rejoin`.
 const FORKS_MAX: usize = 16;
-/// Former members kept per epoch.
+/// Maximum former members (managers that a recovery removed) per epoch. The oldest are dropped.
 const FORMER_MEMBERS_MAX: usize = 16;
 
 /// Returns a random epoch ID. It is never 0, which denotes a group created by `swarmd` 0.1, before
@@ -33,8 +33,8 @@ impl Epoch {
         }
     }
 
-    /// Returns a successor that keeps the log up to `at` and removes the `former` members. `commit`
-    /// is the known commit index of that log.
+    /// Returns the successor epoch `id`, which keeps the log up to `at`. `commit` is the known
+    /// commit index of that log, and `former` are the members that the recovery removes.
     #[must_use]
     pub fn fork(&self, id: u64, at: LogPosition, commit: u64, former: &[RaftMember]) -> Epoch {
         let mut forks = self.forks.clone();
@@ -63,8 +63,8 @@ impl Epoch {
         }
     }
 
-    /// Returns whether this epoch provably holds every committed entry of a log of `epoch` that
-    /// ends at `last`.
+    /// Returns whether this epoch provably holds every committed entry of another log. That log
+    /// belongs to `epoch` and ends at `last`.
     ///
     /// If the log ends in the fork point's term, both logs are prefixes of one leader's log. A log
     /// that ends in an earlier term may differ anywhere after the commit index, and a later leader
@@ -80,9 +80,9 @@ impl Epoch {
 
     /// Returns whether this epoch was forked from `epoch` in raft term `term`.
     ///
-    /// A covered log that ends in that term is a prefix of this epoch's log, so it is safe to erase.
-    /// For a log that ends in an earlier term, [`Epoch::covers`] assumes that no member has lost
-    /// synced writes, so a copy of it is kept.
+    /// If a log that this epoch covers ends in that term, it is a prefix of this epoch's log and is
+    /// safe to erase. If it ends in an earlier term, the caller keeps a copy of it, because
+    /// [`Epoch::covers`] then relies on no member having lost synced writes.
     pub fn was_forked_in(&self, epoch: u64, term: u64) -> bool {
         self.forks
             .iter()

@@ -47,8 +47,9 @@ struct Learner {
 
 /// The learners of the current raft term.
 pub struct Learners {
-    /// To be promoted, a learner must have applied all that was committed this long ago.
+    /// The age at which a learner's `target` is renewed. It bounds the lag of a promoted learner.
     lag_max: Duration,
+    /// A learner that makes no progress for this long is removed.
     stall_timeout: Duration,
     learners: BTreeMap<u64, Learner>,
 }

@@ -154,7 +154,7 @@ impl Members {
         }
     }
 
-    /// Applies a committed change. `Add` promotes an existing learner. A repeat has no effect.
+    /// Applies a committed change, idempotently. `Add` adds a voter or promotes a learner.
     pub fn apply_change(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> ChangeOutcome {
         let raft_id = change.node_id();
         if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {

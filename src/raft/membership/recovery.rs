@@ -263,7 +263,7 @@ mod tests {
                 (only.raft_id, &*only.addr),
                 (log.identity().unwrap().raft_id, "b:1")
             );
-            // Whether the new epoch kept all of a log that ends at `index` in the old epoch (0).
+            // Whether the new epoch kept the old epoch's entries up to `index`. The old ID is 0.
             let covers = |index| {
                 log.epoch()
                     .unwrap()

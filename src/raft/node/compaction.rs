@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between purges of log files.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
-/// The retention of an oversized log. The counts are small because an entry can hold 1.5 MiB.
+/// The retention of a log that exceeds its size limit. The counts are small because an entry can
+/// hold 1.5 MiB.
 const OVERSIZED_RETENTION: Retention = Retention {
     interval: 100,
     slow_follower_entries: 50,
@@ -26,7 +27,8 @@ const CATCH_UP_SIZE_FACTOR: u64 = 4;
 pub(super) struct PeerLimits {
     /// For reachable voters.
     pub followers: u64,
-    /// For learners and snapshot receivers. Their snapshot is useless without the entries after it.
+    /// For learners and peers that are receiving a snapshot. A snapshot is useless if the entries
+    /// after it are dropped.
     pub catching_up: u64,
 }
 
@@ -102,7 +104,8 @@ impl Compactor {
         self.last_repair.as_deref()
     }
 
-    /// Schedules dropping all applied entries. Returns false if a repair is already pending.
+    /// Schedules dropping all applied entries, because one of them is corrupt. Returns false if
+    /// such a repair is already pending.
     pub fn request_repair(&mut self, reason: String, applied: u64) -> bool {
         if [self.requested, self.syncing].contains(&Some(Cause::Corruption)) {
             return false;
@@ -117,7 +120,8 @@ impl Compactor {
         true
     }
 
-    /// Schedules dropping all applied entries, unless a compaction is in progress.
+    /// Schedules dropping all applied entries, because a peer cannot process one of them. Does
+    /// nothing if another compaction is already requested or in progress.
     pub fn request_drop_applied(&mut self) {
         if self.syncing.is_none() {
             self.requested.get_or_insert(Cause::UnsupportedEntry);
@@ -139,8 +143,8 @@ impl Compactor {
             }
         }
         if now >= self.next_purge {
-            // Compact from 3/8 of the limit on, or an idle member would keep up to `log_bytes_max`
-            // of deleted data.
+            // Compact already above 3/8 of the limit. An idle member has no new entries to trigger
+            // a compaction, so it would otherwise keep up to `log_bytes_max` of obsolete entries.
             if self.log_bytes > self.log_bytes_max / 8 * 3 {
                 self.requested.get_or_insert(Cause::Size);
             }

@@ -1,10 +1,10 @@
 //! Tracking of low and exhausted disk space.
 //!
 //! With less free space than `Config::reserve_bytes`, only deletions are accepted. If a write to
-//! the log or the store fails, all proposals are rejected and the transactions in flight fail;
-//! those already in the log are still applied later. Reads continue in both cases, and a leader
-//! transfers leadership. A leader that cannot write its log stops sending messages instead, and is
-//! replaced after an election timeout.
+//! the log or the store finds the disk full, all proposals are rejected and the transactions in
+//! flight fail; those already in the log are still applied later. Reads continue in both cases, and
+//! a leader transfers leadership. A leader that cannot write its log stops sending messages
+//! instead, and is replaced after an election timeout.
 
 use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::{ProposeError, files};
@@ -117,8 +117,8 @@ impl DiskSpace {
         Some(Event::WriteFailed(ProposeError::DiskFull(reason)))
     }
 
-    /// Records the applier's state. A failed write makes the store stop accepting transactions, so
-    /// the failure is reported even if writes have resumed since.
+    /// Records the applier's state. After a failed write the store rejects transactions until a new
+    /// leadership term begins, so the failure is reported even if writes have resumed since.
     pub fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
         let failed_since_last_call = self.store_full_count != progress.disk_full_count;
         if !failed_since_last_call && self.store_full == progress.disk_full_error {

@@ -50,9 +50,9 @@ impl ElectionTimer {
 
     /// Returns whether a tick is due, and if so ticks raft-rs.
     ///
-    /// While the group has Docker Engines, raft-rs is ticked only at their pace. A leader sends
-    /// heartbeats to the other members at the usual pace, because those may not know of the Engines
-    /// yet and would time out.
+    /// While the group has Docker Engines, raft-rs is ticked only once per [`ENGINE_TICK`]. On the
+    /// ticks in between, a leader still sends heartbeats to the `swarmd` members, which may not
+    /// know of the Engines yet and would time out.
     pub fn tick_if_due<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,

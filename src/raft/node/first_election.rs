@@ -14,8 +14,8 @@ use raft::{Raft, Storage};
 use crate::raft::membership::Members;
 use crate::raft::transport::Outbox;
 
-/// The number of election timeouts for which other candidates are ignored. The voter with the most
-/// up-to-date log may be unable to win, for example because it reaches too few others.
+/// The number of election timeouts after which the rule ends. It must end, because the voter with
+/// the most up-to-date log may be unable to win, for example if it reaches too few others.
 const ELECTION_TIMEOUTS_MAX: u32 = 5;
 
 /// A filter for vote messages, used until the member has caught up with a leader.
@@ -56,7 +56,7 @@ impl FirstElection {
             _ => return true,
         };
         let may_have_later_log = |voter| {
-            // A voter that has not been tried yet may turn out to be reachable.
+            // Ignore an unreachable voter, unless the first attempt to reach it is still pending.
             if outbox.is_reachable(voter) == Some(false) {
                 return outbox.is_connecting(voter);
             }

@@ -49,7 +49,7 @@ pub(super) struct LeaderState {
     term_start: u64,
     /// How many times [`Effect::Begin`] has been returned.
     terms_started: u64,
-    /// The last term with a known leader.
+    /// The last term with a known leader, or initially the term at startup.
     last_term_with_leader: u64,
 }
 
@@ -82,7 +82,7 @@ impl LeaderState {
         matches!(self.phase, Phase::Beginning { .. })
     }
 
-    /// Records that `term` has a leader. Returns true the first time for each term.
+    /// Records that `term` has a leader. Returns true if it differs from `last_term_with_leader`.
     pub fn record_term_has_leader(&mut self, term: u64) -> bool {
         std::mem::replace(&mut self.last_term_with_leader, term) != term
     }
@@ -114,7 +114,7 @@ impl LeaderState {
         }
     }
 
-    /// Records how many terms the state machine has begun.
+    /// Records how many times the state machine has carried out [`Effect::Begin`].
     pub fn observe_terms_started(&mut self, terms_started: u64) -> Option<Effect> {
         match self.phase {
             Phase::Beginning { term } if terms_started == self.terms_started => {

@@ -208,7 +208,7 @@ impl<L: LogStore> Node<L> {
         }
     }
 
-    /// Returns when the next iteration is due if the inbox stays empty.
+    /// Returns the time of the next iteration if the inbox stays empty.
     pub fn deadline(&self, now: Instant) -> Instant {
         match &self.pending {
             Some(pending) => pending.retry_at,
@@ -241,7 +241,8 @@ impl<L: LogStore> Node<L> {
     fn iterate(&mut self, batch: InboxBatch, now: Instant) -> Result<(), Fatal> {
         let resigned = self.shared.stall_detector.lock().take_resigned();
         if resigned && self.is_leader() {
-            // During a stall, the services were told that leadership has ended. Step down to match.
+            // This thread stalled, so `Handle::detect_stalls` told the services that leadership has
+            // ended. Step down to match.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -250,7 +251,8 @@ impl<L: LogStore> Node<L> {
             self.step_message(message, now);
         }
         if self.rollback.has_diverged() {
-            // This also resets the election timer, so that a sole voter does not elect itself.
+            // A member whose log contradicts the group's must not lead. Stepping down also resets
+            // the election timer, so that a sole voter does not elect itself.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -383,7 +385,8 @@ impl<L: LogStore> Node<L> {
             return;
         }
         if self.is_leader() && message.term == self.raw.raft.term {
-            // Do not count an unreachable peer as alive: it may have died after responding.
+            // A configuration change first probes which peers are alive. Do not count an
+            // unreachable peer: it may have died after responding.
             if self.conf_changes.is_probing() && self.outbox.is_reachable(from) != Some(false) {
                 self.conf_changes.observe(&message);
             }
@@ -402,7 +405,8 @@ impl<L: LogStore> Node<L> {
             // If leadership was lost in this iteration, ending the term fails the proposals.
             return Ok(());
         }
-        // Forget that a leader transfer found the log drained: these proposals are unsafe to retry.
+        // These proposals enter the log, so `observe_role` must no longer report that a retry is
+        // safe, even if the last leader transfer began with the whole log applied.
         self.transfer.take_drained();
         let entries = proposals.into_iter().map(|proposal| Entry {
             data: proposal.data.into(),
@@ -468,7 +472,8 @@ impl<L: LogStore> Node<L> {
         }
     }
 
-    /// Re-encrypts the raft log, first compacting it (at most to `durable`) if it is too large.
+    /// Re-encrypts the raft log. If it is too large, first compacts it, at most up to `durable`,
+    /// the last index that the store has synced.
     fn reseal(&mut self, ring: &DekRing, durable: u64) -> Result<Option<u64>, DiskError> {
         let slow_follower_entries = self.shared.inbox.retention().slow_follower_entries;
         let durable = durable.min(self.apply.applied());
@@ -717,7 +722,7 @@ impl<L: LogStore> Node<L> {
             .map_err(|error| unsupported_entry(entry, error))?;
         let outcome = self.members.apply_change(kind, &change);
         tracing::debug!(index = entry.index, ?outcome, "raft configuration change");
-        // The first entry only adds the manager that created the cluster.
+        // Skip the first entry, which only adds the manager that created the cluster.
         if entry.index > 1 {
             tracing::info!(
                 index = entry.index,
@@ -1060,7 +1065,8 @@ impl<L: LogStore> Node<L> {
     fn stop_if_due(&mut self, now: Instant) -> Result<Step, Fatal> {
         if self.removed {
             self.rollback.persist(self.raw.mut_store().log_mut())?;
-            // Only the stored marker keeps the data from being erased, so wait for disk space.
+            // A removed member's data is erased unless its log records a detected rollback. If the
+            // disk is too full for that record, keep running and retry.
             if !self.rollback.has_unsaved_loss() {
                 tracing::warn!("this manager was removed from the raft group");
                 self.shut_down()?;

@@ -38,8 +38,8 @@ pub(super) struct RollbackGuard {
     lost: LogPosition,
     /// The value of `lost` that was last written to disk.
     stored_lost: LogPosition,
-    /// Sent with each snapshot and removal notice, so that the receiver can check its own history
-    /// before it gives up its data.
+    /// The first known committed index of each recent term. Sent with each snapshot and removal
+    /// notice, so that the receiver can check its own history before it gives up its data.
     term_starts: Arc<TermStarts>,
     term_starts_changed: bool,
     log_limiter: LogRateLimiter,
@@ -51,7 +51,7 @@ impl RollbackGuard {
         let lost = log.lost_position()?;
         let mut term_starts = log.term_starts()?;
         let stored_terms = term_starts.len();
-        // `--accept-log-loss` may have dropped the unapplied entries.
+        // Forget terms that start after `applied`: `--accept-log-loss` may have dropped them.
         term_starts.retain(|_, index| *index <= applied);
         Ok(RollbackGuard {
             lost,
@@ -164,7 +164,8 @@ impl RollbackGuard {
     pub fn allows(&mut self, message: &Message, last_index: u64, now: Instant) -> bool {
         let allowed = match message.get_msg_type() {
             _ if self.lost == DIVERGED => false,
-            // A heartbeat's commit index never exceeds what the follower acknowledged.
+            // A heartbeat's commit index never exceeds what the follower acknowledged, so this
+            // member has lost entries.
             MessageType::MsgHeartbeat if message.commit > last_index => {
                 self.lost.index = self.lost.index.max(message.commit);
                 self.lost.term = self.lost.term.max(message.term);
@@ -173,6 +174,7 @@ impl RollbackGuard {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 message.index >= self.lost.index && message.log_term >= self.lost.term
             }
+            // Drop granted votes while entries are lost, so that this member cannot be elected.
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 message.reject || self.lost.index == 0
             }
@@ -241,7 +243,8 @@ fn term_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, index: u64, term: u64) -
     if index > log.committed {
         return false;
     }
-    // raft-rs reports term 0 for a compacted entry.
+    // raft-rs reports term 0 for a compacted entry. Its real term is at most that of the last
+    // committed entry.
     let term_at = |index| log.term(index).ok().filter(|term| *term != 0);
     match term_at(index) {
         Some(local) => term != 0 && term != local,
@@ -266,6 +269,7 @@ mod tests {
         let mut guard = RollbackGuard::default();
         guard.observe_commit(10, 2);
         guard.observe_commit(40, 5);
+        // Index 10 is committed in term 2, and index 40 in term 5.
         for (index, term) in [(50, 4), (40, 4), (40, 6), (10, 3), (10, 1)] {
             assert!(guard.rules_out(index, term), "{index} {term}");
         }

@@ -109,8 +109,8 @@ fn spawn_thread<T: Send + 'static>(
         .map_err(|error| RaftError::Start(format!("cannot create the {name} thread: {error}")))
 }
 
-/// Runs a thread's loop and calls `on_fatal` if it fails or panics. Removal from the group and a
-/// required restart only end the loop.
+/// Runs a thread's loop and calls `on_fatal` if it fails or panics. If the member was removed from
+/// the group or must restart, returns that error without calling `on_fatal`.
 fn supervise(
     run: impl FnOnce() -> Result<(), Fatal>,
     read_failure: &ReadFailure,

@@ -1,4 +1,5 @@
-//! Threaded members under random faults: no write is lost or applied twice, and no read is stale.
+//! Members on real threads under random faults: no acknowledged write is lost, no write is applied
+//! twice, and no read is stale.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -68,8 +69,8 @@ fn write_until_stopped(
     acknowledged
 }
 
-/// Requests a read index from each member. It must cover every previously acknowledged write.
-/// Returns the number of successful reads.
+/// Keeps requesting a read index from each member, and asserts that the index covers every write
+/// acknowledged before the request. Returns the number of successful reads.
 fn read_until_stopped(net: &Net, stop: &AtomicBool, acked_index: &AtomicU64) -> u64 {
     let mut read_count = 0;
     while !stop.load(Ordering::SeqCst) {
@@ -133,7 +134,7 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
             edit_faults(&|faults| faults.delay_max = 4 * TICK);
             wait_out_fault();
         }
-        // A flapping link.
+        // A member that is repeatedly isolated.
         5 => {
             for _ in 0..FAULT_TICKS / 4 {
                 edit_faults(&|faults| {

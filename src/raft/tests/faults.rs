@@ -98,7 +98,7 @@ fn term_restarts_even_if_the_raft_thread_missed_the_full_disk() {
     let term = node.wait_until_leader();
     node.machine.0.with(|recording| recording.blocked = true);
     node.propose(term, b"late").unwrap();
-    // Wait until "late", the entry at index 3, is committed.
+    // Wait until "late" is committed. It follows the membership entry and the leader's empty entry.
     let deadline = Instant::now() + TIMEOUT;
     while node.member.position().unwrap().commit < 3 {
         assert!(Instant::now() < deadline);

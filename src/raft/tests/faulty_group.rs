@@ -186,7 +186,7 @@ impl FaultyGroup {
         (log, node.machine)
     }
 
-    /// Restarts a crashed member with an empty state machine, as if it had never been synced.
+    /// Restarts a crashed member with an empty state machine, as if no applied entry reached disk.
     pub fn restart_without_state(&mut self, id: u64, (log, _): (MemLog, RecordingMachine)) {
         self.restart(id, (log, RecordingMachine::default()));
     }
@@ -197,7 +197,7 @@ impl FaultyGroup {
         log.0.with(|log| {
             log.write_error = None;
             log.closed = false;
-            // Opening the real stores also raises the commit index to the applied index.
+            // Raise the commit index to the applied index, as opening the real stores does.
             log.hard_state.commit = log.hard_state.commit.max(applied);
         });
         self.start(id, log, machine);

@@ -1,4 +1,4 @@
-//! Groups of threaded members on an in-memory network.
+//! Tests of raft groups whose members run on real threads and use an in-memory network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,6 +98,7 @@ impl Group {
             assert!(std::time::Instant::now() < deadline, "nothing is applied");
             std::thread::yield_now();
         }
+        // Pretend that member 2 transfers leadership to member 1 in the initial term.
         let mut timeout_now = raft::eraftpb::Message::default();
         timeout_now.set_msg_type(raft::eraftpb::MessageType::MsgTimeoutNow);
         (timeout_now.from, timeout_now.to, timeout_now.term) = (2, 1, 1);
@@ -385,7 +386,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         }
         *group.network.isolated.lock() = isolated;
         *group.network.cut_links.lock() = cut_links;
-        // Isolation leaves a quorum. One-way losses may not, so they get a short timeout.
+        // Isolation leaves a quorum. Cut links may not, so give up early in those rounds.
         let timeout = match round % 4 {
             1 => 30 * TICK,
             _ => TIMEOUT,
@@ -445,7 +446,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     group.stop();
 }
 
-/// With three of five isolated, the leader steps down. One returning member restores the quorum.
+/// The leader steps down when three of five members are isolated. One returns to restore a quorum.
 #[test]
 fn group_resumes_when_a_quorum_returns() {
     let group = Group::with_election_ticks(5, LONG_ELECTION_TICKS);
@@ -535,7 +536,7 @@ fn exited_leader_is_replaced_without_a_timeout() {
     followers[0]
         .wait_for_role(|role| (role == Leadership::Follower { leader: Some(1) }).then_some(()));
     std::thread::sleep(TICK * 10);
-    // Member 3 misses this write and cannot win, so no scheduling delay can split the vote.
+    // Member 3 misses this write, so it cannot win the next election or split the vote.
     group.network.cut_links.lock().insert((1, 3));
     leader.write(term, b"second");
     assert_eq!(group.wait_for_leader(None).1, term);

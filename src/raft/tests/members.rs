@@ -64,9 +64,9 @@ fn removal_requires_a_remaining_quorum() {
     let unknown_member_result = block_on(leader.remove_member(77));
     assert!(unknown_member_result.is_err(), "{unknown_member_result:?}");
 
-    // With one follower down, the other cannot be removed.
+    // With one follower down, the other cannot be removed, even if the crashed member's last
+    // responses are still in flight.
     let saved_data = group.crash(others[0]);
-    // This must hold even if the crashed member's last responses are still in flight.
     let result = block_on(leader.remove_member(others[1]));
     assert_eq!(result, Err(RaftError::CannotRemoveMember));
     assert_eq!(voter_ids(&leader).len(), 3);
@@ -176,7 +176,7 @@ fn repeated_transfers_lose_no_write() {
         let (_, next_term, _) = group.wait_for_leader(|id| id != old_leader_id);
         assert!(next_term > term);
     }
-    // Other tests in this process also increment the counter.
+    // Only a lower bound, because other tests in this process also increment the counter.
     assert!(leader_changes() - before >= u64::from(rounds));
     group.check_history(&acknowledged);
     group.stop();

@@ -30,7 +30,7 @@ const TICK: Duration = Duration::from_millis(10);
 /// An election timeout, in ticks, that does not expire during a test.
 const ENDLESS_ELECTION_TICKS: usize = 3_000;
 
-/// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to at least 1. `make soak` runs it in full.
+/// Multiplies a count by `SWARM_TEST_SCALE` (default 0.1; 1 in `make soak`). Returns at least 1.
 fn scaled(full: u32) -> u32 {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
     let scale: f64 = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1);
@@ -162,7 +162,7 @@ impl TestMember {
         block_on(self.member.stop()).unwrap();
     }
 
-    /// Restarts the member on the same data.
+    /// Restarts the member on the same data, with raft ID 1, default settings and no network.
     fn restart(self) -> TestMember {
         self.stop();
         self.log.0.with(|log| log.closed = false);

@@ -24,8 +24,8 @@ use crate::raft::transport::server::{
 const REMOVED_ID: u64 = 66;
 
 /// A fake for the dial-back: the connection to a caller's advertised address, with which a member
-/// verifies that caller. At 10.0.0.N it finds node N, without raft data. Ports 1 to 5 select other
-/// outcomes.
+/// verifies that caller. At 10.0.0.N the fake finds node N, without raft data. Ports 1 to 5 select
+/// other outcomes.
 struct FakeDialBack;
 
 impl DialBack for FakeDialBack {
@@ -171,7 +171,7 @@ impl TestServer {
     }
 }
 
-/// Returns a message to member 1 with a term that would depose it.
+/// Returns a message to member 1, with a term high enough to depose that member.
 fn message(kind: MessageType, from: u64) -> Message {
     Message {
         r#type: Some(kind as i32),
@@ -308,7 +308,7 @@ async fn unreachable_candidate_gets_no_vote() {
         ..message(MessageType::MsgVote, from)
     };
     server.process(Some(vote(2))).await.unwrap();
-    // Node 2 gets no vote under node 3's raft ID either. Only node 3 itself does.
+    // `process` calls as node 2, which gets no vote under node 3's raft ID either. Node 3 does.
     server.process(Some(vote(3))).await.unwrap();
     server.process_as("node3", Some(vote(3))).await.unwrap();
     let kind = Some(MessageType::MsgVoteResp as i32);
@@ -322,6 +322,7 @@ async fn unreachable_candidate_gets_no_vote() {
     assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
 }
 
+/// Candidate 2 is not in the member's configuration, so it gets a vote although it is unreachable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unlisted_candidate_needs_no_dial_back() {
     let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(3)]);
@@ -385,14 +386,14 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         term: Some(term),
         ..message(kind, from)
     };
-    // A leader sends only a commit index that the member has acknowledged. This one therefore
-    // reveals that the member has lost the entries up to 1000.
+    // The commit index in a heartbeat never exceeds what the member has acknowledged. This
+    // heartbeat therefore reveals that the member has lost the entries up to 1000.
     step(Message {
         commit: Some(1000),
         ..of_term(1, MessageType::MsgHeartbeat, 2)
     });
     step(of_term(1, MessageType::MsgTimeoutNow, 2));
-    // Returns a probe for the `(recipient, term)` of each sent message of one kind.
+    // Returns a closure that lists the `(recipient, term)` of each sent message of one kind.
     let sent_of_kind = |kind: MessageType| {
         move |sent: &mut Vec<Message>| {
             let sent = sent
@@ -461,6 +462,7 @@ async fn streams_are_assembled_or_rejected() {
     );
     let append = || Some(message(MessageType::MsgApp, 5));
     let appends = server.stream(vec![append(), append()]).await.unwrap_err();
+    // Type 7 is `MsgSnap`: only a snapshot may have several chunks.
     assert_eq!(appends.message(), "Raft message chunk is not of type 7");
     let empty = server.stream(Vec::new()).await.unwrap_err();
     assert_eq!(empty.code(), Code::InvalidArgument);
@@ -494,7 +496,7 @@ async fn allowed_engine_joins_as_a_voter() {
 /// An Engine that is already a member may repeat its `Join` even without a leader, but only with
 /// the same address and only if its node has not been removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn leaderless_member_repeats_only_an_unchanged_engine_admission() {
+async fn engine_may_repeat_only_an_unchanged_join_without_a_leader() {
     for (node_id, addr, expected) in [
         ("node2", "10.0.0.2:2377", Some(2)),
         ("node2", "10.0.0.9:2377", None),
@@ -619,7 +621,7 @@ async fn invalid_membership_requests_are_rejected() {
         text.starts_with("node node1 runs at 10.0.0.1:2377: a copy"),
         "{text}"
     );
-    // A removed node's certificate may outlive its deny-list entry.
+    // A removed node is refused even if its certificate is no longer on the revocation list.
     let addr = "10.0.0.2:2377".to_owned();
     let mut removed = tonic::Request::new(JoinRequest { addr });
     let node_id = tonic::metadata::MetadataValue::from_static("removed");

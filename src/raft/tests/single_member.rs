@@ -271,7 +271,7 @@ fn unknown_peer_cannot_depose_a_sole_voter() {
 fn history_returns_the_requests_in_a_range() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
-    // Four of these exceed `HISTORY_PART_BYTES`, so the history is read in several parts.
+    // Together, the four requests exceed `HISTORY_PART_BYTES`, so they are read in several parts.
     let large = vec![1; 700_000];
     for _ in 0..4 {
         node.propose(term, &large).unwrap();
@@ -375,6 +375,7 @@ fn new_leader_passes_the_member_list_to_the_transport_again() {
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),
     );
+    // Leadership is not announced while the applier is blocked.
     machine.0.with(|recording| recording.blocked = true);
     let last_size = Watched::new(0);
     let outbox = Box::new(MemberCountOutbox(last_size.clone()));

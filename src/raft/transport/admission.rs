@@ -162,8 +162,8 @@ fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<
     }
 }
 
-/// Fails if the joiner is a member already, and its raft ID must not be replaced now. A joiner that
-/// `runs_raft` has called `Join` only to update its address.
+/// Fails if the join would replace an existing member's raft ID at an unsafe time. `runs_raft` is
+/// true if the joiner's raft member is running, and has called `Join` only to update its address.
 fn check_replacement(
     views: &[MemberView],
     joiner: &Capabilities,
@@ -177,8 +177,9 @@ fn check_replacement(
             "the member has not responded to this leader yet",
         ));
     }
-    // With two voters, removing the joiner's old raft ID needs that ID's acknowledgement. The entry
-    // would linger, and commit unexpectedly if the old data were started again.
+    // With two voters, the removal of the old raft ID commits only if that member acknowledges it,
+    // and it is not running. The removal would stay in the log, and commit unexpectedly if the node
+    // were started with its old data again.
     let voters: Vec<_> = views.iter().filter(|view| !view.learner).collect();
     if !runs_raft && voters.len() == 2 && voters.iter().any(|view| view.node_id == joiner.node_id) {
         return Err(Status::failed_precondition(
@@ -364,10 +365,12 @@ impl MembershipService {
         Ok(raft_id)
     }
 
-    /// Answers a Docker Engine that became the second voter but never got its join response. No
-    /// leader can be elected until that Engine runs. It is safe even if the Engine has lost its
-    /// log, because this member is part of every quorum.
-    fn repeat_engine_admission(
+    /// Handles `Join` while there is no leader. Rejects every caller except a Docker Engine that
+    /// became the second voter but missed the response: no leader can be elected without it.
+    ///
+    /// Repeating the response is safe even if the Engine has lost its log, because this member is
+    /// part of every quorum.
+    fn join_without_leader(
         &self,
         request: &Request<JoinRequest>,
     ) -> Result<Response<JoinResponse>, Status> {
@@ -434,7 +437,7 @@ impl MembershipService {
 impl RaftMembership for MembershipService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         if self.member.is_running() && self.member.status().leader.is_none() {
-            return self.repeat_engine_admission(&request);
+            return self.join_without_leader(&request);
         }
         self.check_leader().map_err(rejection)?;
         let caller = Caller::of(&request)?;

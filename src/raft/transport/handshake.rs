@@ -4,7 +4,7 @@
 //! advertised address. An epoch is one branch of the cluster's history; each forced recovery
 //! (`--force-new-cluster`) starts a new one. A caller that passes [`check_hello`] gets responses at
 //! its advertised address even if the local member list is out of date. Otherwise a member that
-//! missed a configuration change could never learn of it.
+//! missed a configuration change might be unable to answer the leader, and would never catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -90,7 +90,8 @@ impl From<Rejection> for Status {
     }
 }
 
-/// Returns the error for a removed caller. The caller compares `term_starts` with its own log.
+/// Returns the error for a removed caller. The caller compares the group's [`TermStarts`] with its
+/// own log, and quarantines its data if it holds committed entries that the group has lost.
 pub(super) fn removal_notice(term_starts: &TermStarts) -> Status {
     let mut status = Status::from(Rejection::Removed);
     if let Ok(json) = serde_json::json!(term_starts).to_string().parse() {
@@ -180,6 +181,7 @@ impl PeerDirectory {
             .any(|member| member.node_id == node_id)
             && members.members().all(|member| member.node_id != node_id);
         Hello {
+            // An epoch created by a recovery is never 0, so 0 is rejected as another epoch.
             epoch: if is_former { 0 } else { self.epoch.id },
             ..Hello::default()
         }
@@ -235,7 +237,7 @@ impl PeerDirectory {
         std::mem::take(&mut self.other_epoch_addrs.lock())
     }
 
-    /// Returns the managers that responded to the last probe without a handshake, by address.
+    /// Returns the managers that the last probe found running but whose log is unknown, by address.
     pub(crate) fn opaque_peers(&self) -> BTreeMap<String, OpaquePeer> {
         self.opaque_peers.lock().clone()
     }

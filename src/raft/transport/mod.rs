@@ -5,8 +5,8 @@
 //! connections carry keepalives, so followers also know which peers are reachable. Snapshots bypass
 //! the queue and do not delay heartbeats.
 //!
-//! A peer that closes its connection and refuses a new one has exited. Reporting that lets the
-//! member campaign before the election timeout.
+//! A peer that closes its connection and refuses a new one has exited. If it was the leader,
+//! reporting the exit lets this member campaign before the election timeout.
 //!
 //! Addresses come from the committed configuration and from the [`handshake`].
 
@@ -90,7 +90,7 @@ impl Shared {
             .insert(raft_id, capabilities.map(Arc::new));
     }
 
-    /// Records the fault that a peer reported in an acknowledgement.
+    /// Records why a peer cannot store entries, such as a full disk. `fault` is empty if it can.
     fn set_fault(&self, raft_id: u64, fault: String) {
         if let Some(Some(capabilities)) = self.capabilities.lock().get_mut(&raft_id)
             && capabilities.fault != fault

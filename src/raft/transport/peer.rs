@@ -1,8 +1,8 @@
 //! The connection to one peer.
 //!
 //! Messages travel in order over one stream, and the peer periodically acknowledges their count.
-//! The task reconnects if acknowledgements stop or the connection closes. A peer without the
-//! streaming RPC gets one call per message.
+//! A background task sends them, and reconnects if acknowledgements stop or the connection closes.
+//! A peer without the streaming RPC gets one call per message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -95,7 +95,7 @@ impl Peer {
     }
 
     /// Queues a message, or returns false if the queue is full. Snapshots bypass the queue, because
-    /// a failure clears it and raft-rs must learn the outcome of every snapshot.
+    /// it is cleared when the connection fails, and raft-rs must learn each snapshot's outcome.
     pub fn send(&self, message: raftpb::Message) -> bool {
         if message.snapshot.is_some() {
             self.link.send_snapshot(message);
@@ -437,7 +437,8 @@ mod tests {
         assert_eq!(peer.link.queue.next().await, message(2, None));
     }
 
-    // The remaining member cannot lead until it learns that the removal is committed.
+    // The remaining member cannot lead until it learns that the removal is committed, so the
+    // removed leader must still deliver its queued messages.
     #[tokio::test]
     async fn removed_leader_keeps_its_peer_tasks_running() {
         let cluster = TestCluster::new();

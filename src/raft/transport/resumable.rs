@@ -111,7 +111,8 @@ struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// Delivers one chunk. Reconnects and retries after a connection error, except at offset 0.
+    /// Delivers one chunk. Reconnects and retries after a connection error, except for the first
+    /// chunk, where there is no progress to preserve.
     async fn deliver(&mut self, chunk: &SnapshotChunk) -> Result<(), Status> {
         let deadline = Instant::now() + RESUME_TIMEOUT;
         let mut interrupted = false;

@@ -42,7 +42,8 @@ impl Queue {
         true
     }
 
-    /// Waits for the next message. Holds back a commit-only append for `COMMIT_DELAY`. Cancel-safe.
+    /// Waits for the next message. Holds back a commit-only append for up to `COMMIT_DELAY`, unless
+    /// another message is queued behind it. Cancel-safe.
     pub async fn next(&self) -> Message {
         let mut deadline = None;
         loop {

@@ -1,8 +1,8 @@
 //! The receiving side of the transport: SwarmKit's `Raft` service and our `Peer` service.
 //!
 //! Messages are validated before they reach raft-rs. Most invalid ones are dropped without an
-//! error, because raft retransmits and the sender could do nothing else. A removed sender is
-//! notified.
+//! error, because raft retransmits and the sender could do nothing else. A sender that was removed
+//! from the group gets an error that says so.
 //!
 //! `Peer.Messages` carries all messages from one peer in a single stream, which costs far less than
 //! a call per message. Its periodic acknowledgements double as a liveness signal.
@@ -46,8 +46,8 @@ pub use super::unary::MESSAGE_BYTES_MAX;
 
 /// The most multi-chunk messages that are assembled concurrently.
 const ASSEMBLIES_MAX: usize = 4;
-/// Concurrent dial-backs, which check that a candidate is reachable. Further vote requests are
-/// dropped.
+/// The most concurrent dial-backs, which check that a candidate is reachable. At this limit, vote
+/// requests that need a dial-back are dropped.
 const DIAL_BACKS_MAX: usize = 8;
 
 /// The `Raft` service of one member.
@@ -57,6 +57,7 @@ pub struct RaftRpc {
     assembly_permits: Arc<Semaphore>,
     dial_back_permits: Arc<Semaphore>,
     dial_back: Arc<dyn DialBack>,
+    /// Stores received snapshots on disk.
     incoming: Option<Arc<Incoming>>,
     /// The snapshot being received.
     receiving: Arc<ReceiveSlot>,
@@ -100,7 +101,8 @@ impl RaftRpc {
     }
 
     /// Checks the handshake of a request that carries raft messages, and returns its caller. A
-    /// caller without a handshake belongs to epoch 0, unless Docker Engines are allowed.
+    /// caller without a handshake is taken for a Docker Engine if those are allowed, and otherwise
+    /// for a member of epoch 0.
     pub(in crate::raft) fn accept<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = Caller::of(request)?;
         let members = self.member.configuration();
@@ -183,8 +185,8 @@ impl RaftRpc {
             }
             locked = append_chunk(locked, &mut message).await?;
         }
-        // A cancelled stream looks like a complete one. Yielding lets the server drop this future
-        // before a partial snapshot is finished.
+        // A cancelled stream ends just like a complete one. Yield, so that the server can drop this
+        // future if the call was cancelled. Otherwise a partial snapshot would be taken as whole.
         tokio::task::yield_now().await;
         blocking(move || {
             let LockedSpool { spool, _guard } = locked;
@@ -229,9 +231,9 @@ impl RaftRpc {
     /// that can only send could disrupt the group but not lead it. Without recent contact, the
     /// candidate is dialed in the background.
     ///
-    /// Contact is tracked only for listed members, so others are exempt: on a slow link their
-    /// dial-back would time out in every election. A pre-vote needs no check either, because it
-    /// changes no term and succeeds only if the responses arrive.
+    /// A candidate that is not in `members` is exempt. Contact with it is not tracked, so it would
+    /// need a dial-back in every election, and on a slow link all would time out. A pre-vote needs
+    /// no check either, because it changes no term and succeeds only if the responses arrive.
     fn step_vote(&self, members: &Members, message: eraftpb::Message) {
         let listed = members.member(message.from);
         let Some(candidate) = listed.filter(|_| !self.member.is_reachable(message.from)) else {
@@ -349,7 +351,8 @@ fn without_data(message: &raftpb::Message) -> raftpb::Message {
     message
 }
 
-/// A spool and the lock on its file. A blocking write may outlive the call that started it.
+/// A spool and the lock on its file. They move together, because a blocking write may outlive the
+/// call that started it and must keep the lock until it ends.
 struct LockedSpool {
     spool: Spool,
     _guard: OwnedMutexGuard<Option<PartialSnapshot>>,

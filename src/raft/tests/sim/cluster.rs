@@ -139,7 +139,8 @@ enum Discard {
     Wipe,
     /// Moved aside with its encryption keys, until newer copies evict it.
     Quarantine,
-    /// Moved aside without its keys, so it is unreadable and does not count as a copy.
+    /// Moved aside without its keys, because the group has all of it. It is then unreadable and
+    /// does not count as a copy.
     Superseded,
 }
 
@@ -206,9 +207,10 @@ pub struct Cluster {
     last_id: u64,
     /// The ID of the newest epoch, or 0 before the cluster is created.
     last_epoch: u64,
-    /// The epoch of each acknowledged write.
+    /// The epoch in which each write was acknowledged, by write ID.
     acked: BTreeMap<u64, u64>,
-    /// Writes that may be lost, because an operator has discarded a copy of them.
+    /// Writes that may be lost, because an operator has discarded a copy of them: by a wipe, or by
+    /// a `--rejoin` that evicted a quarantined copy.
     discarded_writes: BTreeSet<u64>,
     /// The state hash by epoch and index.
     hashes: BTreeMap<(u64, u64), u64>,
@@ -396,8 +398,8 @@ impl Cluster {
         self.start(host, RecoveryRequest::None)
     }
 
-    /// Requests a host's removal. If the host leads, only transfers leadership, as the role manager
-    /// does.
+    /// Requests a host's removal. If the host leads, only transfers leadership, as a real leader
+    /// does when it is demoted.
     pub fn demote(&mut self, host: usize) {
         let epoch = Some(self.epoch(host));
         let Some(leader) = (0..HOSTS).find_map(|observer| self.leader_for(observer, epoch)) else {
@@ -607,6 +609,7 @@ impl Cluster {
             return Ok(());
         };
         let JoinPlan { raft_id, changes } = self.call_join(host, leader, joiner.raft_id, 0);
+        // Try again later if changes remain, or if the response is lost.
         if !changes.is_empty() || self.rng.random_bool(self.loss_probability) {
             self.hosts[host].process = Process::Joining(Joiner { raft_id, ..joiner });
             return Ok(());
@@ -628,7 +631,7 @@ impl Cluster {
             if !self.has_rollback {
                 self.check_writes_stored_on(&[leader], &old_data.writes(), host)?;
             }
-            // The old data is superseded if the new epoch continues its log.
+            // The old data needs no copy if its log is empty or a prefix of the new epoch's log.
             let is_prefix = old_data.lost.index == 0
                 && epoch.was_forked_in(old_data.epoch.id, old_data.last().term);
             self.give_up_data(host, is_prefix || old_data.hard_state.commit == 0)?;
@@ -976,8 +979,8 @@ impl Cluster {
 
     // Invariants
 
-    /// Records the host's acknowledged writes, and checks that members of one epoch have the same
-    /// state at each index.
+    /// Records the host's acknowledged writes and whether it has caught up. Checks that members of
+    /// one epoch have the same state at each index.
     fn check_applied(&mut self, host: usize) -> Result {
         let disk = &mut *self.hosts[host].disk.lock();
         if disk.hashes.is_empty() {
@@ -1038,6 +1041,7 @@ impl Cluster {
             let writes = self.hosts[host].disk.lock().data.writes();
             self.hosts[host].quarantine.push(writes);
         }
+        // `Discard::Quarantine` would add a second copy and evict older ones.
         self.discard(host, Discard::Superseded)
     }
 

@@ -33,7 +33,8 @@ pub struct State {
     /// The applied client writes, in order.
     pub writes: Vec<u64>,
     pub membership: Membership,
-    /// This state is a snapshot, and the log has not been reset to it yet.
+    /// Whether this state is from a snapshot whose installation has not finished. The log may not
+    /// have been reset to the snapshot's position yet.
     installing: bool,
 }
 
@@ -69,7 +70,7 @@ impl Data {
         self.entries.last().map_or(self.truncated, position)
     }
 
-    /// Returns the client writes in the state machine or the log.
+    /// Returns all client writes that the state machine or the log contains.
     pub fn writes(&self) -> BTreeSet<u64> {
         let normal_entries = self
             .entries

@@ -107,7 +107,8 @@ fn simulate(cluster: &mut Cluster) -> Result {
         may_need_force |= matches!(action, Action::Wipe | Action::Force | Action::Rejoin);
         let host = cluster.rng.random_range(0..host_count);
         perform(cluster, action, host)?;
-        // After a short gap the next action interrupts this one; a long gap lets it complete.
+        // A short gap (up to 8 steps) lets the next action interrupt this one; a long gap lets this
+        // one complete.
         let gap = *[8, 2 * SECOND].choose(&mut cluster.rng).unwrap();
         for _ in 0..cluster.rng.random_range(0..gap) {
             // The range is oversized, so that at most half of the steps attempt a write.
@@ -129,8 +130,8 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
     perform(cluster, Action::Heal, 0)?;
     let mut leaderless_seconds = 0;
     let mut surviving_epoch = None;
-    // For up to two simulated minutes. Every 5 s, hosts of other epochs are told to rejoin and
-    // stopped hosts are started.
+    // For up to two simulated minutes. Every 5 s, hosts outside the leader's epoch are told to
+    // rejoin and stopped hosts are started.
     for second in 0..120 {
         let leader = cluster.leader_for(0, surviving_epoch);
         leaderless_seconds = leader.map_or(leaderless_seconds + 1, |_| 0);
@@ -188,7 +189,7 @@ fn run(seed: u64, disabled: Option<Mechanism>) -> (Result, String) {
 fn invariants_hold_under_random_faults() {
     let seeds = match std::env::var("SWARM_SIM_SEED") {
         Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).unwrap(),
-        // `SWARM_TEST_SCALE` is at least 1, as in `make soak`.
+        // True if `SWARM_TEST_SCALE` is at least 1, as in `make soak`.
         Err(_) if scaled(100) >= 100 => 0..SOAK_SEEDS,
         Err(_) => 0..SEEDS,
     };

@@ -1,14 +1,14 @@
 //! Golden scripts in `scripts/`. Run with `UPDATE_GOLDENFILES=1` to record new output.
 //!
-//! A command in parentheses prints nothing. In `status` output, `writes` counts the applied writes,
-//! `quarantined` those in a copy that the host has set aside, and `m1'` is a new address of `m1`.
+//! A command in parentheses prints nothing. In `status` output, `writes` counts the applied writes
+//! and `quarantined` the writes in the host's quarantined data. `m1'` is a new address of `m1`.
 //!
 //! | Command | Effect |
 //! |---|---|
 //! | `start` HOST... | Start without a flag |
 //! | `force` HOST... | Start with `--force-new-cluster` |
 //! | `rejoin` HOST... | Start with `--rejoin` |
-//! | `reboot` HOST... | Restart with the last flag still in the unit file |
+//! | `reboot` HOST... | Restart with the last flag again, as a systemd unit would |
 //! | `interrupt_join` HOST... | Crash in the next join, after giving up the old data |
 //! | `via` HOST=HOST | Set the first host's `--join-addr` |
 //! | `kill`, `cut_power` HOST... | Crash; a power cut also loses unsynced writes |
