@@ -29,7 +29,7 @@ pub enum DialError {
 
 /// A factory of authenticated connections to remote managers.
 pub trait Dialer: Send + Sync + 'static {
-    /// Connects eagerly to `addr` (`host:port`).
+    /// Connects to `addr` (`host:port`) now, not on the channel's first request.
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>>;
 
     /// Returns the recovery epoch that a remote manager must belong to, or `None` if any will do.

@@ -48,7 +48,7 @@ const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 const COMPACT_AFTER_DELETES: usize = 1000;
 /// Delay before retrying a failed status write.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Assignment messages are handled serially, so the queue stays short.
+/// Limit of the write queue. It stays short, because assignment messages are handled serially.
 const QUEUED_CHANGES_MAX: usize = 64;
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -321,6 +321,7 @@ impl Writer {
     }
 
     /// Waits for the retry delay or new work, then requeues the statuses that are not superseded.
+    /// Drops them instead if the database is closing.
     fn requeue_after_delay(&mut self, statuses: BTreeMap<String, TaskStatus>) {
         let mut queue = self.shared.queue.lock();
         if queue.closing {

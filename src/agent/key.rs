@@ -165,7 +165,7 @@ impl KeyRecord {
         Ok(Zeroizing::new(serde_json::to_vec(&record)?))
     }
 
-    /// Unwraps the first copy that `kek` opens. `path` is for the error message.
+    /// Unwraps any copy of the key that `kek` opens. `path` is for the error message.
     fn open(&self, path: &Path, kek: &Kek) -> Result<Dek, KeyError> {
         let mut copies = self.more.iter().chain([&self.first]);
         let key = copies.find_map(|copy| copy.open(kek));

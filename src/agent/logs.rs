@@ -109,8 +109,8 @@ struct TaskLog {
     context: LogContext,
     /// `None` once the log has ended or failed.
     cursor: Option<Box<dyn LogCursor>>,
-    /// If only the last `n` lines are wanted: a second cursor, which finds where they start, and
-    /// `n`. The first read consumes it.
+    /// `Some((cursor, n))` if only the last `n` lines are wanted. The first read takes this second
+    /// cursor to find where those lines start.
     tail: Option<(Box<dyn LogCursor>, u64)>,
     lines_to_skip: u64,
     /// The wanted `LogStream` values. Empty means all.

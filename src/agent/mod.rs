@@ -14,12 +14,12 @@
 //! - `session`: registration, heartbeats and streams of one session.
 //! - [`connect`], [`remotes`]: manager selection.
 //! - [`worker`], [`db`]: applying and persisting assignments.
-//! - [`task`]: the per-task state machine and its driver.
+//! - [`task`]: the per-task state machine, and the driver that performs its steps.
 //! - [`reporter`], `logs`: delivery of task statuses and logs.
 //! - `view`: this node and the cluster as the managers report them.
-//! - [`key`], `host`: the data encryption key and host information.
+//! - [`key`], `host`: the key that encrypts the tasks' data, and host information.
 //! - `sim_worker`: the replacement for `worker` on simulated nodes.
-//! - [`exec`]: the executor interface and the `process`, `none` and `sim` executors.
+//! - [`exec`]: the `process`, `none` and `sim` executors, which create a controller for each task.
 
 pub(crate) mod connect;
 pub(crate) mod db;

@@ -194,7 +194,7 @@ impl Reporter {
         std::future::pending().await
     }
 
-    /// Sends one batch. An error ends the session.
+    /// Sends one batch. Returns only the errors that must end the session.
     async fn send(
         &self,
         channel: &mut ReportChannel,
@@ -389,8 +389,8 @@ mod tests {
         }
     }
 
-    /// Returns a running reporter, a manager, its call log, a session with it and the receiver of
-    /// that session's failure.
+    /// Returns a running reporter, a fake manager, the calls that the manager receives, a session
+    /// with the manager, and the receiver of that session's errors.
     async fn start_reporter() -> (
         Arc<Reporter>,
         FakeManager,

@@ -26,8 +26,9 @@ use crate::storage::files;
 /// Timeout for removing all tasks when the node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A session that fails sooner than this does not reset the backoff, nor does the registration that
-/// follows it. Otherwise a node whose sessions all fail at once would reconnect in a tight loop.
+/// The backoff is normally reset when a session registers and when it ends. If a session fails
+/// sooner than this, neither its end nor the next registration resets the backoff. Otherwise a node
+/// whose sessions all fail immediately would reconnect in a tight loop.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 const BACKOFF_STEP: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
@@ -73,7 +74,7 @@ pub enum AgentError {
     /// The manager belongs to another cluster.
     #[error("{0}; this node trusts another cluster: check the address of the manager")]
     Untrusted(String),
-    /// The agent was stopped before it registered.
+    /// The agent stopped before the awaited registration or leave could finish.
     #[error("the agent has stopped")]
     Stopped,
 }
@@ -302,7 +303,7 @@ pub struct AgentHandle {
 }
 
 impl AgentHandle {
-    /// Waits for the first registration. Fails if the agent stops first.
+    /// Waits for the first registration. Fails if the agent has stopped, before or after it.
     pub async fn ready(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
         let wait = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
@@ -521,7 +522,8 @@ mod tests {
         let log = fixture.executor.take_log();
         assert_eq!(log[..2], ["configure node", "6 keys"]);
 
-        // Later messages apply too, but a status change does not reconfigure the executor.
+        // Later messages apply too. Of the status and role changes, only the latter
+        // reconfigures the executor.
         let mut node = Node {
             id: "node".to_owned(),
             ..Default::default()
@@ -567,8 +569,8 @@ mod tests {
         fixture.manager.set_heartbeat_period(7);
         let agent = fixture.start().await;
         agent.ready().await.unwrap();
-        // The paused clock auto-advances while the database thread works, so drop earlier
-        // heartbeats.
+        // The paused clock advances while startup waits for the database thread, so heartbeats may
+        // already be queued. Drop them.
         while fixture.calls.try_recv().is_ok() {}
         fixture.next(as_heartbeat).await;
         let started_at = Instant::now();
@@ -693,8 +695,8 @@ mod tests {
         // The first backoff step, plus 50 ms of slack.
         assert!(last.elapsed() <= Duration::from_millis(150));
 
-        // Let the session become stable. The next registration then times out after 5 s, followed
-        // by up to 300 ms of backoff.
+        // Let the session become stable, which resets the backoff. The next registration hangs and
+        // times out after 5 s. That is the second failure, so up to 300 ms of backoff follow.
         tokio::time::sleep(2 * STABLE_AFTER).await;
         fixture.manager.set_session_behavior(Behavior::Hang);
         fixture.manager.close_session();

@@ -45,7 +45,7 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
                 continue;
             }
         };
-        // Requests take effect even if the caller has been cancelled.
+        // A reply fails if the caller has been cancelled. The request takes effect all the same.
         match request {
             None => return,
             Some(Request::Assign {
@@ -352,6 +352,7 @@ mod tests {
 
     #[test]
     fn timed_steps_are_interrupted_by_new_desired_state() {
+        // A task prepares for 2 s, runs for 5 s and exits with code 3. A shutdown takes 1 s.
         let mut node = Node::new(&["prepare=2s", "run=5s", "exit=3", "stop=1s"]);
         assert_eq!(node.set_desired("a", TaskState::Running), "a PREPARING");
         assert_eq!(node.set_desired("b", TaskState::Running), "b PREPARING");

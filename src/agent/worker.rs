@@ -2,8 +2,10 @@
 //!
 //! An assignment message is applied to the dependencies (secrets, configs, volumes), then to the
 //! database in one synced write, and then to the drivers. If the write fails, no task starts. Tasks
-//! that should stop still do, since they may be what fills the disk. Removals run concurrently. A
-//! task's database rows are deleted last, so a restarted agent resumes an interrupted removal.
+//! that should stop still do, since they may be what fills the disk.
+//!
+//! Tasks are removed concurrently. Deleting a task's database rows is the last step of its removal,
+//! so a restarted agent resumes an interrupted one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -99,7 +101,7 @@ impl Worker {
         (Worker { requests }, inbox)
     }
 
-    /// Applies an assignment set. Dropping the future does not interrupt it.
+    /// Applies an assignment message. Dropping the future does not interrupt the work.
     pub(crate) async fn assign(
         &self,
         kind: AssignmentKind,
@@ -118,7 +120,7 @@ impl Worker {
         self.call(Request::Statuses).await
     }
 
-    /// Returns the tasks that may have logs on this node.
+    /// Returns all tasks, including those being removed, which may still have logs on this node.
     pub async fn tasks(&self) -> Result<Vec<Arc<Task>>, WorkerError> {
         self.call(Request::Tasks).await
     }
@@ -313,7 +315,7 @@ impl Actor {
                 entry.has_unstored_update = false;
             }
             None => {
-                // Drop any unsent rejection from an earlier attempt.
+                // If an earlier write of this task failed, drop its unsent REJECTED status.
                 self.reporter.forget(&task.id);
                 self.spawn(task);
             }
@@ -381,8 +383,8 @@ impl Actor {
         }
     }
 
-    /// Marks the task of a panicked driver as failed and restarts the driver, up to `RESTARTS_MAX`
-    /// times, so that the task can still be removed.
+    /// Marks the task of a panicked driver as failed, unless it has already terminated. Restarts
+    /// the driver, up to `RESTARTS_MAX` times, so that the task can still be removed.
     fn restart_after_panic(&mut self, id: &str, entry: TaskEntry) {
         tracing::error!(task = %id, "task driver panicked; marking the task as failed");
         let mut task = Task::clone(&entry.handle.task());
@@ -633,7 +635,7 @@ mod tests {
             !log.contains(&"update b".to_owned()),
             "nothing new for b: {log:?}"
         );
-        // A set with only an empty change.
+        // A change without an item is ignored, so this set removes everything.
         fixture
             .assign_complete(vec![AssignmentChange::default()])
             .await;

@@ -58,8 +58,8 @@ mod tests {
     pub(super) struct Source {
         /// The offset from the system time, shared by clones.
         offset_secs: Arc<AtomicI64>,
-        /// If set, the clock follows tokio's instead of the system's. Holds its starting time, both
-        /// as wall-clock time and on tokio's clock.
+        /// If set, the clock follows tokio's virtual time instead of the system time. Holds the
+        /// moment at which the clock started, as wall-clock time and as virtual time.
         virtual_start: Option<(SystemTime, tokio::time::Instant)>,
     }
 
@@ -78,7 +78,7 @@ mod tests {
             clock
         }
 
-        /// Changes the offset of a system clock and its clones. Has no effect on a tokio clock.
+        /// Changes the offset of this clock and its clones. A clock that follows tokio ignores it.
         pub(crate) fn set_offset(&self, offset_secs: i64) {
             self.source
                 .offset_secs

@@ -315,7 +315,7 @@ fn subject_json(root: &Certificate) -> Value {
         ("O", "2.5.4.10"),
         ("OU", "2.5.4.11"),
     ];
-    // An entry of `names` holds one value per attribute, so the nth value goes into the nth entry.
+    // An entry of `names` holds one value per attribute, so an attribute's nth value is in entry n.
     let mut names: Vec<serde_json::Map<String, Value>> = Vec::new();
     if let Ok((_, parsed)) = X509Certificate::from_der(&root.der) {
         for (attribute_name, oid) in ATTRIBUTES {

@@ -65,7 +65,7 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     fs::read(path).map_err(file_error("read", path))
 }
 
-/// Reads a small secret, such as a passphrase, and strips one trailing newline.
+/// Reads a small secret, such as a passphrase, and strips one trailing line ending.
 pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     let mut secret = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX as usize + 1));
     fs::File::open(path)

@@ -65,7 +65,7 @@ impl TaskHandle {
         (handle, tokio::spawn(driver.run()))
     }
 
-    /// Returns the latest version of the task. Its status is stale; see [`Self::status`].
+    /// Returns the latest accepted version of the task. Its status is stale; use [`Self::status`].
     pub fn task(&self) -> Arc<Task> {
         self.task.borrow().clone()
     }
@@ -245,7 +245,7 @@ impl Driver {
         }
     }
 
-    /// Closes or removes the task, as requested.
+    /// Removes the task if that was requested, and closes the controller.
     async fn finish(self, controller: Option<Arc<dyn Controller>>) {
         let should_remove = *self.stop.borrow() == Some(StopMode::Remove);
         let controller = match controller {

@@ -22,7 +22,8 @@ pub enum Step {
     Shutdown,
 }
 
-/// Returns the next step. States are raw enum values, so that unknown ones are ordered correctly.
+/// Returns the next step from the observed `state` towards `desired`. Both are raw enum values, so
+/// that states added by a later release are ordered correctly.
 pub fn next_step(desired: i32, state: i32) -> Step {
     if desired >= TaskState::Shutdown as i32 {
         return if state < TaskState::Complete as i32 {
@@ -146,7 +147,7 @@ fn status_after_failure(before: &TaskStatus, message: &str, reason: &str) -> Tas
     }
 }
 
-/// Timestamps a changed status. Returns `None` if it is unchanged or would move backwards.
+/// Timestamps `after`. Returns `None` if it is unchanged from `before` or has an earlier state.
 pub fn timestamp_if_changed(
     before: &TaskStatus,
     mut after: TaskStatus,
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_reject_before_the_start_and_fail_after_it() {
+    fn fatal_error_rejects_task_before_starting_and_fails_it_later() {
         let fatal = || Err(TaskError::fatal("no such thing"));
         let outcome = apply_result(Step::Prepare, &status(Preparing, "preparing"), fatal(), 0);
         assert_eq!(

@@ -1,7 +1,7 @@
 //! Rate-limited audit log of denied RPCs.
 //!
-//! The first denial per caller and method is logged immediately, later ones once a minute with a
-//! count. The total rate is also capped, so unauthenticated clients cannot fill the disk.
+//! At most one denial a minute is logged per caller and method, with the number suppressed since
+//! the last one. The total rate is also capped, so unauthenticated clients cannot fill the disk.
 
 use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroUsize;

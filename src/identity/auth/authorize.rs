@@ -8,7 +8,7 @@
 //!
 //! A manager may forward another node's request and describe the original caller in metadata. Only
 //! managers are trusted to do so. Removed nodes are denied whether they call directly or through a
-//! manager.
+//! manager. Open methods treat them as anonymous.
 //!
 //! A certificate's subject names the node: the common name (CN) is the node ID, the organization
 //! (O) is the cluster ID, and an organizational unit (OU) is the role.
@@ -58,7 +58,8 @@ impl Authorizer {
         }
     }
 
-    /// Sets the recovery epoch, which callers must match and which is reported to removed nodes.
+    /// Sets the recovery epoch. Callers that name another are rejected, and removed nodes are told
+    /// this one.
     #[must_use]
     pub fn with_epoch(self, epoch: u64) -> Authorizer {
         Authorizer { epoch, ..self }

@@ -58,7 +58,7 @@ pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
     })
 }
 
-/// Returns the values of a repeated header that are text.
+/// Returns the values of a repeated header, skipping any that are not ASCII text.
 fn values(headers: &HeaderMap, name: HeaderName) -> Vec<String> {
     let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
     headers.get_all(name).iter().filter_map(text).collect()

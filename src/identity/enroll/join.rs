@@ -263,8 +263,8 @@ pub async fn obtain_certificate(
     })
 }
 
-/// Converts a verification error. For an unknown root, it adds the certificate's role, by which
-/// renewal decides whether to fetch the current roots.
+/// Converts a verification error. If the root is unknown, adds the certificate's role, because only
+/// a worker fetches the current roots when its renewal fails in this way.
 fn certificate_error(error: CertError, certificate_pem: &[u8]) -> JoinError {
     let bundle = Certificate::parse_bundle(certificate_pem).unwrap_or_default();
     let subject = bundle.first().and_then(|leaf| leaf.node_subject().ok());
@@ -435,8 +435,8 @@ impl CertificateRequest<'_> {
     }
 }
 
-/// Fetches the managers' KEK using the new certificate, so that an autolocked manager never writes
-/// its key file unencrypted.
+/// Fetches the managers' KEK, authenticating with the new certificate. This precedes saving the new
+/// key, so that an autolocked manager never writes its key file unencrypted.
 async fn fetch_kek(
     managers: &dyn Managers,
     root: &RootCa,

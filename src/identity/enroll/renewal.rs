@@ -148,8 +148,8 @@ impl Renewer {
 
     /// Returns whether a clock jump requires rescheduling the next attempt, which is `wait` away.
     ///
-    /// Normally a jump shows in that the certificate is not valid now. After a failed attempt, the
-    /// next one is at most the longest backoff away, so a longer `wait` means a backward jump.
+    /// Unless the last attempt failed, a jump matters only if it made the certificate invalid. A
+    /// retry is at most the longest backoff away, so a longer `wait` means a backward jump.
     fn schedule_is_outdated(&self, wait: Duration) -> bool {
         match self.status.borrow().failures {
             0 => !self.certificate_is_valid(),
@@ -211,8 +211,8 @@ impl Renewer {
             }
             result => result?,
         };
-        // The role that is expected but was not issued. If the issued role is not the current one
-        // either, the certificate is discarded.
+        // `pending_role` is the expected role if the CA issued another one. If the issued role is
+        // not the current one either, the certificate is discarded.
         let expected_role = self.trigger.expected_role();
         let pending_role = expected_role.filter(|role| *role != issued.role);
         if let Some(role) = pending_role

@@ -129,7 +129,7 @@ pub struct StartOptions {
 }
 
 impl StartOptions {
-    /// Returns the unlock key as a key encryption key (KEK). Its version is not known yet, hence 0.
+    /// Returns the unlock key as a key encryption key (KEK). Its [`Kek::version`] is 0 (unknown).
     fn kek(&self) -> Kek {
         let key = self.unlock_key.as_ref();
         Kek::new(key.map_or(&[], |key| key.as_bytes()), 0)
@@ -453,7 +453,7 @@ mod tests {
             .root()
             .signing_pem()
             .map(|(_, key)| key.to_vec());
-        // Before the cluster is stored, the CA key survives a crash.
+        // Until the cluster object is stored, the CA key survives a restart in the pending file.
         let second = start(&dir).await.unwrap();
         assert_eq!(second.current().node_id(), first.current().node_id());
         assert_eq!(second.current().cluster_id(), first.current().cluster_id());

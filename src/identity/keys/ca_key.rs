@@ -10,7 +10,7 @@
 //! decryption fails and whenever the leader starts its services.
 //!
 //! Passphrases and keys are zeroized on drop and never printed. Every CA key must pass through
-//! [`CaPassphrases::protect`] before it is stored.
+//! [`CaPassphrases::protect`] or `protect_new` before it is stored.
 
 use std::fmt;
 use std::os::unix::ffi::OsStringExt as _;
@@ -211,8 +211,8 @@ impl CaPassphrases {
         Ok(plain_pem(&key))
     }
 
-    /// Encrypts a new plaintext key with the current passphrase, if set. Other input is returned
-    /// unchanged.
+    /// Encrypts a new plaintext key with the current passphrase. Returns `key` unchanged if it is
+    /// not a plaintext key, or if no current passphrase is set.
     pub(crate) fn protect_new(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
         let is_plaintext = key_block(key).is_ok_and(|block| !key_cipher::is_encrypted(&block));
         if is_plaintext && self.has_current() {

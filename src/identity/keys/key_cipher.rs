@@ -1,10 +1,10 @@
 //! Password encryption of private keys: PBES2 for PKCS#8, RFC 1423 for the legacy formats.
 //!
-//! Encryption uses the only parameters that SwarmKit reads: PBKDF2 with HMAC-SHA-1 and 2048 rounds,
-//! and OpenSSL's MD5-based derivation. Both are too weak for a human-chosen password, but the
-//! unlock key is 32 random bytes. Neither format is authenticated, so a password counts as correct
-//! if the result parses as a key. A manager's key file has a stronger check: its headers hold a
-//! data encryption key under authenticated encryption with the same password (see `dek`).
+//! Encryption uses the only parameters that SwarmKit reads: PBES2 derives its key with 2048 rounds
+//! of PBKDF2-HMAC-SHA-1, and RFC 1423 with MD5. Both are too weak for a human-chosen password, but
+//! the unlock key is 32 random bytes. Neither format is authenticated, so a password counts as
+//! correct if the plaintext parses as a key. A manager's key file has a stronger check: its headers
+//! hold a data encryption key under authenticated encryption with the same password (see `dek`).
 
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};

@@ -8,9 +8,9 @@
 //! temporary name, replace the key, then rename the certificate. A reader that finds a mismatched
 //! pair completes the rename.
 //!
-//! KEK rotation is a single write of the key file, and an older version never replaces a newer one
-//! ([`KeyFile::follow_kek`]). Other files that the KEK encrypts ([`KekListener`]) are first made to
-//! open with both the old and the new KEK, so a crash cannot make them unreadable.
+//! KEK rotation ([`KeyFile::follow_kek`]) is a single write of the key file, and never goes back to
+//! an older KEK. Other files that the KEK encrypts ([`KekListener`]) are first made to open with
+//! both the old and the new KEK, so a crash cannot make them unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -690,7 +690,7 @@ mod tests {
         assert!(text.starts_with("-----BEGIN ENCRYPTED PRIVATE KEY-----\nkek-version: 7\n"));
         // The base64 of a sealed DEK starts with "CAESM".
         assert!(text.contains("raft-dek: CAESM"));
-        // OpenSSL rejects headers in a PKCS#8 file.
+        // OpenSSL rejects headers in a PKCS#8 file, so give it a copy without them.
         let bare = pem::first(text.as_bytes()).unwrap();
         let bare = Block::new(&bare.label, bare.der.to_vec()).encode();
         fs::write(fixture.dir.path().join("bare"), bare.as_bytes()).unwrap();
@@ -899,7 +899,7 @@ mod tests {
         }
     }
 
-    // A renewal that started before the unlock key changed carries the old key.
+    // A certificate renewal that started before the KEK changed passes the old KEK to `write`.
     #[test]
     fn renewal_does_not_restore_old_kek() {
         let fixture = Fixture::new();
@@ -916,7 +916,7 @@ mod tests {
         // A rejoining manager adopts the KEK even if it is older.
         file.adopt_kek(Kek::new(b"old", 8)).unwrap();
         assert_eq!(fixture.file(Kek::new(b"old", 0)).read().unwrap(), next);
-        // A worker is never locked.
+        // A demotion unlocks the file and drops the DEK.
         file.ensure_dek().unwrap();
         file.clear_manager_keys().unwrap();
         let worker_file = fixture.file(Kek::default());

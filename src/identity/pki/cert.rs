@@ -439,8 +439,8 @@ impl Roots {
         })
     }
 
-    /// Runs `verify_path` as of `now`. If that reports an expired certificate, retries as of each
-    /// successively earlier expiry time, in bundle order.
+    /// Runs `verify_path` as of `now`. While that reports an expired certificate, retries as of the
+    /// next `not_after` in the bundle that is earlier than the time just tried.
     fn verify_allowing_expired(
         &self,
         bundle: &[Certificate],

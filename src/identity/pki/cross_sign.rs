@@ -6,7 +6,7 @@
 //!
 //! All generated roots have the same subject, so the cross-signed certificate's subject equals its
 //! issuer, and OpenSSL (unlike Go and webpki) would take it for self-signed. To prevent that, the
-//! certificate carries the old root's key identifier, if that root has one.
+//! certificate names its issuer by the old root's key identifier, if that root has one.
 
 use const_oid::{AssociatedOid, ObjectIdentifier};
 use der::asn1::SetOfVec;
@@ -76,7 +76,7 @@ pub fn request(root: &Certificate, key: &SigningKey) -> Result<CrossSignRequest,
     })
 }
 
-/// Returns the to-be-signed part of a CA certificate, without the extension that names its issuer.
+/// Returns the to-be-signed part of a CA certificate, without the identifier of its issuer's key.
 fn tbs_without_authority_key_id(root: &Certificate) -> Result<TbsCertificate<'_>, IssueError> {
     if !root.is_ca {
         return Err(IssueError::NotCa);
@@ -129,7 +129,7 @@ mod tests {
         let roots = [
             ("generated", generate_root()),
             ("generated-next", generate_root()),
-            // The key formats are, in order: SEC1 with parameters, PKCS#8, PKCS#8 and PKCS#1.
+            // The four keys below are in the formats SEC1 with parameters, PKCS#8, PKCS#8, PKCS#1.
             (
                 "p256",
                 openssl_root(dir, "p256", "ecparam -genkey -name prime256v1"),

@@ -1,8 +1,9 @@
 //! Construction of certificates and certificate signing requests (CSRs).
 //!
 //! Fields and extensions match SwarmKit's exactly, because Docker Engines validate these
-//! certificates and may sign with the same root. Issuer names and keys are copied as raw bytes.
-//! Only the public key of a CSR is used, after the CSR's signature has been verified.
+//! certificates and may sign with the same root. The issuer's name and the subject's public key
+//! are copied as raw bytes. Only the public key of a CSR is used, after the CSR's signature has
+//! been verified.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};

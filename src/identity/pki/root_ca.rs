@@ -194,8 +194,8 @@ impl RootCa {
         }
     }
 
-    /// Issues a node certificate for a PEM signing request. Returns it as PEM, followed by the
-    /// intermediates.
+    /// Issues a node certificate for a PEM signing request. Returns the certificate as PEM,
+    /// followed by the intermediates.
     pub fn issue(
         &self,
         csr: &[u8],

@@ -56,12 +56,12 @@ struct Shared {
 }
 
 impl TestAuthority {
-    /// Starts a CA that signs with `root` and requires client certificates from it.
+    /// Starts a CA that signs with `root` and requires client certificates issued by `root`.
     pub async fn start(root: &RootCa) -> TestAuthority {
         TestAuthority::start_trusting(root, root).await
     }
 
-    /// Starts a CA that signs with `root` and requires client certificates from `client_ca`.
+    /// Starts a CA that signs with `root` and requires client certificates issued by `client_ca`.
     pub async fn start_trusting(root: &RootCa, client_ca: &RootCa) -> TestAuthority {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();

@@ -49,7 +49,7 @@ impl TestCluster {
         self.cert_and_key_in_organization(node_id, role, &self.id)
     }
 
-    /// Issues a certificate and key for `organization`.
+    /// Issues a certificate and key with `organization` in place of this cluster's ID.
     pub fn cert_and_key_in_organization(
         &self,
         node_id: &str,

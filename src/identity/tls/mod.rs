@@ -4,7 +4,7 @@
 //! look them up on each handshake, so they never need rebuilding; established connections are
 //! unaffected.
 //!
-//! Connections use TLS 1.2 or 1.3 with ALPN `h2`. Session resumption is disabled because it would
+//! Nodes use TLS 1.2 or 1.3 with ALPN `h2`. Session resumption is disabled because it would
 //! skip verification against the current roots. Client certificates are optional but verified if
 //! present. The server does not list the CAs that it accepts, because a Go client withholds its
 //! certificate if the issuer is not on that list.
@@ -464,8 +464,8 @@ impl SecurityConfig {
         &self.ca_passphrases
     }
 
-    /// Returns the recovery epoch of this node's raft data, or `None` if it has none. Without raft
-    /// data, a node accepts managers of any epoch; see [`crate::identity::auth::epoch`].
+    /// Returns the recovery epoch of this node's raft data. Returns `None` if the node has no raft
+    /// data; it then accepts managers of any epoch. See [`crate::identity::auth::epoch`].
     pub(crate) fn epoch(&self) -> Option<u64> {
         *self.epoch.lock()
     }

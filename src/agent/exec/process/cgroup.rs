@@ -1,7 +1,7 @@
 //! Memory, CPU and PID limits through cgroups.
 //!
-//! Each task with limits gets the cgroup `swarmd/<task ID>`: one with cgroup v2, and one for each
-//! resource controller (`memory`, `cpu`, `pids`) with v1. If the agent lacks permission or a
+//! Each task with limits gets the cgroup `swarmd/<task ID>`. With cgroup v1, it gets one under each
+//! controller that it needs (`memory`, `cpu`, `pids`). If the agent lacks permission or a
 //! controller is missing, creation fails and the caller decides whether to run the task unlimited.
 
 use std::path::{Path, PathBuf};

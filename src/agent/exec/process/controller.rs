@@ -45,7 +45,7 @@ pub(crate) struct ProcessController {
     /// The in-flight preparation, which yields warnings.
     preparation: Mutex<Option<InFlight<Vec<String>>>>,
     launch: Mutex<Option<InFlight<LaunchResponse>>>,
-    /// Set by `start`, so it stays unset for a task that was running before the agent restarted.
+    /// Set by `start`. It stays unset if the task had finished starting before the agent restarted.
     started_at: OnceLock<Instant>,
     preparation_warnings: Mutex<Vec<String>>,
     /// Set when the process was stopped for failing its health check.
@@ -242,8 +242,8 @@ fn prepare_workspace(
         let action = format!("write {} {}", payload.file.kind, payload.file.id);
         write_payload(workspace, payload).map_err(io_error(&action))?;
     }
-    // This must come last. Another process of the task's user could otherwise plant a symbolic link
-    // and redirect the writes above, which may run as root.
+    // Change the owner only after the writes above, which may run as root. Another process of the
+    // task's user could otherwise redirect them with a symbolic link.
     if let Some(user_ids) = user_ids {
         std::os::unix::fs::chown(&workspace.dir, Some(user_ids.uid), Some(user_ids.gid))
             .map_err(io_error("change the owner of the task's directory"))?;

@@ -16,7 +16,7 @@ const DEFAULT_RETRIES: u32 = 3;
 /// A health check with defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HealthCheck {
-    /// Program and arguments. The name is Docker's.
+    /// The program and arguments to run, which Docker calls the check's `Test`.
     pub(crate) test: Vec<String>,
     pub(crate) interval: Duration,
     pub(crate) timeout: Duration,

@@ -1,4 +1,4 @@
-//! Launching of a task's shim, its supervisor process. The I/O in this module is blocking.
+//! Launching of the shim, the process that supervises a task. The I/O in this module is blocking.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, UdpSocket};

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! A process gets the environment and user in its spec and inherits none of the agent's file
-//! descriptors. Secrets are written only to a tmpfs, and the state directory holds no user data in
-//! plaintext.
+//! descriptors. Secrets are written only to a tmpfs. The state directory holds no user data in
+//! plaintext, except for task files such as configs if there is no tmpfs.
 
 mod cgroup;
 mod check;

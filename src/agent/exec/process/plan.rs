@@ -205,7 +205,8 @@ fn reject_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), Task
     Ok(())
 }
 
-/// Returns warnings for the options that are ignored, or rejects them, as `strictness` demands.
+/// Returns warnings for tmpfs mounts and swap limits, which are ignored, or rejects them, as
+/// `strictness` demands. Always rejects other mounts.
 fn check_ignored_options(
     task: &Task,
     container: &ContainerSpec,
@@ -333,7 +334,8 @@ fn file_plan(kind: FileKind, id: &str, target: &FileTarget) -> Result<FilePlan, 
     })
 }
 
-/// Confines a target to its directory. Absolute paths become relative, and `..` is rejected.
+/// Converts a file's target name to a path within the task's `secrets` or `configs` directory.
+/// Absolute paths become relative, and `..` is rejected.
 fn relative_path(target: &str) -> Result<PathBuf, TaskError> {
     let mut path = PathBuf::new();
     for component in Path::new(target).components() {

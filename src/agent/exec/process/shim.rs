@@ -74,6 +74,7 @@ pub(crate) struct LaunchRequest {
     /// Time between `stop_signal` and `SIGKILL`.
     pub(crate) grace: Duration,
     pub(crate) ports: Vec<HostPort>,
+    /// The key that encrypts the task's log.
     pub(crate) log_key: Vec<u8>,
 }
 

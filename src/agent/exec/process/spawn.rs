@@ -376,7 +376,7 @@ mod tests {
                 .collect();
             (fields[0], fields[1], fields[2])
         };
-        // Use /proc like the script: a session outside this PID namespace reads as 0.
+        // Read our session from /proc like the script. It is 0 if outside this PID namespace.
         let own = std::fs::read_to_string("/proc/self/stat").unwrap();
         let (_, own) = own.rsplit_once(')').unwrap();
         let own_session = own.split_whitespace().nth(3).unwrap().parse().unwrap();

@@ -156,7 +156,7 @@ impl Workspace {
         Err(temporary("timed out waiting for the task to start"))
     }
 
-    /// Prevents any future start. Returns false if a shim is already starting the task.
+    /// Prevents any future start. Returns false if a shim is starting the task or has started it.
     fn cancel_start(&self) -> Result<bool, TaskError> {
         let cancel_error = io_error("mark the task as stopped");
         let lock = match self.control.lock() {

@@ -27,7 +27,7 @@ use plan::PlanError;
 const LABEL_PREFIX: &str = "sim.";
 /// The engine label whose value [`SimExecutor::change_description`] increments.
 const RECONNECTS_LABEL: &str = "sim.round";
-/// Advertised plugins, chosen so that any service can be scheduled.
+/// The advertised plugins as (type, name), so that services with the usual drivers can be placed.
 const PLUGINS: &[(&str, &str)] = &[
     ("Log", "json-file"),
     ("Network", "bridge"),
@@ -56,7 +56,7 @@ impl Default for Capacity {
 pub struct SimExecutor {
     pub(crate) plan: Plan,
     capacity: Capacity,
-    /// The number of forced reconnects, which is the value of `RECONNECTS_LABEL`.
+    /// The number of `change_description` calls, which is the value of `RECONNECTS_LABEL`.
     reconnects: AtomicU64,
 }
 

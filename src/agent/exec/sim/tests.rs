@@ -36,7 +36,8 @@ async fn container_labels_override_plan() {
     controller.prepare().await.unwrap();
     assert_eq!(started_at.elapsed(), Duration::from_secs(2));
     controller.start().await.unwrap();
-    // Cancelling `wait` does not reset the task's run time: it still exits after 2 s + 1 min.
+    // Cancelling `wait` does not reset the task's run time: it still exits 1 min after the start,
+    // which followed 2 s of preparation.
     let wait = tokio::time::timeout(Duration::from_secs(20), controller.wait()).await;
     assert!(wait.is_err());
     let error = controller.wait().await.unwrap_err();

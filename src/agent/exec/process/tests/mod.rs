@@ -79,6 +79,7 @@ impl Host {
         self.executor_with(self.config())
     }
 
+    /// Creates a controller on a new executor, as a restarted agent would.
     async fn controller(&self, task: Task) -> Arc<dyn Controller> {
         self.executor().controller(Arc::new(task)).await.unwrap()
     }
@@ -324,7 +325,7 @@ async fn start_in_progress_is_temporary_error() {
     assert!(matches!(early, Err(TaskError::Temporary(_))), "{early:?}");
     drop(shim_lock);
     while let Err(error) = controller.start().await {
-        // A process that another test is just starting may still hold the lock for a moment.
+        // A child that another test has just forked inherits the lock, and holds it until `exec`.
         assert!(matches!(error, TaskError::Temporary(_)), "{error}");
     }
     assert_eq!(controller.wait().await, Err(exit_error(5, None)));
@@ -419,6 +420,8 @@ async fn orphans_of_killed_shim_are_cleaned_up() {
 async fn environment_matches_spec() {
     let host = Host::new();
     let mut spec = shell("env | grep -v ^PATH= | grep -v ^PWD= | sort; pwd");
+    // Templates are expanded, the executor's own variables cannot be overridden, and a name without
+    // a value stays unset.
     spec.env = vec![
         "NAME={{.Task.Name}}".to_owned(),
         "SLOT={{.Task.Slot}}".to_owned(),
