@@ -40,7 +40,7 @@ impl Drop for Manager {
     }
 }
 
-/// Acts as the manager's own node and publishes lines until the subscription ends.
+/// Acts as the agent of the manager's own node, and publishes lines until the subscription ends.
 async fn publish(channel: Channel, node_id: String, batch_lines: usize) -> Result<()> {
     let mut broker = LogBrokerClient::new(channel);
     let mut requests = broker

@@ -68,8 +68,9 @@ enum WritePath {
 
 /// A throughput goal.
 enum Goal {
-    /// A multiple of the disk's sync rate.
+    /// Objects per second, as a multiple of the disk's sync rate.
     TimesSyncRate(f64),
+    /// Objects per second.
     PerSecond(f64),
 }
 

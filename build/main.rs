@@ -165,7 +165,7 @@ fn clear_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescripto
     }
 }
 
-/// The protobuf package of the RPCs that this project adds to SwarmKit's. They all require the
+/// The protobuf package of this project's own RPCs, which SwarmKit lacks. They all require the
 /// manager role.
 const EXTENSION_PACKAGE: &str = "swarmmanager.v1";
 

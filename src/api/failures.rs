@@ -25,7 +25,7 @@ pub struct Failures {
 
 impl Failures {
     /// Returns the failures that preceded `task`, or `None` once `task` has reached `RUNNING`.
-    pub fn before_unstarted(task: &Task) -> Option<Failures> {
+    pub fn before_if_not_started(task: &Task) -> Option<Failures> {
         let state = task.status.as_ref()?.state;
         Failures::before(task).filter(|_| state < TaskState::Running as i32)
     }
@@ -64,8 +64,8 @@ impl fmt::Display for Failures {
     }
 }
 
-/// Returns a task's error with its exit code, or an empty string if it has none. Exit code 0 counts
-/// as an error too, unless the task belongs to a job.
+/// Returns a task's error with its exit code, or an empty string if it has neither. Exit code 0
+/// counts as an error too, unless the task belongs to a job.
 pub fn cause(task: &Task) -> String {
     let status = task.status();
     let error: String = status.err.chars().take(ERROR_CHARS_MAX).collect();

@@ -1,8 +1,8 @@
 //! The client side of paged lists.
 //!
 //! SwarmKit's List RPCs return one message. With [`METADATA_PAGED`], a manager instead responds
-//! with a stream of such messages, all from one view of the store. A manager that does not know
-//! that metadata, such as a Docker Engine, sends everything in one page.
+//! with a stream of such messages, all from one view of the store. A Docker Engine ignores that
+//! metadata and sends everything in one page.
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};

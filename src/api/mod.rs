@@ -6,8 +6,8 @@
 //!
 //! * [`roles`]: per-method authorization and leader forwarding.
 //! * [`ids`], [`naming`], [`time`]: object IDs, names and timestamps.
-//! * [`constraint`], [`generic`], [`image_ref`], [`template`]: the expression languages used in
-//!   specs.
+//! * [`constraint`], [`generic`], [`image_ref`], [`template`]: placement constraints, generic
+//!   resources, image references and templates.
 //! * [`failures`]: the causes of task exits.
 //! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
 //! * [`validate`], [`defaults`]: field validation and default values.

@@ -151,7 +151,8 @@ pub fn is_ingress_port(port: &PortConfig) -> bool {
     port.publish_mode == PublishMode::Ingress as i32
 }
 
-/// Returns the requested and allocated ports of a service.
+/// Returns the ports in a service's spec and then its allocated ports, except those that have no
+/// published port number. A port may appear twice.
 pub(crate) fn published_ports(service: &Service) -> impl Iterator<Item = &PortConfig> {
     let requested = service.spec().endpoint().ports.iter();
     requested

@@ -48,7 +48,7 @@ pub fn effective_role(node: &Node) -> i32 {
         .map_or(node.role, i32::from)
 }
 
-/// Records the pair in both nodes, replacing any previous record but keeping the join address.
+/// Records the pair in both nodes, replacing any previous record except the [`join_addr`].
 pub fn link(swarmd: &mut Node, engine: &mut Node) {
     set_record(
         swarmd.spec.get_or_insert_default(),
@@ -80,8 +80,8 @@ pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
 }
 
 /// Gives a new Engine the labels and availability of the `previous` Engine of its host. Without
-/// one, it gets the labels of `swarmd` and `initial_availability`, which is the availability that
-/// `swarmd` had before a migration could drain it.
+/// a previous Engine, uses the labels of `swarmd` and the availability that `swarmd` had before a
+/// migration could drain it (`initial_availability`).
 pub(crate) fn inherit_placement(
     engine: &mut Node,
     previous: Option<&Node>,

@@ -45,8 +45,9 @@ pub struct MethodAuth {
     pub forward_remote: bool,
     /// True if followers forward calls on the local control socket to the leader.
     pub forward_local: bool,
-    /// Whether the requests, and the responses, are streams.
+    /// True if the request is a stream.
     pub client_stream: bool,
+    /// True if the response is a stream.
     pub server_stream: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Lookup of an image's digest and platforms in its registry.
 //!
-//! Registries are reached over HTTPS and verified against the system's roots. As in Docker, a
-//! registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
+//! Registries are reached over HTTPS and verified against the system's root certificates. As in
+//! Docker, a registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
 //!
 //! Requests use `reqwest` directly, because `oci_client::Client` buffers responses of any size.
 
@@ -66,7 +66,7 @@ impl Repository {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (host, name) = (reference.resolve_registry(), reference.repository());
-        // A token realm or a redirect must not send credentials in plaintext.
+        // Never send credentials in plaintext, even if the token URL or a redirect says `http`.
         let builder = Client::builder().https_only(!is_loopback(host));
         // Building a client reads the system's root certificates from disk.
         let build = blocking(|| builder.user_agent("swarmd").build());
@@ -103,7 +103,7 @@ impl Repository {
     }
 }
 
-/// Returns the request for a pull token, if `ping` has a bearer challenge.
+/// Returns the request for a pull token, if `ping`, the response to `GET /v2/`, asks for one.
 fn token_request(client: &Client, ping: &Response, repository: &str) -> Option<RequestBuilder> {
     let header = ping.headers().get(WWW_AUTHENTICATE)?.to_str().ok()?;
     let challenges = http_auth::parse_challenges(header).ok()?;

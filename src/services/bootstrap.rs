@@ -165,8 +165,8 @@ impl BootstrapConfig {
         })
     }
 
-    /// Creates this node with the manager role already set. If only the desired role were set, a
-    /// certificate renewal before the role manager has applied it would yield a worker certificate.
+    /// Creates this node with both `desired_role` and `role` set to manager. Certificates follow
+    /// `role`, so an early renewal would otherwise yield a worker certificate.
     fn ensure_node(&self, tx: &mut Tx) -> Result<(), BootstrapError> {
         let node_id = self.credentials.node_id();
         if tx.get::<Node>(node_id)?.is_some() {

@@ -1,9 +1,9 @@
 //! A client for Docker secret plugins (`secretprovider`).
 //!
 //! A secret's *driver* is the name of such a plugin. A secret with a driver has no stored value.
-//! The leader fetches the value from the plugin whenever it assigns a task, so the plugin must run
-//! on every manager. A plugin is found by its Unix socket, `NAME.sock` or `NAME/NAME.sock` in the
-//! plugin directory.
+//! The leader fetches the value from the plugin in order to send it to a node. Any manager can
+//! become leader, so the plugin must run on all of them. A plugin is found by its Unix socket,
+//! `NAME.sock` or `NAME/NAME.sock` in the plugin directory.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -41,7 +41,8 @@ pub struct Constraint {
 enum Key {
     Id,
     Hostname,
-    /// The subnet to test the node's address against, or `None` if the value is invalid.
+    /// The subnet to test the node's address against. `None`, for an invalid value, matches no node
+    /// with either operator.
     Address(Option<IpNet>),
     Role,
     Os,

@@ -52,7 +52,7 @@ fn invalid_expressions_are_rejected() {
         ("node.id~1", Operator),
         ("node.id=1", Operator),
         ("1node==a", key("1node")),
-        ("n==a", key("n")),
+        ("n==a", key("n")), // A key has at least two characters.
         ("no de==a", key("no de")),
         ("no*de==a", key("no*de")),
         ("no$de==a", key("no$de")),

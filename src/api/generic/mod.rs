@@ -19,7 +19,7 @@ pub enum GenericError {
         "a generic resource can only be reserved as an amount, not as a named member of a kind"
     )]
     NotDiscrete,
-    /// The node has no resource of the reserved kind.
+    /// The node has no available resource of the reserved kind.
     #[error("not enough resources available for task reservations: {kind}={value}")]
     NotEnough { kind: String, value: i64 },
     /// The input is not a list of `kind=value`.
@@ -133,7 +133,8 @@ pub fn claim(
     Ok(())
 }
 
-/// Selects the full amount of a discrete kind or nothing, or up to that many named members.
+/// Selects the entries for one reservation. A discrete kind yields the requested amount or nothing.
+/// A named kind yields the requested number of members, or all of them if it has fewer.
 fn choose(
     available: &[GenericResource],
     requested: &DiscreteGenericResource,

@@ -157,7 +157,7 @@ impl Evaluation<'_, '_> {
                 .zip(list.iter().map(Value::from))
                 .collect(),
             Value::Json(Json::Null) => Vec::new(),
-            // Newer Docker Engines can range over integers.
+            // Not an error, because newer Docker Engines can range over integers.
             Value::Int(_) => return Err(EvalError::Unsupported),
             other => return invalid(format!("range can't iterate over a {}", type_name(&other))),
         };

@@ -1,6 +1,6 @@
 //! Templates in container specs, such as `{{.Service.Name}}-{{.Task.Slot}}`.
 //!
-//! The language is Go's `text/template` plus a `join` function, and a missing map key is an error.
+//! The language is Go's `text/template` plus a `join` function. A missing map key is an error.
 //! Managers validate a spec by expanding it with placeholders; workers expand it for each task.
 //! [`Expander`] expands a string and [`map_fields`] rewrites a container spec's templated fields.
 //!
@@ -138,7 +138,8 @@ pub fn render(text: &str, document: &serde_json::Value) -> Result<String, Templa
 
 /// Replaces each templated field of a container spec with the result of `f`: environment values,
 /// the hostname, mount sources and targets, and volume label and driver option values. Map keys and
-/// environment variable names are not templated. `f` receives a field's description and text.
+/// environment variable names are not templated. `f` receives a description of the field, for error
+/// messages, and the field's text.
 pub fn map_fields<E>(
     spec: &mut ContainerSpec,
     mut f: impl FnMut(&str, &str) -> Result<String, E>,

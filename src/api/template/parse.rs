@@ -26,12 +26,12 @@ pub(super) struct Branch {
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Pipeline {
-    /// Variables that receive the result; two only for a range.
+    /// Variables that receive the result: at most one, or two in a `range`.
     pub variables: Vec<String>,
     /// True for a declaration (`:=`), false for an assignment (`=`).
     pub declares: bool,
-    /// The stages between `|` signs, at least one. Each is a function with its arguments or a
-    /// single value, and receives the previous stage's result as its last argument.
+    /// The stages between `|` signs, at least one. Each is either a single value or a function
+    /// with its arguments. A function also gets the previous stage's result as its last argument.
     pub commands: Vec<Vec<Operand>>,
 }
 
@@ -344,7 +344,7 @@ impl Term {
     }
 }
 
-/// Rejects constants after the first pipeline stage, and `nil` as a command.
+/// Rejects a pipeline stage that starts with `nil` or, unless it is the first, with any constant.
 fn check_commands(commands: &[Vec<Operand>]) -> Result<(), TemplateError> {
     for (stage, command) in commands.iter().enumerate() {
         let Some(first) = command.first() else {

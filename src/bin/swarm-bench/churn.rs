@@ -155,7 +155,7 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs cycles for the requested duration, and at least one for each third of the run.
+/// Runs cycles for the requested duration. Runs at least three, since [`Trend`] compares thirds.
 async fn run_cycles(
     testbed: &Testbed,
     fixed_services: &[String],
@@ -206,8 +206,8 @@ async fn run_cycle(testbed: &Testbed, fixed_services: &[String], cycle: usize) -
             })
         });
     futures::future::try_join_all(label_updates).await?;
-    // Only the first stack's tasks are replaced, so that their history reaches its limit during the
-    // warm-up and does not look like a leak.
+    // Only the services of the first fixed stack get new tasks, so that their task history reaches
+    // its limit during the warm-up and does not look like a leak.
     let replace_tasks =
         |spec: &mut ServiceSpec| spec.task.get_or_insert_default().force_update += 1;
     let service_id = &fixed_services[cycle % STACK_REPLICAS.len()];

@@ -34,7 +34,7 @@ impl DiskSpeed {
         DiskSpeed::measure(dir, Duration::from_secs(1))
     }
 
-    /// Prints this baseline with a benchmark's result, which is `text` or `json` depending on
+    /// Prints the disk speed with a benchmark's result, which is `text` or `json` depending on
     /// `format`. `json` must be an object.
     pub fn print_with_result(
         &self,

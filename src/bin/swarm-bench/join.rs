@@ -83,7 +83,7 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
 
 /// Joins a manager, sending it the signal `fault`, if any, halfway through the state transfer.
 /// Returns the time until the event (that signal, or else the promotion to voter) and the latencies
-/// of the writes made meanwhile. `number` names the joiner's state directory.
+/// of all writes until [`OBSERVATION_PERIOD`] after it. `number` names the joiner's directory.
 async fn measure(
     args: &ClusterArgs,
     cluster: &Cluster,

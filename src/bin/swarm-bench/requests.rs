@@ -27,7 +27,7 @@ pub fn named(name: impl Into<String>) -> Option<Annotations> {
     })
 }
 
-/// Fetches the join tokens, waiting for a new leader to create them.
+/// Fetches the join tokens, waiting until the first leader of a new cluster has created them.
 pub async fn join_tokens(control: &Control) -> anyhow::Result<JoinTokens> {
     retry(LEADER_TIMEOUT, async || {
         let response = control

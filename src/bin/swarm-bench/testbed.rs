@@ -17,7 +17,7 @@ use crate::requests::{Control, join_tokens};
 use swarm_manager::api::types::*;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay before each scrape of an Engine's metrics, which costs it a few milliseconds of CPU.
+/// Delay before each scrape of an Engine's metrics. A scrape costs it a few milliseconds of CPU.
 const SCRAPE_DELAY: Duration = Duration::from_millis(50);
 /// Number of services whose status is polled at a time.
 const SERVICES_PER_POLL: usize = 50;
@@ -62,7 +62,7 @@ impl Testbed {
         &self.cluster.managers[self.leader_position]
     }
 
-    /// Waits for a leader with `voters` healthy voters, and connects to it.
+    /// Waits for a leader with at least `voters` healthy voters, and connects to it.
     pub async fn connect_to_leader(&mut self, voters: usize) -> anyhow::Result<()> {
         self.leader_position = self.cluster.wait_leader_with_voters(voters).await?;
         self.control = self.leader().control().await?;
@@ -144,8 +144,8 @@ impl Testbed {
         self.leader().object_count("task").await
     }
 
-    /// Waits until the services, which have `replicas` in total, run all their tasks. On an Engine
-    /// they must be the only services, because its gauge counts all running tasks.
+    /// Waits until the services run all their tasks, `replicas` in total. If the leader is an
+    /// Engine, there must be no other services, because its gauge counts all running tasks.
     pub async fn wait_running(&self, service_ids: &[String], replicas: u64) -> anyhow::Result<()> {
         let start = Instant::now();
         let mut last_progress = start;

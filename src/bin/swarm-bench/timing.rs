@@ -9,7 +9,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Repeats `attempt` until it succeeds. After `timeout`, fails with its last error.
 ///
 /// The delay between attempts is 1% of the time waited so far, but at least 5 ms. A measured time
-/// is thus accurate to about 1%, and long waits put little load on the manager.
+/// is thus accurate to about 1% or 5 ms, and long waits put little load on the manager.
 pub async fn retry<T>(
     timeout: Duration,
     mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,

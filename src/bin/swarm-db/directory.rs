@@ -33,7 +33,7 @@ impl ReadArgs {
 }
 
 /// An open state directory. A Docker Engine's swarm directory is first converted to a temporary
-/// one, so that the commands need to read only one format.
+/// `swarmd` state directory, so that the commands need to read only one format.
 pub struct Directory {
     pub inspection: Inspection,
     /// The temporary conversion; `None` for a `swarmd` state directory.

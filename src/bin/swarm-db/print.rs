@@ -50,7 +50,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Prints a command's result: with `print_text` for [`Format::Table`], and otherwise as `value`.
+/// Prints a command's result: calls `print_text` for [`Format::Table`], or else serializes `value`.
 pub fn result(
     format: Format,
     value: &impl Serialize,
@@ -126,12 +126,12 @@ impl<W: Write> Document<W> {
         Ok(document)
     }
 
-    /// Opens a list in the current map.
+    /// Opens a list in the current map. `key` must not need quoting in YAML.
     pub fn begin_list(&mut self, key: &str) -> io::Result<()> {
         self.begin(Some(key), Collection::List)
     }
 
-    /// Opens a map in the current map.
+    /// Opens a map in the current map. `key` must not need quoting in YAML.
     pub fn begin_map(&mut self, key: &str) -> io::Result<()> {
         self.begin(Some(key), Collection::Map)
     }
@@ -260,7 +260,7 @@ impl<'a, W: Write> List<'a, W> {
         Ok(List { columns, target })
     }
 
-    /// Adds an item, using `cells` for tables and serializing it otherwise.
+    /// Adds `value`: as the row that `cells` returns in a table, or serialized in other formats.
     pub fn add<T: Serialize>(
         &mut self,
         value: &T,

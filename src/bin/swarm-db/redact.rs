@@ -20,7 +20,7 @@ const SECRET_FIELDS: [&str; 8] = [
     "keys",
 ];
 
-/// Converts an object to canonical JSON, redacted unless `show_secrets` is set.
+/// Converts an object to protobuf's canonical JSON, redacted unless `show_secrets` is set.
 pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
     macro_rules! json {
         ($($kind:ident),*) => {

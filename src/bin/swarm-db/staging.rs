@@ -1,7 +1,8 @@
 //! All-or-nothing creation of an imported state directory.
 //!
 //! The target may be a mount point, so the state is built in `.importing` inside it and then moved
-//! up one level. A node refuses to start while that name exists, and the next import starts over.
+//! up one level. If `.importing` is left behind, a node refuses to start and the next import
+//! starts over.
 
 use std::fs::{self, File};
 use std::io;

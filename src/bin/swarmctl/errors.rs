@@ -43,8 +43,8 @@ pub struct ConflictBackoff {
 }
 
 impl ConflictBackoff {
-    /// Each conflict means that another client's write succeeded, so this many concurrent updates
-    /// of one object can all complete.
+    /// The retry limit. Each conflict means that another client's write succeeded, so this many
+    /// concurrent updates of one object can all complete.
     const RETRIES_MAX: u64 = 100;
 
     /// Sleeps for a random time, up to 10 ms per conflict so far. Fails with `status` if it is not

@@ -242,6 +242,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             for reference in &args.references {
                 let mut network = resolve::network(context, reference).await?;
                 let status = network::status(&network).unwrap_or_default();
+                // `extra` holds the encoded status, which is printed in decoded form below.
                 network.extra = None;
                 let subnets = status.subnets.iter().map(|status| {
                     let (subnet, used, free) = (&status.subnet, status.in_use, status.available);

@@ -69,6 +69,7 @@ struct TaskRow<'a> {
     slot: u64,
     desired_state: String,
     state: String,
+    /// The time of the latest status. `age` is the same time as tables show it.
     since: String,
     /// Roughly when the node went down. Empty if the node is not down or the task has terminated.
     stale_since: String,
@@ -272,7 +273,7 @@ fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
         stale_since: stale_since.map(time::rfc3339_nano).unwrap_or_default(),
         node: names.node(&task.node_id),
         message: status.message.clone(),
-        error: match Failures::before_unstarted(task) {
+        error: match Failures::before_if_not_started(task) {
             Some(failures) if status.err.is_empty() => failures.to_string(),
             _ => status.err.clone(),
         },

@@ -81,8 +81,8 @@ impl ListArgs {
     }
 }
 
-/// Tests a field against the values of one filter key. A label map must match all values; a string
-/// must match at least one.
+/// Tests a field against the values of one filter key. A label map must match all values. A string
+/// must match at least one: IDs and names by prefix, others ignoring case and with `-` for a space.
 fn matches_filter(key: &str, field: &Value, values: &[&str]) -> bool {
     let Value::String(actual) = field else {
         return values.iter().all(|label| match label.split_once('=') {

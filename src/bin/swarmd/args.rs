@@ -91,7 +91,7 @@ pub enum Command {
     /// Write the man pages into a directory
     #[command(hide = true)]
     ManPages { dir: PathBuf },
-    /// Supervises one task process; started by the agent only
+    /// Supervise one task process; started by the agent only
     #[command(name = "__shim", hide = true)]
     Shim {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -349,7 +349,7 @@ pub struct UnsupportedFlags {
 }
 
 impl Cli {
-    /// Returns the first unsupported flag or combination.
+    /// Returns the first unsupported flag or combination that was given.
     pub fn unsupported_flag(&self) -> Option<&'static str> {
         let node = &self.node;
         if !self.unsupported.external_ca.is_empty() {

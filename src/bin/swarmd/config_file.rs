@@ -1,6 +1,6 @@
 //! The configuration file: a flat TOML table whose keys are the names of the long flags.
 //!
-//! Settings are converted to arguments, so both sources share one set of defaults and checks.
+//! Settings are converted to command-line arguments, so they get the same defaults and checks.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ fn load(explicit_path: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
         let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n');
         format!("{}:{}", path.display(), newlines.count() + 1)
     };
-    // Print only the message: the parser's full error quotes the line, which may hold a token.
+    // Print only the message: the parser's full error quotes the line, which may hold a secret.
     let table = DeTable::parse(&text).map_err(|error| {
         let offset = error.span().unwrap_or_default().start;
         anyhow!("{}: {}", location(offset), error.message())

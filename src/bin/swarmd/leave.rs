@@ -1,4 +1,4 @@
-//! `swarmd leave`: makes the local node leave its cluster. It stays in the node list.
+//! `swarmd leave`: makes the local node leave its cluster. The cluster still lists the node.
 
 use std::path::Path;
 

@@ -111,9 +111,9 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     build_runtime()?.block_on(run_node(daemon, cli.node, claimed_flag, backups, cli.keys))
 }
 
-/// Claims the one-shot flag, if any, that could discard acknowledged writes, so that it takes
-/// effect only in this process (see [`claim_flag`]). `--rejoin` has that risk only with
-/// `--join-addr`.
+/// Marks `--force-new-cluster`, or `--rejoin` with `--join-addr`, as used before it acts (see
+/// [`claim_flag`]). Both can discard acknowledged writes, so they must not act at a later start.
+/// Returns the flag if it applies to this start.
 fn claim_recovery_flag(flags: &NodeFlags) -> anyhow::Result<Option<OneShotFlag>> {
     if flags.force_new_cluster {
         claim_flag(&flags.state_dir, OneShotFlag::ForceNewCluster)

@@ -66,7 +66,7 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     executor::factory(flags).map(drop)
 }
 
-/// Builds the node's configuration, without backups, keys or a claimed one-shot flag.
+/// Builds the node's configuration. The caller must fill in `backups`, `keys` and `claimed_flag`.
 pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     // The paired Engine is a node too and reports the plain hostname; keep the two names distinct.
     let system = rustix::system::uname();

@@ -217,7 +217,7 @@ NODES  REASON                                  EXAMPLES
 1      drained                                 worker-4
 "
     );
-    // A global service is placed on every eligible node.
+    // A global service asks for one task per node. worker-3 is too small, and worker-4 is drained.
     let service_spec = spec.spec.get_or_insert_default();
     service_spec.mode = Some(service_spec::Mode::Global(Default::default()));
     let output = fixture.simulate(&spec).await;

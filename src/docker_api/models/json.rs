@@ -5,9 +5,9 @@
 //!
 //! `output!(Type { rows })` defines how a type is written in responses, and `model!` also how it is
 //! read from requests. A row has the form `"Key" => field: CODEC [since N]`. The [`Codec`] defaults
-//! to [`OmitEmpty`]. With `[since N]`, requests older than API 1.N cannot set the field.
+//! to [`OmitEmpty`]. With `[since N]`, the key is ignored in requests older than API 1.N.
 //!
-//! Members that do not fit a row are handled by optional closures, which run after the rows:
+//! JSON members that no row can describe are handled by optional closures, run after the rows:
 //! `write |this, w| { .. }` gets the value and a [`Writer`], and `read |this, input| { .. }` gets
 //! the value decoded so far and its [`Input`].
 
@@ -343,7 +343,7 @@ impl Enum {
         }
     }
 
-    /// Sets the value of an empty name. With `None`, an empty name is treated as unknown.
+    /// Sets the value that an empty name stands for. With `None`, the name is treated as unknown.
     pub const fn if_empty(self, default: Option<i32>) -> Enum {
         Enum { default, ..self }
     }
@@ -365,7 +365,7 @@ impl Enum {
         index.try_into().ok()
     }
 
-    /// Converts a name in a request.
+    /// Returns the value of a name in a request, applying the rules for empty and unknown names.
     pub fn decode(&self, input: Input) -> Result<i32> {
         let name: String = input.decode()?;
         let value = if name.is_empty() {

@@ -1,5 +1,5 @@
-//! The JSON forms of networks. Docker has two: the `output!` tables give the one that is embedded
-//! in tasks, and [`NetworkResource`] the one of `/networks`. See [`super::json`] for the syntax.
+//! Docker's two JSON forms of a network. [`NetworkResource`] is the form that `/networks` returns.
+//! The `output!` tables (see [`super::json`]) define the form that is embedded in tasks.
 
 use ipnet::IpNet;
 

@@ -1,4 +1,4 @@
-//! The JSON form of services and task templates. See [`super::json`] for the table syntax.
+//! The JSON form of services and task templates. [`super::json`] explains the macros.
 
 use super::json::*;
 use crate::api::types::list_service_statuses_response::ServiceStatus;

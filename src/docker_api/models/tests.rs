@@ -17,8 +17,8 @@ static SCHEMAS: LazyLock<Value> = LazyLock::new(|| {
 });
 
 /// Generates random JSON documents. In the schema, `""` is any text, `"a|b"` a choice and `"$Name"`
-/// a reference. A non-negative integer is a lower bound. Object fields are optional unless their
-/// key ends with `!`.
+/// a reference into [`SCHEMAS`]. A non-negative integer is a lower bound. Object fields are
+/// optional unless their key ends with `!`.
 fn documents(schema: &Value) -> BoxedStrategy<Value> {
     if let Some(choices) = schema["$oneOf"].as_array() {
         return Union::new(choices.iter().map(documents)).boxed();

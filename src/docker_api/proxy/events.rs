@@ -21,11 +21,12 @@ use crate::docker_api::Result;
 use crate::docker_api::filters::Filters;
 use crate::docker_api::request::Call;
 
-/// Event types that only a manager emits. The host's Engine is always a worker.
+/// Event types that only a manager emits. The host's Engine is a worker, so it never emits them.
 const SWARM_TYPES: [&str; 4] = ["service", "node", "secret", "config"];
 const MAX_EVENT_BYTES: usize = 1 << 20;
 /// The swarm API and the Engine both send their past events first, but neither marks where those
-/// end. Events that arrive within this window are therefore sorted by time.
+/// end. All events that arrive this soon after the start of the stream are therefore sorted by
+/// time.
 const REPLAY_WINDOW: Duration = Duration::from_millis(250);
 /// Maximum number of events that are held back for sorting.
 const MAX_REPLAY_EVENTS: usize = 4096;

@@ -2,7 +2,8 @@
 //! routes are served by [`Api`] and the rest is forwarded to the Engine.
 //!
 //! Routing is per request, because clients reuse connections. Forwarding depends on neither quorum
-//! nor the node's state. System, network and event routes combine the responses of both.
+//! nor the node's state. System, network and event routes combine the responses of [`Api`] and the
+//! Engine.
 
 mod backends;
 mod engine;

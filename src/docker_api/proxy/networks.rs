@@ -86,7 +86,7 @@ async fn list(backends: &Backends, uri: &str) -> Result<Value> {
 
 /// Returns the local network with exactly this name or ID, or else the cluster's network. If the
 /// Engine also knows the cluster's network, returns the Engine's copy, which lists containers and
-/// peers.
+/// peers. If the cluster cannot answer, falls back to the Engine's answer.
 async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -> Result<Value> {
     let engine = backends.engine.get(uri).await;
     // With `scope=swarm`, the client wants an ID to put in a service spec. That must be the
@@ -105,8 +105,8 @@ async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -
             Ok(engine)
         }
         (Err(error), Err(engine)) if error.status == StatusCode::NOT_FOUND => Err(engine),
-        // The cluster cannot answer, as without a quorum. Return the Engine's error, because
-        // Compose creates a local network only after status 404.
+        // The cluster cannot answer, as without a quorum. Return the Engine's error, normally a
+        // 404, because Compose creates a local network only after that status.
         (Err(error), Err(engine)) if error.status.is_server_error() && scope != "swarm" => {
             Err(engine)
         }

@@ -1,5 +1,5 @@
-//! `/_ping`, `/version` and `/info`: the Engine's response with this node's swarm state added, or
-//! the response of `swarmd` alone while the Engine is down.
+//! `/_ping`, `/version` and `/info`. The Engine answers them, and `swarmd` adds this node's swarm
+//! state to `/_ping` and `/info`. While the Engine is down, `swarmd` answers alone.
 //!
 //! A client uses one API version for all routes, so the responses announce only the versions that
 //! both `swarmd` and the Engine support.
@@ -36,6 +36,7 @@ pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
         }
         result => result?,
     };
+    // The versions appear at the top level, and again in the first component, which is the Engine.
     for parent in ["", "/Components/0/Details"] {
         for key in ["ApiVersion", "MinAPIVersion"] {
             if let Some(Value::String(text)) = version.pointer_mut(&format!("{parent}/{key}"))

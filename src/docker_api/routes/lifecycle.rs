@@ -85,8 +85,9 @@ async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response>
     Ok(json(&outcome?.node_id))
 }
 
-/// Merges the spec of an init request into the cluster's. Omitted settings keep their values, so
-/// `--force-new-cluster` does not disable autolock or rotate the root CA by accident.
+/// Merges the spec of an init request into the cluster's. Omitted settings keep their values.
+/// Autolock is never disabled and `force_rotate` never lowered, so that `--force-new-cluster` does
+/// not remove the unlock key or rotate the root CA by accident.
 async fn apply_spec(cx: &Context, body: &Value, version: ApiVersion) -> Result<()> {
     let client = cx.client()?;
     let cluster = client.cluster().await?;

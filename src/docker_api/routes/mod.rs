@@ -78,6 +78,7 @@ pub async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
     if let ("POST", ["swarm", verb @ ("init" | "join" | "leave" | "unlock")]) =
         (call.method.as_str(), &segments[..])
     {
+        // These operations have their own timeouts.
         return Box::pin(lifecycle::serve(cx, call, verb)).await;
     }
     with_deadline(HEADERS_TIMEOUT, Box::pin(route(cx, call, &segments))).await

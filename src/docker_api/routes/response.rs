@@ -33,8 +33,8 @@ pub fn created(value: &dyn ToJson) -> Response {
     (StatusCode::CREATED, json(value)).into_response()
 }
 
-/// Returns a JSON array. Pages are encoded as the client reads them. If a later page fails, the
-/// connection is closed without ending the array.
+/// Returns a JSON array of the items in `pages`. An error in the first two pages is returned. Later
+/// pages are fetched as the client reads, and an error then closes the connection mid-array.
 pub async fn array<T: ToJson + Send + 'static>(
     pages: impl Stream<Item = tonic::Result<Vec<T>>> + Send + 'static,
 ) -> Result<Response> {

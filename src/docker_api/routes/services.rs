@@ -179,8 +179,8 @@ fn registry_auth(call: &Call, service: &Service) -> Result<String> {
     Ok(spec.task().container().pull_options().registry_auth.clone())
 }
 
-/// Stores the registry credentials in the spec. For clients older than API 1.30, which do not pin
-/// images themselves, also appends the digest; returns a warning if that fails.
+/// Stores the registry credentials in the spec. Clients older than API 1.30 do not pin images, so
+/// for them it also appends the digest to the image name. Returns a warning if the lookup fails.
 async fn prepare_image(spec: &mut ServiceSpec, call: &Call, auth: &str) -> Option<String> {
     let Some(task_spec::Runtime::Container(container)) = &mut spec.task.as_mut()?.runtime else {
         return None;

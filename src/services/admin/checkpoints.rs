@@ -45,7 +45,7 @@ impl From<&RaftConfig> for Policy {
 enum Step {
     Nothing,
     Create,
-    /// Delete all but this many.
+    /// Delete the oldest checkpoints until this many remain.
     KeepNewest(usize),
 }
 

@@ -4,7 +4,7 @@
 //! applies that entry ([`crate::storage::inspect::state_hash`]), and then asks each for its hash.
 //! The majority's hash is taken as correct. A leader that disagrees with it transfers leadership,
 //! since it would otherwise serve requests from a wrong state. The result is logged and reported in
-//! `Admin.Status`.
+//! `Admin.Status`. The gRPC API calls a hash a *fingerprint*.
 //!
 //! The check never modifies objects or membership. Docker Engine managers do not support it.
 
@@ -40,7 +40,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The raft operations that the consistency check needs.
 pub trait Peers: Send + Sync + 'static {
     fn raft_id(&self) -> u64;
-    /// Returns the members, or `None` if this node is not one.
+    /// Returns the raft members, or `None` if this node is not a member.
     fn members(&self) -> Option<Vec<Member>>;
     /// Requests a member's state hash at `index`.
     fn request_hash(&self, member: &Member, index: u64) -> BoxFuture<'static, MemberState>;

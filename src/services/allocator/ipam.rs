@@ -59,6 +59,7 @@ impl Subnet {
             "" => cidr,
             text => parse_cidr("range", text)?,
         };
+        // A range that is wider than the subnet is narrowed to it.
         let range = if range.contains(&cidr) { cidr } else { range };
         if !cidr.contains(&range) {
             return Err(invalid(format!(
@@ -136,7 +137,7 @@ pub(super) enum Holder {
 pub(super) struct Ipam {
     network: Arc<Network>,
     subnets: Vec<Subnet>,
-    /// Number of automatic addresses in the empty network.
+    /// Number of addresses available for automatic allocation when nothing is allocated.
     capacity: u128,
     /// Number of addresses held, indexed by [`Holder`].
     addresses_by_holder: [u128; 4],

@@ -34,8 +34,8 @@ pub(super) enum Claim {
         address: IpAddr,
         holder: Holder,
     },
-    /// An ingress port allocated to the service named `owner`. Without an owner, the port merely
-    /// appears in a service's spec, which keeps it from being chosen as a dynamic port.
+    /// An ingress port allocated to the service named `owner`. Without an owner, a port of either
+    /// mode that a service's spec lists; such a claim only keeps it from being chosen dynamically.
     Port { port: Port, owner: Option<String> },
     /// A task's need for its node to be attached to a network.
     NodeAttachment { node_id: String, network_id: String },
@@ -119,7 +119,7 @@ fn task_claims(task: &Task) -> Vec<Claim> {
 pub(super) struct Ledger {
     /// Allocated networks by ID.
     networks: BTreeMap<String, Ipam>,
-    /// Retired networks by ID, with the time of removal.
+    /// Retired networks by ID, with the time of their removal or of [`Ledger::restore_retired`].
     retired: HashMap<String, (Ipam, Instant)>,
     ingress_id: Option<String>,
     pub ports: Ports,
@@ -153,8 +153,8 @@ impl Ledger {
         self.networks.values().map(Ipam::network)
     }
 
-    /// Forgets the retired networks that are unused and older than [`REUSE_DELAY`], and returns the
-    /// remaining ones.
+    /// Forgets the networks that are unused and have been retired for at least [`REUSE_DELAY`].
+    /// Returns the remaining retired networks.
     pub fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
         self.retired
             .retain(|_, (ipam, since)| !ipam.is_unused() || now < *since + REUSE_DELAY);

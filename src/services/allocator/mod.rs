@@ -83,13 +83,13 @@ impl Allocator {
 pub struct AllocatorLoop {
     state: Arc<Mutex<State>>,
     deallocator: Deallocator,
-    /// The time of the next pass that writes, or `None` if there is nothing to allocate or delete.
+    /// When to allocate or delete next, or `None` if there is nothing to do.
     work_due: Option<Instant>,
     /// Set from `plan` until `settle`. It stays set if the pass fails.
     has_unsettled_pass: bool,
     /// The time of the next audit, or `None` if the ledger has not changed since the last one.
     audit_due: Option<Instant>,
-    /// The state's revision at the start of the last audit.
+    /// `State::revision`, which counts ledger changes, at the last load or start of an audit.
     audited_revision: u64,
     /// Changes observed during the running audit, with their log indexes. `None` if no audit is
     /// running, or it was abandoned.
@@ -100,7 +100,7 @@ pub struct AllocatorLoop {
 pub struct Pass(Work, Now);
 
 enum Work {
-    /// Stores allocations, and deletes the marked objects that are unused.
+    /// Stores allocations, and deletes unused objects that are marked `pending_delete`.
     Write(Vec<Update>, Vec<PendingDelete>),
     /// Waits until every write proposed so far is applied.
     Barrier,
@@ -171,8 +171,8 @@ impl Reconciler for AllocatorLoop {
                     })
                 };
                 let applied = write(updates).await?;
-                // `None` means that the store rejected the update, which it does only if the object
-                // outgrows a log entry. A retry would be futile, so report it in the task's status.
+                // An outcome of `None` means that the store rejected the update because the object
+                // outgrew a log entry. A retry would be futile, so report it in the task's status.
                 let mut errors = Vec::new();
                 for outcome in &applied {
                     if let (Update::Task { id, .. }, None) = outcome {
@@ -225,6 +225,7 @@ impl AllocatorLoop {
 
     fn next_work(&mut self, now: Now) -> Option<Work> {
         // A failed pass may have proposed writes that the reloaded state does not include yet.
+        // Wait for them, or their addresses could be allocated twice.
         if self.has_unsettled_pass {
             return Some(Work::Barrier);
         }

@@ -72,7 +72,8 @@ impl Usage {
 pub struct AddressSpace {
     config: NetworkConfig,
     taken: Usage,
-    /// Subnets and VXLAN IDs that may be requested, but that automatic allocation avoids.
+    /// The subnets and VXLAN IDs of recently removed or still unallocated networks. They may be
+    /// requested, but automatic allocation avoids them.
     avoided: Usage,
     /// Name of the ingress network.
     ingress: Option<String>,

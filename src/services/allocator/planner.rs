@@ -47,12 +47,13 @@ pub(super) struct UnallocatedNetwork {
 pub(super) struct Planner<'a> {
     pub ledger: &'a mut Ledger,
     pub unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
+    /// The number of nodes, for which addresses are held back; see [`Ipam::free_for_tasks`].
     pub node_count: usize,
     pub tentative_claims: &'a mut Vec<Claim>,
 }
 
 impl Planner<'_> {
-    /// Returns the service's endpoint. Ports and VIPs that are still needed do not change.
+    /// Plans the service's endpoint, keeping the current ports and VIPs that are still needed.
     pub fn endpoint(&mut self, service: &ServiceInput) -> Result<Endpoint, Blocked> {
         Ok(Endpoint {
             spec: service.spec.clone(),
@@ -210,6 +211,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns a network's address allocator, or `Blocked` if the network is not allocated.
     fn ipam(&mut self, network_id: &str) -> Result<&mut Ipam, Blocked> {
         self.ledger.ipam_mut(network_id).ok_or_else(|| {
             let error = match self.unallocated.get(network_id) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// A multiset of used values that finds the next free one in O(log n).
+/// A multiset of used values. It finds the next free value in O(log n).
 ///
 /// Consecutive used values are stored as one *run*, so memory depends on fragmentation and not on
 /// the size of the range. A value that was inserted twice stays in use until it is removed twice.
@@ -133,8 +133,7 @@ mod tests {
             steps in prop::collection::vec((0..3, 0..12_usize), 0..200),
         ) {
             let mut pool = Pool::new(base + 2..=base + 11);
-            // The model: a reference count for each of 12 values, of which the last 10 are in
-            // range.
+            // The model: reference counts of 12 values, of which the last 10 are in range.
             let (mut counts, mut cursor) = ([0_u32; 12], 2);
             for (operation, i) in steps {
                 match operation {

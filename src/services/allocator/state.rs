@@ -1,4 +1,7 @@
 //! The allocator's state machine: it observes store changes and plans the writes that allocate.
+//!
+//! A [`Claim`] is an address, port or node attachment that an object holds. The [`Ledger`] counts
+//! the claims.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -290,8 +293,8 @@ impl State {
     }
 
     /// Returns each [`Wait::Capacity`] and [`Wait::TaskCapacity`] whose network now has free
-    /// addresses, with the number of those. Waking only that many objects keeps freeing an address
-    /// cheap, even if many tasks wait.
+    /// addresses, and how many are free. Waking only that many objects keeps the release of an
+    /// address cheap, even if many tasks wait.
     fn available_capacity(&self) -> impl Iterator<Item = (&Wait, usize)> {
         // `Capacity` and `TaskCapacity` sort first, so stop at the first other condition.
         let counts = self.queue.conditions().map_while(|wait| {
@@ -420,7 +423,8 @@ impl State {
             Err(blocked) => {
                 let error = blocked.error.as_ref().map(ToString::to_string);
                 self.park(Key::Task(id.clone()), blocked);
-                // A service update can always unblock the task, for example by unpublishing a port.
+                // Also wait for the service: an update can unblock the task, for example by
+                // unpublishing a port.
                 self.queue.park(Key::Task(id.clone()), service_wait);
                 Some(Update::TaskError { id, error: error? })
             }

@@ -143,7 +143,8 @@ pub(super) enum Update {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ApplyOutcome {
     Done,
-    /// The object was removed or its input changed after the update was planned.
+    /// The object was removed or its input changed after the update was planned. `TaskError` and
+    /// `StartTask` return `Done` even then.
     Stale,
 }
 

@@ -1,7 +1,7 @@
 //! Validation of CA configuration changes.
 //!
 //! [`plan_root_change`] compares the requested configuration with the stored root. The result is no
-//! change, a different key for the current root, or a rotation to a new root. It may contact
+//! change, a different key for the current root, or a rotation to a new root. Planning may contact
 //! external CAs, so it runs before the transaction that stores the result. That transaction must
 //! check that the cluster object has not changed meanwhile.
 //!
@@ -120,7 +120,8 @@ impl Planner<'_> {
         if certificate.is_empty() && !key.is_empty() {
             return Err(ChangeError::KeyWithoutCertificate);
         }
-        // Without a stored key the root is external, unless this request supplies the key.
+        // Without a stored key, an external CA must sign for the current root, unless this request
+        // supplies the key.
         if self.stored.ca_key.is_empty() {
             if desired_cert == current_cert && !key.is_empty() {
                 self.load_root(&desired_cert, key)?;
@@ -222,7 +223,7 @@ impl Planner<'_> {
         load_local_signer(&current_root, passphrases, Duration::ZERO, self.now)
     }
 
-    /// Returns the URLs of the requested external CAs that sign for the PEM `root`.
+    /// Returns the URLs of the external CAs in `config` that sign for the PEM certificate `root`.
     fn urls(&self, root: &[u8]) -> Vec<String> {
         external_urls(&self.config.external_cas, &self.stored.ca_cert, root)
     }

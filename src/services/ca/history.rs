@@ -90,7 +90,8 @@ impl History {
 pub fn certificate_not_after(node: &Node) -> Option<i64> {
     let stored = node.certificate.as_ref()?;
     if stored.certificate.is_empty() && stored.status.as_ref()?.state() == State::Issued {
-        // The first manager issued its own certificate just before its node was created.
+        // The first manager issued its own certificate, so its node object has no copy. That
+        // happened just before the object was created.
         let created = node.meta().created_at?.seconds;
         return Some(created.saturating_add_unsigned(DEFAULT_NODE_LIFETIME.as_secs()));
     }

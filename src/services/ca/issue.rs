@@ -41,7 +41,7 @@ impl CaService {
         })
     }
 
-    /// Responds with a single-use token for the Docker Engine of `node_id`; see [`pairing`].
+    /// Exchanges a join token for a single-use one for the Engine of `node_id`; see [`pairing`].
     pub(super) fn issue_pairing_token(
         &self,
         node_id: String,
@@ -113,8 +113,9 @@ impl From<AdmissionError> for Status {
     }
 }
 
-/// Creates a node. Returns its ID, and the token's ID if it is a scoped token ([`tokens`]).
-/// `paired_worker_id` is the worker to pair the node with, if the caller used a pairing token.
+/// Creates a node and returns its ID. Also returns the token's ID for a scoped token, that is, one
+/// from `swarmctl token create` ([`tokens`]). `paired_worker_id` is the worker to pair the node
+/// with, if the caller used a pairing token.
 fn admit_in_tx(
     tx: &mut Tx,
     cluster_id: &str,

@@ -1,8 +1,8 @@
 //! The certificate authority: the `CA` and `NodeCA` gRPC services and the signing loop.
 //!
-//! Issuance is asynchronous. A request is recorded in the node object and returns the node ID. The
-//! leader's signing loop then issues the certificate while the node polls for it. All state is in
-//! the store, so a new leader resumes pending requests.
+//! Issuance is asynchronous. The RPC records the request in the node object and returns the node
+//! ID. The leader's signing loop then issues the certificate while the node polls for it. Pending
+//! requests are in the store, so a new leader resumes them.
 //!
 //! - `issue`, `pairing`: joins and renewals, and pairing a worker with its Docker Engine.
 //! - [`signing`], [`signer`]: the signing loop, and the local or external signer.
@@ -10,10 +10,10 @@
 //! - [`tokens`], [`rate_limit`]: join tokens with an expiry, and rate limiting of token guesses.
 //! - [`history`]: replaced certificates and join tokens.
 //!
-//! A token is checked in the transaction that creates the node, so rotating it takes effect
-//! immediately. Only the public key of a CSR is trusted. Tokens and keys are never logged. The
-//! services accept unauthenticated clients, so request size, failures per address and concurrent
-//! status calls are all bounded.
+//! A join token is checked in the transaction that creates the node, so a token rotation takes
+//! effect immediately. Only the public key of a CSR is trusted. Tokens and keys are never logged.
+//! The services accept unauthenticated clients, so request size, failures per address and
+//! concurrent status calls are all bounded.
 
 pub(crate) mod change;
 pub mod history;

@@ -3,8 +3,8 @@
 //! A worker must not choose an existing node as its partner, because promoting that node would
 //! promote the worker. Instead the worker exchanges its join token for a secret, single-use
 //! *pairing token*, and the node that joins with that token is created as the worker's partner. The
-//! join token is checked at that point, so a pairing token admits nothing that the join token would
-//! not. Pairing tokens exist only in the leader's memory.
+//! join token is checked when that node joins, so a pairing token admits nothing that the join
+//! token would not. Pairing tokens exist only in the leader's memory.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,7 @@ use crate::storage::{StoreError, Tx};
 /// Maximum number of pairing tokens. Beyond it the oldest is dropped, and its worker requests a new
 /// one.
 const TOKENS_MAX: usize = 1024;
-/// Length at which a token is truncated, to bound memory. Every valid token is shorter.
+/// Length at which a worker's join token is truncated, to bound memory. Valid tokens are shorter.
 const TOKEN_BYTES_MAX: usize = 256;
 
 /// The unused pairing tokens, newest first and at most one per worker.
@@ -33,7 +33,7 @@ struct Entry {
 }
 
 impl PairingTokens {
-    /// Returns a pairing token that stands for `token`. It replaces the worker's previous one.
+    /// Returns a pairing token for the join token `token`. Drops the worker's old pairing token.
     pub fn create(&self, worker_id: String, token: &str) -> Result<JoinToken, TokenError> {
         let join_token = JoinToken::parse(token.get(..TOKEN_BYTES_MAX).unwrap_or(token))?;
         let pairing_token = JoinToken::generate(&join_token.digest, join_token.fips)?;

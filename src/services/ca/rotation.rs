@@ -1,9 +1,10 @@
 //! Online rotation of the root CA.
 //!
 //! A rotation is recorded in the cluster object (see [`super::change`]). While it runs, the new key
-//! signs and every certificate is bundled with the cross-signed new root. This service asks nodes
-//! to renew in batches and tracks the issuer that each reports. Once all nodes use the new root,
-//! the service drops the old root and regenerates the join tokens, which embed the root's digest.
+//! signs. Each new certificate is bundled with the new root, cross-signed by the old one, so that
+//! it verifies under both. This service asks nodes to renew in batches and tracks the issuer that
+//! each reports. Once all nodes use the new root, the service drops the old root and regenerates
+//! the join tokens, which embed the root's digest.
 //!
 //! All decisions derive from the store, so a new leader resumes the rotation. An offline node
 //! delays completion but not other nodes. The completing transaction rechecks every node. The
@@ -316,8 +317,8 @@ pub fn request_renewal(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Deletes the scoped join tokens ([`super::tokens`]) that were created under earlier roots, then
-/// replaces the root with the new one.
+/// Deletes the scoped join tokens ([`super::tokens`]) left over from roots before the current one,
+/// then replaces the current root with the new one.
 async fn finish(
     store: Store,
     cluster_id: String,
@@ -327,7 +328,7 @@ async fn finish(
     let Some(next) = &root.root_rotation else {
         return Ok(());
     };
-    // A root that has expired since the rotation began would lock out every node.
+    // A new root that has expired since the rotation began would lock out every node.
     let next = RootCa::from_roots(&next.ca_cert, clock.now()).map_err(|error| {
         tracing::error!(%error, "new root CA is unusable; rotate to another one or abort");
         StoreError::Rule("the new root CA is unusable")
@@ -337,7 +338,7 @@ async fn finish(
     store.update(finishing).await
 }
 
-/// Completes the rotation if it is unchanged and every node uses the new root.
+/// Completes the rotation if every node uses the new root and the stored root still equals `root`.
 fn finish_in_tx(
     tx: &mut Tx,
     cluster_id: &str,

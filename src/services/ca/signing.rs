@@ -30,7 +30,7 @@ pub const NAME: &str = "ca";
 
 /// Delay before retrying after a transient failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Batch size for local signing, which takes a few milliseconds.
+/// Batch size for signing with the local root CA key. A batch takes a few milliseconds.
 const LOCAL_BATCH_MAX: usize = 64;
 /// Batch size and concurrency for an external CA.
 const EXTERNAL_BATCH_MAX: usize = 16;
@@ -69,7 +69,8 @@ pub(super) struct Work {
 pub(super) struct BatchOutcome {
     /// The nodes whose request failed transiently.
     deferred: BTreeSet<String>,
-    /// Whether no request of the batch completed, in which case all queued ones are deferred too.
+    /// Whether no request of the batch completed. If some were deferred, the signer is probably
+    /// unavailable, so all queued requests are deferred too.
     all_failed: bool,
     /// The signer that was used.
     signer: Arc<Signer>,

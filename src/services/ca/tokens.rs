@@ -159,8 +159,8 @@ pub(super) fn find(
     )))
 }
 
-/// Deletes unreadable tokens and those that were created under another root CA than `root_hash`.
-/// Otherwise, a rotation back to that root would make them valid again.
+/// Deletes unreadable tokens, and tokens created under a root CA other than `root_hash`. A rotation
+/// back to their root CA would otherwise make the latter valid again.
 pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
     let mut stale = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
     stale.retain(|resource| read(resource).is_none_or(|token| token.root != root_hash));

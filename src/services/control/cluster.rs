@@ -180,7 +180,8 @@ fn reject_if_engines_too_old(tx: &Tx) -> ControlResult<()> {
     )))
 }
 
-/// Rejects encrypted CA keys while a Docker Engine is a manager and could become the leader.
+/// Rejects encrypted CA keys while a Docker Engine is a manager. If it became the leader, it could
+/// not sign certificates with them.
 fn check_key_encryption(tx: &Tx, mut root: RootCa) -> ControlResult<()> {
     if ca_keys_mut(&mut root).any(|key| ca_key::is_encrypted(key))
         && let Some(id) = find_engine_manager(&tx.find(By::Role(NodeRole::Manager))?)

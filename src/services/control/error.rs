@@ -1,7 +1,7 @@
 //! Control API errors and their gRPC status codes.
 //!
-//! Clients match on SwarmKit's codes and texts. Most store errors therefore keep their text and get
-//! the code Unknown, as in SwarmKit. Clients recognize `update out of sequence` by both.
+//! Clients match on SwarmKit's codes and texts: to recognize `update out of sequence`, for example,
+//! they check both. Most store errors therefore keep their text and SwarmKit's code, Unknown.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -94,7 +94,7 @@ impl ControlError {
             ControlError::Unimplemented(_) => Code::Unimplemented,
             ControlError::ResourceExhausted(_) => Code::ResourceExhausted,
             ControlError::Internal(_) => Code::Internal,
-            // SwarmKit does not have these three kinds of store errors, so they get specific codes.
+            // Store errors that SwarmKit does not have get specific codes.
             ControlError::Store(error) => match error {
                 StoreError::Propose(ProposeError::Busy) | StoreError::Closed => Code::Unavailable,
                 StoreError::Propose(ProposeError::DiskFull(_)) => Code::ResourceExhausted,

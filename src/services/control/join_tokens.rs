@@ -19,7 +19,7 @@ use crate::storage::{By, Tx};
 
 /// Maximum lifetime of a token.
 const LIFETIME_SECONDS_MAX: u64 = 365 * 86_400;
-/// Time for which an unusable token, such as an expired or revoked one, remains listed.
+/// Time after which an unusable token, such as an expired or revoked one, may be deleted.
 const RETENTION_SECONDS: i64 = 7 * 86_400;
 /// Maximum number of tokens per cluster, including unusable ones.
 const TOKENS_MAX: usize = 1000;
@@ -110,7 +110,8 @@ fn validate(request: &CreateJoinTokenRequest) -> ControlResult<()> {
     Ok(())
 }
 
-/// Stores a new token. `now`, here and below, is in Unix seconds.
+/// Stores a new token. Here and below, `now` is in Unix seconds and `root_hash` identifies the
+/// current root CA certificate.
 fn create(
     tx: &mut Tx,
     cluster_id: &str,
@@ -184,7 +185,8 @@ fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
     Ok(())
 }
 
-/// Returns when a token was revoked or used up, or else its expiry time.
+/// Returns when a token was revoked or used up. Otherwise returns its expiry time, even if a root
+/// CA rotation made it unusable earlier.
 fn unusable_since(stored: &StoredJoinToken) -> i64 {
     let token = stored.token.clone().unwrap_or_default();
     let last_use = token.joined.last().map(|node| node.joined_unix_seconds);

@@ -241,7 +241,7 @@ fn with_read_metadata<R>(message: R, applied_index: u64, from: ReadFrom) -> Resp
     response
 }
 
-/// Rejects an empty request field.
+/// Returns a string field of a request, or an error if it is empty.
 pub(super) fn required(id: &str) -> ControlResult<&str> {
     if id.is_empty() {
         return Err(ControlError::Incomplete);
@@ -249,7 +249,7 @@ pub(super) fn required(id: &str) -> ControlResult<&str> {
     Ok(id)
 }
 
-/// Rejects a missing request field.
+/// Returns an optional field of a request, or an error if it is missing.
 fn present<T>(field: Option<T>) -> ControlResult<T> {
     field.ok_or(ControlError::Incomplete)
 }

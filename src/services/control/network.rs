@@ -136,8 +136,8 @@ fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
     Ok(ipam.configs.iter().try_for_each(validate_ipam_config)?)
 }
 
-/// Stores a network, which the allocator gives its subnets later. A trial allocation, whose result
-/// is discarded, first checks that this can succeed, so that the client learns of any conflict.
+/// Stores a network. The allocator assigns its subnets later, so this first makes a trial
+/// allocation and discards the result. The client thus learns of any conflict at once.
 fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     let name = network::name(&network);
     if tx.count::<Network>(By::Name(name.to_owned()))? > 0 {
@@ -200,8 +200,8 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
     Ok(())
 }
 
-/// Returns the network's address usage if the request's `appdata` field asks for it. The result has
-/// the format of the request: this project's or the Docker Engine's.
+/// Returns the network's address usage if the request's `appdata` field asks for it. This project
+/// and the Docker Engine ask with different message types, and each gets its own type of reply.
 fn ipam_status(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -> Option<Any> {
     let appdata = appdata?;
     let status = allocator.network_status(network_id)?;

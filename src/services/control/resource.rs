@@ -163,7 +163,8 @@ fn create<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<T> {
             "{table} name must be provided"
         )));
     }
-    // Resource names are unique across kinds, so a reserved name could block one of our records.
+    // Resource names are unique across kinds, so a client could otherwise take the name that one
+    // of the manager's own records needs.
     reject_reserved(&name)?;
     let kind = object.kind().unwrap_or_default().to_owned();
     match create_named(tx, object) {

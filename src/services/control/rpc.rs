@@ -6,8 +6,8 @@ use super::{ControlError, ControlResult, ControlService};
 use crate::api::types::*;
 
 /// Implements each method by calling the handler of the same name. A handler receives only the
-/// request message, unless it is listed after `@with_metadata`. The methods after `@lists` have no
-/// handler of their own and call [`super::list::unpaged`].
+/// request message; those after `@with_metadata` receive the whole `Request`. The methods after
+/// `@lists` have no handler of their own and call [`super::list::unpaged`].
 macro_rules! control_service {
     (
         $($method:ident($request:ty) -> $response:ty;)+

@@ -1,5 +1,5 @@
-//! Secret RPCs. This API never returns secret data; only the dispatcher delivers it, to nodes whose
-//! tasks need it.
+//! Secret RPCs. They never return secret data. The dispatcher delivers it to the nodes whose tasks
+//! need it.
 
 use std::sync::Arc;
 
@@ -66,6 +66,7 @@ impl ControlService {
             let mut secret = fetch_for_update::<Secret>(tx, &request.secret_id)?;
             let stored = secret.spec.get_or_insert_default();
             let same_name = stored.annotations().name == spec.annotations().name;
+            // Clients cannot read the data, so an empty value means that it is unchanged.
             let same_data = spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data));
             spec.data.zeroize();
             check_immutable("secret", same_name, same_data)?;
@@ -125,7 +126,7 @@ pub(super) fn check_immutable(kind: &str, same_name: bool, same_data: bool) -> C
     )))
 }
 
-/// Rejects the removal of a secret or config unless `services`, the ones that use it, is empty.
+/// Rejects the removal of a secret or config that is in use. `services` are those that use it.
 pub(super) fn reject_in_use(
     kind: &str,
     name: &str,

@@ -1,8 +1,8 @@
 //! The dispatcher's state and background tasks for one leadership term.
 //!
-//! RPCs are accepted only after all nodes are in the [`Registry`], and every node that is not down
-//! has the state `UNKNOWN` in the store. When the term ends, so do all sessions, pending calls,
-//! queues and timers.
+//! RPCs are accepted only after two steps: all nodes are added to the [`Registry`], and those that
+//! are not down are marked `UNKNOWN` in the store. When the term ends, so do all sessions, pending
+//! calls, queues and timers.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ pub struct ActiveTerm {
     pub cancel: CancellationToken,
     /// Tracks streams, registrations and pending calls.
     pub tracker: TaskTracker,
-    /// No node is marked down before this time.
+    /// A node that misses its heartbeat deadline gets until this time; see `extra_grace`.
     pub grace_until: Mutex<Instant>,
     cluster_id: String,
     /// Wakes `run_timers` when the registry's next deadline has moved earlier.
@@ -287,8 +287,8 @@ impl ActiveTerm {
     /// Marks silent nodes as disconnected, then as down, and finally orphans their tasks.
     ///
     /// Also wakes four times a heartbeat period to detect that this process was suspended or
-    /// starved, in which case missed deadlines are not the nodes' fault. A node expires after three
-    /// periods, so an undetected pause of about one period is harmless.
+    /// starved, in which case missed deadlines are not the nodes' fault. A pause of about one
+    /// period may go undetected, which is harmless because a node expires only after three.
     async fn run_timers(&self) -> anyhow::Result<()> {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let mut period_in_use = PeriodInUse::new(configured, Instant::now());
@@ -307,7 +307,7 @@ impl ActiveTerm {
                     ?overslept,
                     "manager was stalled; extending heartbeat deadlines"
                 );
-                // After a longer stall, agents have abandoned their sessions and must reconnect.
+                // After `AGENT_TIMEOUT`, agents have abandoned their sessions and must reconnect.
                 let deadline = if overslept < AGENT_TIMEOUT {
                     self.heartbeat_deadline(period)
                 } else {
@@ -316,7 +316,8 @@ impl ActiveTerm {
                 self.registry.lock().extend_deadlines(deadline);
             }
             self.handle_deadlines();
-            // If the timer overslept, heartbeats may have arrived that are not yet processed.
+            // Look for late nodes only if the timer was on time. After a stall, their heartbeats
+            // may be waiting to be processed.
             if overslept < period / 5 {
                 self.mark_late_nodes(&mut period_in_use);
             }

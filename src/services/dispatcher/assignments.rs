@@ -95,7 +95,8 @@ pub struct AssignmentSet {
 }
 
 impl AssignmentSet {
-    /// Records the current version of a task. Returns whether a change was queued.
+    /// Records the current version of a task, unless it has not reached `ASSIGNED`. Returns whether
+    /// a change was queued.
     pub fn update(
         &mut self,
         task: &Arc<Task>,
@@ -374,8 +375,8 @@ impl AssignmentStream {
                 }
             }
             Err(RecvError::Lagged(_)) => {
-                // Give up this stream's place in the `Pacer`'s queue, so that other streams do not
-                // wait behind it while it reloads.
+                // Give up this stream's place in the queue of the shared rate limiter (`Pacer`), so
+                // that other streams do not wait behind it while it reloads.
                 self.batch_timer.reset();
                 let set = std::mem::take(&mut self.set);
                 (self.set, self.events) = load(&self.active, &self.node_id, set).await?;

@@ -3,7 +3,8 @@
 //! Agents respond to every assignment message with status reports, which compete with heartbeats
 //! for the tokio runtime. All streams of a leadership term therefore share one rate limiter, the
 //! [`Pacer`]. Under light load a message is sent almost immediately. Under heavy load each stream
-//! waits in the pacer's queue and accumulates events, so messages become fewer and larger.
+//! waits in the pacer's queue and accumulates events, so messages become fewer and larger. Only
+//! a full batch of events is sent without waiting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use tokio::time::{sleep, timeout};
 /// Minimum delay, so that simultaneous events share a message.
 const MIN_DELAY: Duration = Duration::from_millis(2);
 
-/// Each message takes one of this many permits for at least [`PERMIT_HOLD_TIME`], which allows 500
-/// messages per second.
+/// Each paced message takes one of this many permits for at least [`PERMIT_HOLD_TIME`], which
+/// allows 500 messages per second.
 const PERMITS: usize = 16;
 const PERMIT_HOLD_TIME: Duration = Duration::from_millis(32);
 

@@ -26,8 +26,9 @@ struct DriverSecret {
 }
 
 impl DriverSecrets {
-    /// Replaces the driver secrets among `changes`, which are stored without a value, with fetched
-    /// values. `users_of` returns the IDs of the tasks that use a secret.
+    /// Removes the driver secrets, which have no value, from `changes`. Prepends the values that
+    /// the tasks in `changes` need, and the removals of unused task-specific values. `users_of`
+    /// returns the IDs of the tasks that use a secret.
     pub async fn resolve<'a>(
         &mut self,
         changes: &mut Vec<AssignmentChange>,
@@ -74,7 +75,7 @@ impl DriverSecrets {
                     Ok(value) => resolved.push(secret.record_delivery(id, &task.id, value)),
                     Err(error) => {
                         tracing::warn!(secret = id, task = task.id, %error, "cannot fetch secret");
-                        // Skip the other tasks, so that a hung plugin costs only one timeout.
+                        // Skip the other tasks, so that a hung plugin costs one timeout per secret.
                         if matches!(error, DriverError::Timeout) {
                             break;
                         }

@@ -19,7 +19,7 @@ const QUEUED_MAX: usize = 2;
 
 /// The sending half. Dropping it ends the stream with [`DispatcherError::Stopped`].
 pub struct FeedSender<T> {
-    /// Boxed, because the channel allocates 32 slots at a time.
+    /// Messages are boxed to save memory: the channel allocates 32 slots even for a smaller queue.
     queue: mpsc::Sender<Box<T>>,
     reason: Arc<OnceLock<DispatcherError>>,
 }

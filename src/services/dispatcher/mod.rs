@@ -111,7 +111,7 @@ impl Dispatcher {
         &self.counters
     }
 
-    /// Returns the number of nodes with a session, or `None` if this manager is not the leader.
+    /// Returns the number of nodes with a session, or `None` if the dispatcher is not running.
     pub fn registered_count(&self) -> Option<usize> {
         let active = self.active.load_full()?;
         Some(active.registry.lock().registered_count())
@@ -126,8 +126,8 @@ impl Dispatcher {
     }
 
     /// Ends a node's session if one of `manager_ids` forwards it to this leader, and gives the
-    /// agent `grace` to choose a manager again. Returns true if the node is already connected
-    /// through none of those managers. Callers repeat the call until it does.
+    /// agent `grace` to choose a manager again. Returns true if the node has a session that none of
+    /// those managers forwards. Callers repeat the call until it returns true.
     pub(crate) fn move_session_off(
         &self,
         node_id: &str,

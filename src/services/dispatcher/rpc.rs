@@ -132,6 +132,7 @@ impl DispatcherApi for Dispatcher {
         let deadline = active.heartbeat_deadline(period);
         let session_id = &request.get_ref().session_id;
         active.with_registry(|registry| -> Result<(), DispatcherError> {
+            // A node that has missed a heartbeat is *late*, and shown as disconnected until now.
             if let Some(late_node) = registry.heartbeat(&caller.node_id, session_id, deadline)? {
                 active.writer.update_node(late_node, NodeUpdate::ready());
             }

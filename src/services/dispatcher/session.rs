@@ -156,7 +156,7 @@ impl SessionStream {
         true
     }
 
-    /// Returns the node as of `batch`. Ignores a removal, upon which the registry ends the session.
+    /// Returns the node as of `batch`. Ignores a removal: the registry then ends the session.
     fn latest_node(
         &mut self,
         batch: Result<EventBatch, RecvError>,
@@ -309,14 +309,14 @@ impl ActiveTerm {
         Ok(session)
     }
 
-    /// Returns the host of another process with the caller's identity.
+    /// Returns the host of another process with the caller's identity, if there is one.
     fn duplicate_host(&self, registration: &Registration) -> Option<String> {
         let host = registration.host.as_deref()?;
         self.with_registry(|registry| registry.duplicate_host(&registration.node_id, host))
     }
 
     /// Applies the rate limit to a request and extends the node's deadline. Returns the request's
-    /// sequence number and whether it resumes the current session. A request that does is exempt
+    /// sequence number and whether it resumes the current session. A resuming request is exempt
     /// from the rate limit.
     fn admit(&self, registration: &Registration) -> Result<(u64, bool), DispatcherError> {
         let deadline = self.heartbeat_deadline(self.jittered_period());
@@ -346,8 +346,8 @@ impl ActiveTerm {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let node_id = registration.node_id.as_str();
         self.with_registry(|registry| {
-            // The end of the term ends only the sessions that are registered at that moment. A
-            // session created afterwards would never end.
+            // When the leadership term ends, only the sessions registered at that moment are
+            // ended. A session created afterwards would never end.
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }
@@ -364,7 +364,8 @@ impl ActiveTerm {
             let (session, was_late_or_down) =
                 registry.register(node_id, registration.host.clone(), deadline);
             if was_late_or_down {
-                // The node was marked late or down while its registration was being written.
+                // The node was marked late (heartbeat overdue) or down while its registration was
+                // being written.
                 self.writer
                     .update_node(Arc::clone(&session.node_id), NodeUpdate::ready());
             }

@@ -18,8 +18,8 @@ const JITTER_MAX: Duration = Duration::from_millis(500);
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(100);
 const HEARTBEAT_PERIOD_MAX: Duration = Duration::from_secs(86_400);
 
-/// Time after which an agent abandons a heartbeat, a dial or a registration. It also bounds the
-/// wait to queue a status report or to complete a registration.
+/// Time after which an agent abandons a heartbeat, a dial or a registration. The dispatcher
+/// therefore waits no longer than this on an agent's behalf.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time that an agent may need to fail over from a hung manager, whatever the heartbeat period: a
@@ -47,7 +47,8 @@ pub const GRACE_PERIODS: u32 = 3;
 /// Replaces [`GRACE_PERIODS`] for a node that has not registered since leadership changed.
 pub const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
 
-/// Registrations allowed per node within [`Settings::rate_limit_period`].
+/// The most registrations of one node in a row, each within [`Settings::rate_limit_period`] of the
+/// previous one.
 pub const RATE_LIMIT_COUNT: u32 = 3;
 
 /// Number of unsent task changes at which a stream sends its next message without further delay.

@@ -47,7 +47,7 @@ pub fn start(
 struct TaskStream {
     active: Arc<ActiveTerm>,
     node_id: Arc<str>,
-    /// The tasks of the last message.
+    /// The fingerprint of each task in the last message, by task ID.
     sent: HashMap<String, Fingerprint>,
 }
 
@@ -113,7 +113,7 @@ impl TaskStream {
             return sent.is_some();
         }
         // Fingerprints omit the status, because agents do not need the changes that they reported
-        // themselves. `ASSIGNED` is the exception: the scheduler sets it.
+        // themselves. The scheduler sets `ASSIGNED`, so a change in that state is always sent.
         sent != Some(&fingerprint(&task.encode_to_vec())) || state == TaskState::Assigned as i32
     }
 }

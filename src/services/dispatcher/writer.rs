@@ -26,15 +26,14 @@ use crate::api::types::{Task, TaskState};
 use crate::services::leader::Term;
 use crate::storage::{By, ProposeError, Store, StoreError};
 
-/// Maximum time between the end of one flush and the start of the next, if writes are queued.
+/// Maximum time from the end of a successful flush to the start of the next, if writes are queued.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Number of queued task or node writes that triggers an immediate flush.
 const BATCH_WRITES_MAX: usize = 10_000;
 /// Size of the queued status reports above which callers wait.
 const QUEUED_BYTES_MAX: usize = 64 * 1024 * 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Task reports are written in chunks of this many (four raft entries). Node updates are written
-/// between the chunks, so that registrations do not wait for a large flush.
+/// Task reports are written in chunks of this many, which fill four raft entries.
 const REPORTS_PER_CHUNK: usize = 800;
 
 #[derive(Default)]
@@ -98,7 +97,7 @@ pub struct Writer {
     registry: Arc<Mutex<Registry>>,
     queued: Mutex<WriteQueue>,
     flush_needed: Notify,
-    /// Notified when a flush has emptied the queue.
+    /// Notified when a flush starts and empties the queue.
     drained: Notify,
     /// True while a full batch is waiting to be written.
     backlogged: watch::Sender<bool>,
@@ -118,7 +117,7 @@ impl Writer {
         }
     }
 
-    /// Returns a flag that is set while reports arrive faster than they are written.
+    /// Returns a flag that is set while at least `BATCH_WRITES_MAX` task or node writes wait.
     pub fn backlogged(&self) -> watch::Receiver<bool> {
         self.backlogged.subscribe()
     }
@@ -227,8 +226,8 @@ impl Writer {
         }
     }
 
-    /// Writes the queue. Registrations wait for node updates, so these go first, and new ones are
-    /// written between the chunks of task reports.
+    /// Writes the queue. Node updates go first, because a registering agent waits for its update.
+    /// Those that arrive during the flush are written between the chunks of task reports.
     async fn flush(&self) -> Result<(), StoreError> {
         let queued = self.with_queue(std::mem::take);
         self.drained.notify_waiters();

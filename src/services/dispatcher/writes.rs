@@ -44,7 +44,7 @@ pub struct NodeUpdate {
     pub addr: Option<String>,
     /// `None` keeps the stored description.
     pub description: Option<NodeDescription>,
-    /// Callers to notify after the commit. Each pending registration adds one, which bounds them.
+    /// Callers to notify after the commit, at most one per pending registration.
     pub waiters: Vec<oneshot::Sender<Result<(), DispatcherError>>>,
 }
 

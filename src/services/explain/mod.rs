@@ -153,7 +153,7 @@ impl Orchestration for Explainer {
     ) -> Result<Response<ListUpdatesResponse>, Status> {
         let response = self.run_with_context(move |context| {
             let id = required(&request.get_ref().service_id)?;
-            // Fails if the service does not exist.
+            // Fails if the service does not exist. Its update history is a resource with its ID.
             fetch::<Service>(context.view, id)?;
             let history = context.view.get::<Resource>(id)?;
             let updates = history.as_deref().map(records::read).unwrap_or_default();

@@ -245,7 +245,8 @@ fn drain_blocker(
     Ok((survey.suitable == 0).then(|| format!("no suitable node: {reasons}")))
 }
 
-/// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
+/// Starts the moves, skipping tasks that can no longer move. Returns the IDs of the old tasks whose
+/// moves started.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
     let mut results = update_in_batches(store, ready.to_start, "move a task", |tx, next| {
@@ -281,8 +282,8 @@ fn skip_reason(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// Counts a service's tasks that are not running and its moves in progress. Also returns its
-/// running tasks, which may move, or `None` if it has none.
+/// Counts a service's moves in progress and its tasks that should run but do not. Also returns the
+/// running tasks, which may move, or `None` if no task is running.
 fn collect_movable(
     context: &ExplainContext<'_>,
     service: Arc<Service>,

@@ -39,14 +39,14 @@ struct GroupKey {
 /// The result of scanning a service's tasks.
 #[derive(Default)]
 struct TaskScan {
-    /// Slots with a task that is running or has yet to run.
+    /// Slots with a task that has not been told to stop, other than a completed job task.
     active_slots: HashSet<SlotKey>,
     running_slots: HashSet<SlotKey>,
     /// Slots with a job task that has completed.
     completed_slots: HashSet<SlotKey>,
     /// Each group of waiting tasks: its size, and its task with the lowest slot as an example.
     waiting_groups: HashMap<GroupKey, (u64, Arc<Task>)>,
-    /// The last task of each slot that is neither active nor completed.
+    /// Slots that are neither active nor completed, each with its last terminal task.
     ended_slots: HashMap<SlotKey, Arc<Task>>,
 }
 
@@ -158,7 +158,7 @@ impl TaskScan {
             self.running_slots.insert(SlotKey::of(task, service));
             return;
         }
-        let earlier_failures = Failures::before_unstarted(task);
+        let earlier_failures = Failures::before_if_not_started(task);
         let key = GroupKey {
             stage,
             observed_state: task::observed_state(task),

@@ -9,13 +9,15 @@ use crate::api::types::{Node, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{ExampleNode, RejectionGroup};
 
-/// Maximum number of reasons listed per task. Each placement constraint can add a reason.
+/// Maximum number of reasons listed per task. A limit is needed because each placement constraint
+/// can add a reason.
 const REASONS_MAX: usize = 20;
 
+/// Maximum number of nodes named in one suggestion.
 const SUGGESTED_NODES_MAX: usize = 3;
 
 const NANO_CPUS_PER_CPU: i128 = 1_000_000_000;
-/// Memory units with their size as a power of two, largest first.
+/// Memory units with the base-2 logarithm of their size, largest first.
 const MEMORY_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 /// Returns a node's name, or its ID if it has none.
@@ -166,7 +168,7 @@ fn shell_quote(text: &str) -> String {
     }
 }
 
-/// Summarizes all reasons, such as `3 with less than 2 GiB of memory free, 1 drained`.
+/// Lists the node count per reason, such as `3 with less than 2 GiB of memory free, 1 drained`.
 pub fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
     let reasons = groups.iter().take(REASONS_MAX);
     let mut texts: Vec<String> = reasons

@@ -70,7 +70,8 @@ struct Participation {
 enum Topic {
     /// The health of the member with this name.
     Health(String),
-    /// A member's joins and departures, by member name and network ID.
+    /// A member's joins and departures, by member name and network ID. An empty network ID stands
+    /// for the cluster itself.
     Event((String, String)),
 }
 

@@ -1,4 +1,4 @@
-//! Tests of SWIM on a simulated network, and of the wire format.
+//! Tests of the SWIM membership protocol on a simulated network, and of the wire format.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ fn checksummed(message: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// Members on a simulated network, which all joined through host 1.
+/// A simulated network whose members all joined through host 1.
 struct Sim {
     members: BTreeMap<SocketAddr, Swim>,
     now: Instant,

@@ -147,7 +147,8 @@ impl<'a> Transport<'a> {
     }
 
     /// Exchanges state with random peers, to repair lost broadcasts, and with seeds that are not
-    /// live peers, to heal partitions. An Engine retries its seeds only once a minute.
+    /// live peers, to heal partitions. Waiting for an Engine to reconnect would be slower: it
+    /// retries its own seeds only once a minute.
     async fn sync_loop(&self) {
         let mut synced_at = Instant::now();
         loop {

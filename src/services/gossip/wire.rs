@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Sizes are in bytes. A wrapper bundles, compresses or checksums its content. NetworkDB's messages
-//! are protobuf, and travel as memberlist's `USER` messages or as the user state of a push/pull.
+//! are protobuf. They travel as memberlist's `USER` messages or as the user state of a push/pull,
+//! in which two members exchange their full state over TCP.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -49,7 +50,7 @@ pub const EVENT_LEAVE: i32 = 2;
 
 /// Length of a TCP frame's header.
 pub const HEADER_BYTES: usize = 5;
-/// Largest TCP frame. It is buffered before it can be authenticated.
+/// Maximum size of a TCP frame, which must be buffered whole before it can be authenticated.
 const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of bytes that a TCP frame may decompress to.
 const FRAME_INFLATED_BYTES_MAX: usize = 20 << 20;
@@ -215,7 +216,8 @@ pub struct Alive {
     pub vsn: Bytes,
 }
 
-/// A member's health. Between reports of the same incarnation, the worse health wins.
+/// A member's health. Of two reports with the same incarnation, the one with the worse health wins.
+/// The incarnation is a counter that a member raises to refute reports of its failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     Alive = 0,

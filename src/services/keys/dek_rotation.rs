@@ -1,8 +1,8 @@
 //! Background rotation of this manager's data encryption key (DEK), independent of leadership.
 //!
-//! The node key file records that a rotation is due, as a flag or as the new, *pending* key left by
-//! an interrupted run. A dedicated thread checks the file periodically and when woken, and retries
-//! failures. The new key remains pending until all data has been re-encrypted.
+//! The node key file holds the new key as *pending* until all data has been re-encrypted. A
+//! rotation is due if that file has a request flag, or a pending key left by an interrupted run. A
+//! dedicated thread checks the file periodically and when woken, and retries failures.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

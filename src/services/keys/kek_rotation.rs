@@ -4,9 +4,9 @@
 //! re-encrypts its key file when it changes (`KeyFile::follow_kek`). A manager that was offline
 //! needs its old key to start, and then catches up.
 //!
-//! Without autolock, the manager's keys are on disk in plaintext. Since they may have leaked, a
-//! manager that enables autolock rotates its data encryption key and renews its certificate with a
-//! new key, both in the background.
+//! Without autolock, the manager's keys are on disk in plaintext. They may have leaked, so when
+//! autolock is enabled, each manager rotates its data encryption key and renews its certificate
+//! with a new key, both in the background.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -151,7 +151,7 @@ fn reencrypt_keys(
     if !changed {
         return Ok(false);
     }
-    // A key that was already encrypted may be re-encrypted, as an Engine could not use it before.
+    // Only a plaintext key needs this check: an encrypted one is unusable to an Engine either way.
     if was_plain
         && let Some(node_id) = find_engine_manager(&tx.find::<Node>(By::Role(NodeRole::Manager))?)
     {

@@ -4,7 +4,7 @@
 //! soon as it has a manager certificate. That address usually belongs to another Engine that was
 //! promoted in the same transaction. If nothing responds there yet, the joining Engine restarts its
 //! swarm node. Under autolock that Engine then has to be unlocked, which interrupts its overlay
-//! networks. The leader therefore delays the certificate until the other Engine has joined.
+//! networks. The leader therefore delays the certificate until the other Engine is in the group.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -70,7 +70,8 @@ pub(super) fn delay_certificates(routes: Routes, store: Store, raft: Handle) -> 
     routes.into_axum_router().layer(layer).into()
 }
 
-/// Returns whether a promoted Engine would dial another paired Engine that has yet to join.
+/// Returns whether the promoted Engine `node_id` would dial another paired Engine that is not yet a
+/// reachable member of the raft group.
 async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
     let get_node = |id: &str| store.view(|tx| tx.get::<Node>(id)).ok().flatten();
     let has_other_engine = |member: &Member| {
@@ -89,9 +90,8 @@ async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
     false
 }
 
-/// Returns the `swarmd` members whose host is still to start an Engine manager at `addr`: those
-/// with the IP address of `addr`, provided that `addr` has the Engines' port and no reachable
-/// member listens there yet.
+/// Returns the members on the host of `addr` if an Engine manager may yet start at `addr`. That is
+/// the case if `addr` has the Engines' port and no reachable member listens there.
 fn hosts_awaiting_engine(addr: SocketAddr, members: &[Member]) -> impl Iterator<Item = &Member> {
     let addr_of = |member: &Member| member.addr.parse::<SocketAddr>().ok();
     let responds = |member: &Member| member.reachable && addr_of(member) == Some(addr);

@@ -46,8 +46,8 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(90);
 /// Maximum number of node names in an error message.
 const NAMES_MAX: usize = 10;
 
-/// The `Migration` gRPC service. As a leader service, it logs the stored protobuf fields that this
-/// release does not know, before another service's update can drop them.
+/// The `Migration` gRPC service. It is also a leader service: if any manager is an Engine, it logs
+/// the stored protobuf fields that this release does not know, before an update can drop them.
 #[derive(Clone)]
 pub(crate) struct MigrationService {
     pub dispatcher: Dispatcher,
@@ -177,7 +177,7 @@ impl MigrationService {
         Ok(())
     }
 
-    /// Makes the paired Engine of each `swarmd` manager a manager, and drains the `swarmd` nodes.
+    /// Drains each `swarmd` manager and promotes its paired Engine, if it has one.
     fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
         for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
             if is_docker_engine(&node) {

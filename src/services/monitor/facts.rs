@@ -71,6 +71,7 @@ impl Facts {
             .find(|manager| manager.status.node_id == node_id)
     }
 
+    /// Returns the manager that claims to lead, or the one with the highest term if several do.
     pub fn leader(&self) -> Option<&Manager> {
         self.managers()
             .filter(|manager| manager.status.is_leader)
@@ -97,7 +98,7 @@ impl Facts {
     }
 
     /// Returns the number of committed entries that `member`, from [`Facts::raft_status`], lacks.
-    /// It is unknown until the member has responded to the current leader.
+    /// Returns `None` if no leader is known or the member has not responded to it yet.
     pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
         let commit = self.leader()?.status.commit_index;
         (member.match_index > 0).then(|| commit.saturating_sub(member.match_index))
@@ -116,7 +117,7 @@ impl Facts {
         })
     }
 
-    /// Returns a node's name, or its ID if it is unknown.
+    /// Returns a node's name, or `id` if there is no such node.
     pub fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
         self.workload.nodes.get(id).map_or(id, |node| &node.name)
     }

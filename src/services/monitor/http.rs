@@ -253,7 +253,7 @@ mod tests {
         }
     }
 
-    // After `swarmctl unlock`, startup waits for this server to stop.
+    // A locked manager serves metrics too. Once unlocked, it starts only after that server stops.
     #[tokio::test]
     async fn stalled_client_does_not_block_shutdown() {
         let listeners = Listeners::bind("127.0.0.1:0".parse().ok(), None)

@@ -64,6 +64,7 @@ pub(crate) struct Collector {
 
 enum State {
     Running(Arc<FactSources>),
+    /// The manager waits for its unlock key, so only its status is known.
     Locked(Box<StatusResponse>),
 }
 
@@ -146,7 +147,7 @@ impl Collector {
         facts
     }
 
-    /// Returns the task counts per node, or none if the manager is locked or the store unreadable.
+    /// Counts the tasks per node. The result is empty if the manager is locked or the read fails.
     async fn tasks_by_node(&self) -> Arc<page::TasksByNode> {
         let Some(sources) = self.sources() else {
             return Arc::default();

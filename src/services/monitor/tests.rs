@@ -1,4 +1,5 @@
-//! Tests of the checks, gauges and page against constructed facts.
+//! Tests of the health checks, gauges and status page, on hand-built snapshots of a cluster's state
+//! (`Facts`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -78,7 +79,8 @@ fn election_is_not_a_lost_quorum() {
 
 #[test]
 fn replication_problems_are_reported() {
-    // A follower may lag by 5,000 entries. Index 0 means that its progress is not known yet.
+    // A follower may lag 5,000 entries behind the commit index of 10,000. A match index of 0 means
+    // that its progress is not known yet.
     let with_match_index =
         |index| findings(|facts| facts.local.status.members[1].match_index = index);
     assert_eq!(
@@ -299,6 +301,7 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
     let test_store = store_with_service().await;
     let (store, now) = (test_store.store(), time::now().seconds + DAY);
     let findings_at = |time| findings(|facts| *facts = facts_at(&store, time));
+    // A failed task without a replacement, until the next task is added.
     add_task(&store, TaskState::Failed, now).await;
     assert_eq!(findings_at(now), "warning restarts_exhausted");
     let mut stored = add_task(&store, TaskState::Running, now).await;

@@ -27,12 +27,12 @@ const STABLE_SECS: i64 = 5 * 60;
 /// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = 60;
 
-/// The maximum length of names and errors that nodes report, in characters.
+/// The number of characters to which node names and the errors of pending tasks are truncated.
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The reasons why a task can be pending, each with the text that identifies it in the task's
-/// error. An error can name several, and the first match here wins. The scheduler's later filters
-/// are listed first, because a node that only they reject came closest to fitting the task.
+/// error. An error can name several, and the first match here wins. The scheduler's filters are
+/// listed last to first, because a node that a later filter rejects came closer to fitting.
 pub(super) const PENDING_REASONS: [(&str, &str); 9] = [
     ("max_replicas", "max replicas"),
     ("host_port", "host-mode port"),
@@ -59,9 +59,9 @@ pub(super) struct Workload {
     pub services: BTreeMap<String, ServiceFacts>,
     pub tasks: TaskCounts,
     pub autolock: bool,
-    /// Addresses in the default address pools.
+    /// The number of addresses in the default address pools.
     pub pool_size: u64,
-    /// Addresses in the subnets taken from those pools.
+    /// The number of addresses in the subnets taken from those pools.
     pub pool_used: u64,
 }
 

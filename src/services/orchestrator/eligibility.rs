@@ -1,7 +1,7 @@
 //! The nodes on which a global service runs, and the kind of task that a node can run.
 //!
 //! A node's *executor* runs its tasks: as containers on a Docker Engine, or as host processes on a
-//! `swarmd` node. The scheduler checks the executor for tasks of any service.
+//! `swarmd` node. The scheduler uses the same executor check for all tasks, global or not.
 
 use super::task;
 use crate::api::constraint::{self, Constraint};

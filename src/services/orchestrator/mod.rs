@@ -6,11 +6,12 @@
 //! a replica number or, for global services, a node.
 //!
 //! There is one [`reconciler::Orchestrator`] each for [`replicated`] services, replicated [`jobs`]
-//! and [`global`] services. Each queues the objects that store events name, and then processes the
-//! queue in one round of transactions, called a [`pass`]. Tasks are replaced by [`restart`] when
-//! they terminate or lose their node, by the [`updater`] when the spec changes, and by
-//! [`rebalance`] on request. A replacement is created with desired state READY, and is called
-//! *prepared* until [`start`] lets it run.
+//! and [`global`] services. Each queues the objects affected by store events, and then processes
+//! the queue in one round of transactions, called a [`pass`].
+//!
+//! Tasks are replaced by [`restart`] when they terminate or lose their node, by the [`updater`]
+//! when the spec changes, and by [`rebalance`] on request. A replacement is created with desired
+//! state READY, and is called *prepared* until [`start`] lets it run.
 //!
 //! The [`enforcer`] evicts tasks that no longer fit their node; the [`reaper`] deletes old tasks.
 //!

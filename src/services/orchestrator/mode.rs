@@ -26,7 +26,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     const REMOVES_OWNERLESS_TASKS: bool = false;
     /// Whether tasks are bound to nodes, so that a change to a healthy node may require new tasks.
     const NODE_BOUND: bool = false;
-    /// Whether this mode supports [`super::rebalance`].
+    /// Whether this mode's tasks can be moved to another node on request; see [`super::rebalance`].
     const SUPPORTS_REBALANCE: bool = false;
 
     /// Returns true if the service has this mode.
@@ -38,7 +38,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Drops the cached state of a service that has been removed.
     fn forget(&mut self, _service_id: &str) {}
 
-    /// Repairs a task, by default by restarting it. Returns when to start the replacement, if any.
+    /// Repairs a task, by default with a restart. Returns the replacement's delayed start, if any.
     fn repair_task(
         tx: &mut Tx,
         task: &Task,

@@ -167,16 +167,15 @@ fn repair_if_needed<M: ServiceMode>(
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
-    // The new task of a rebalance move is not restarted while the task being moved still runs.
-    if M::SUPPORTS_REBALANCE
-        && rebalance::is_ready_to_finish(&task)
-        && rebalance::finish(tx, &task)?
-    {
+    // A rebalance moves a task by starting a new one on another node. If this is such a new task
+    // and the old one still runs, `finish` stops one of the two, so no replacement is needed.
+    if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(&task) && rebalance::finish(tx, &task)? {
         return Ok(None);
     }
     let must_leave_node = match task.node_id.as_str() {
         "" => false,
-        // A task that is bound to a disconnected node waits for it, since it cannot run elsewhere.
+        // Unlike `must_leave`, this keeps an unaccepted task on a disconnected node, because a task
+        // that is bound to its node cannot run elsewhere.
         id if M::NODE_BOUND => task::is_down_drained_or_removed(tx.get::<Node>(id)?.as_deref()),
         id => task::must_leave(&task, tx.get::<Node>(id)?.as_deref()),
     };

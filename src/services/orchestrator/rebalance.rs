@@ -67,14 +67,14 @@ pub fn is_in_progress(task: &Task) -> bool {
 }
 
 /// Returns true if `task` is the new task of a move and is running, terminated or unschedulable.
-pub fn is_ready_to_finish(task: &Task) -> bool {
+pub fn can_finish_move(task: &Task) -> bool {
     let state = task::observed_state(task);
     let unschedulable = state == PENDING && !task.status().err.is_empty();
     task::is_runnable(task) && (state >= RUNNING || unschedulable) && moved_task_id(task).is_some()
 }
 
-/// Ends a move: stops the old task if `new` runs on a suitable node, and otherwise stops `new`.
-/// Does nothing and returns `false` if the old task has already stopped or been told to stop.
+/// Ends a move: stops the old task if `new` is running and may stay on its node, and otherwise
+/// stops `new`. Does nothing and returns `false` if the old task has stopped or been told to stop.
 pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let Some(old_id) = moved_task_id(new) else {
         return Ok(false);

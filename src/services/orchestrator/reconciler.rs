@@ -82,8 +82,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
             .collect();
         let unfinished = resume::find_unfinished_work::<M>(view, now, |task| {
-            self.needs_repair(task)
-                || (M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task))
+            self.needs_repair(task) || (M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task))
         })?;
         self.history = unfinished.history;
         self.mode = M::default();
@@ -106,7 +105,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         for change in &batch.changes {
             match &change.object {
                 AnyObject::Service(service) => {
-                    self.delayed_starts.wake(&service.id, now.instant);
+                    self.delayed_starts
+                        .retry_blocked_on(&service.id, now.instant);
                     self.observe_service(service, change.action);
                 }
                 AnyObject::Task(task) => {
@@ -118,7 +118,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     }
                 }
                 AnyObject::Node(node) => {
-                    self.delayed_starts.wake(&node.id, now.instant);
+                    self.delayed_starts.retry_blocked_on(&node.id, now.instant);
                     self.observe_node(node, change.old::<Node>().map(|old| &**old), change.action);
                 }
                 AnyObject::Cluster(cluster) if is_default(cluster) => {
@@ -219,7 +219,7 @@ impl<M: ServiceMode> Orchestrator<M> {
 
     fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
         M::queue_for_task(&mut self.pending, task, action);
-        self.delayed_starts.wake(&task.id, now.instant);
+        self.delayed_starts.retry_blocked_on(&task.id, now.instant);
         if action == Action::Remove {
             self.delayed_starts.cancel(&task.id);
             self.pending.tasks.remove(&task.id);
@@ -237,9 +237,10 @@ impl<M: ServiceMode> Orchestrator<M> {
         if self.needs_repair(task) {
             self.pending.tasks.insert(task.id.clone());
         }
-        if M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task) {
+        if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task) {
             self.pending.tasks.insert(task.id.clone());
-            // If the task being moved was restarted meanwhile, the slot has a surplus task.
+            // `task` is the new task of a move. If the old one was restarted meanwhile, the slot has
+            // a surplus task.
             self.pending.services.insert(task.service_id.clone());
         }
     }

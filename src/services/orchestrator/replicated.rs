@@ -92,7 +92,7 @@ impl ServiceMode for ReplicatedMode {
 
         let desired = task::replicas(&service);
         let occupied = slots.occupied.len() as u64;
-        // The occupied slots, with those that a scale-down removes at the end.
+        // The occupied slots. For a scale-down, the slots to remove come last.
         let mut remaining = if desired < occupied {
             slots::by_keep_priority(&slots.occupied)
         } else {
@@ -197,8 +197,9 @@ async fn continue_scale_up(
     Ok(())
 }
 
-/// Deletes the tasks of unused slots. A task that may still be running, or that failed and is
-/// retained for diagnosis, is only marked for removal and left to the reaper.
+/// Deletes the old tasks of the slots that do not count as a replica. A task that may still be
+/// running, or that failed and is retained for diagnosis, is only marked for removal and left to
+/// the reaper.
 async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
     let tasks = slots.unused.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();

@@ -119,8 +119,8 @@ fn lifetime(task: &Task) -> Duration {
         .saturating_sub(task::start_delay(task))
 }
 
-/// Returns true if the slot needs no replacement, because it has another task that is either still
-/// starting or running with the current spec.
+/// Returns true if the slot needs no replacement, because it has a task that has not been told to
+/// stop and is either starting (with any spec) or running with the current spec.
 fn has_successor(tx: &Tx, service: &Service, key: &SlotKey) -> Result<bool, StoreError> {
     Ok(key.tasks(|by| tx.find::<Task>(by))?.iter().any(|task| {
         task::is_runnable(task)

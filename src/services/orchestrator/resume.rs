@@ -21,6 +21,7 @@ use crate::storage::{By, ReadTx, StoreError};
 pub struct UnfinishedWork {
     /// The IDs of all services of the mode.
     pub services: HashSet<String>,
+    /// The services and tasks to reconcile.
     pub pending: Pending,
     /// The starts of replacement tasks that still have the desired state READY.
     pub delayed_starts: Vec<DelayedStart>,
@@ -28,6 +29,7 @@ pub struct UnfinishedWork {
 }
 
 /// Scans the tasks of the services of mode `M`, and those without a service if `M` removes them.
+/// `needs_repair` selects the tasks to queue in `pending.tasks`.
 pub fn find_unfinished_work<M: ServiceMode>(
     view: &ReadTx,
     now: Now,
@@ -80,7 +82,8 @@ pub fn find_unfinished_work<M: ServiceMode>(
             view.each::<Task>(By::ServiceId(id), |task| examine(task))?;
         }
     }
-    // Queue every service, except replicated ones that are steady and have all their replicas.
+    // Queue every service, except replicated ones that have all their replicas and are steady,
+    // which means that they need no other work (see `SteadyCheck`).
     for service in own_services {
         let check = steady_checks.remove(&service.id);
         let slots = check.and_then(|check| check.into_steady_slots(service));
@@ -89,7 +92,7 @@ pub fn find_unfinished_work<M: ServiceMode>(
         }
     }
     for (key, task_id, mut delay) in unstarted {
-        // If the predecessor was stopped rather than failing, as in an update, the task is not a
+        // If the slot's previous task was told to stop, as in an update, its replacement is not a
         // restart and has no restart delay.
         if vacancy_reason(view, &key)? == Vacancy::Stopped {
             delay = Duration::ZERO;

@@ -38,7 +38,8 @@ pub fn occupants(tasks: &[Arc<Task>], keeps_slot: impl FnOnce(&Task) -> bool) ->
     let mut occupants = tasks.to_vec();
     occupants.retain(|task| task::is_runnable(task));
     if occupants.is_empty() {
-        // Tasks marked for removal are ignored: their deletion would leave a replica missing.
+        // `last_in_slot` skips tasks that are marked for removal. If such a task counted as a
+        // replica, the service would be one short once the task is deleted.
         let last = task::last_in_slot(tasks).filter(|last| keeps_slot(last));
         occupants.extend(last.cloned());
     }
@@ -144,7 +145,8 @@ mod tests {
         let slots = group(tasks(), |_| true);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"]), (2, vec!["b1"])]);
         assert_eq!(ids(&slots.unused), [(3, vec!["c1"])]);
-        // During a rollback, even a task that must not be restarted frees its slot.
+        // `RestartPolicy::default()` never restarts, so a stopped task normally keeps its slot.
+        // While the service is rolled back, the task frees it.
         let mut service = Service::default();
         let status = service.update_status.get_or_insert_default();
         status.set_state(UpdateState::RollbackStarted);

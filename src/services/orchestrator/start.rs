@@ -53,7 +53,8 @@ impl DelayedStart {
     }
 }
 
-/// Starts a prepared task and returns `None`. If its slot blocks it, returns when to try again.
+/// Starts a task if it is still prepared, and returns `None`. If another task of its slot blocks
+/// the start, returns when to try again.
 pub fn try_start(
     tx: &mut Tx,
     id: &str,
@@ -73,9 +74,9 @@ pub fn try_start(
     task::start_now(tx, id).map(|_| None)
 }
 
-/// Stores a new task, unless one of the earlier tasks in its `slot` has not been told to stop. If
-/// an earlier task that is still stopping blocks the start, the new task gets desired state READY
-/// and starts later.
+/// Stores a new task, unless its `slot` is occupied by a runnable task (for a job, one of the
+/// current iteration). If an earlier task that is still stopping blocks the start, the new task
+/// gets desired state READY and starts later.
 pub fn create(
     tx: &mut Tx,
     service: &Service,
@@ -113,8 +114,8 @@ fn blocked_until(
             running.push(Arc::clone(other));
         }
     }
-    // The update order start-first tolerates one other running task. The new task of a rebalance
-    // move waits to be started only if the move is stop-first, which overrides the update order.
+    // With the update order start-first, one other task may be running. That does not apply to the
+    // new task of a rebalance move: it gets here only if the move itself is stop-first.
     let may_overlap = is_start_first(service) && !rebalance::is_in_progress(task);
     if running.len() > usize::from(may_overlap) {
         return Ok(Some(StartCondition::Changed(running)));
@@ -154,8 +155,8 @@ pub struct DelayedStarts {
     /// waits for that object to change.
     by_blocker: BTreeSet<(String, String)>,
     /// IDs of the objects that have changed since [`DelayedStarts::take_due`], or `None` if no
-    /// start attempts are in flight. An attempt may have read the object before the change and
-    /// report it as a blocker, and then no further event would wake the start.
+    /// start attempts are in flight. An attempt that read an object before its change may report it
+    /// as a blocker. The event has already passed, so without this set the start would never retry.
     changed_during_pass: Option<HashSet<String>>,
 }
 
@@ -208,7 +209,7 @@ impl DelayedStarts {
     }
 
     /// Retries the starts that are blocked on the task, node or service `object_id`.
-    pub fn wake(&mut self, object_id: &str, now: Instant) {
+    pub fn retry_blocked_on(&mut self, object_id: &str, now: Instant) {
         if let Some(changed) = &mut self.changed_during_pass {
             changed.insert(object_id.to_owned());
         }
@@ -256,7 +257,7 @@ impl DelayedStarts {
             self.schedule(start, now);
         }
         for object_id in self.changed_during_pass.take().unwrap_or_default() {
-            self.wake(&object_id, now);
+            self.retry_blocked_on(&object_id, now);
         }
     }
 
@@ -318,11 +319,11 @@ mod tests {
         delays.schedule(blocked("first", "old1", "node1"), now);
         delays.schedule(blocked("second", "old2", "node1"), now);
         assert_eq!(delays.next_due(), None);
-        delays.wake("old1", now);
+        delays.retry_blocked_on("old1", now);
         assert_eq!(take_due_ids(&mut delays, now), ["first"]);
-        delays.wake("node2", now);
+        delays.retry_blocked_on("node2", now);
         assert!(take_due_ids(&mut delays, now).is_empty());
-        delays.wake("node1", now);
+        delays.retry_blocked_on("node1", now);
         assert_eq!(take_due_ids(&mut delays, now), ["second"]);
         assert!(delays.by_blocker.is_empty());
     }
@@ -333,7 +334,7 @@ mod tests {
         let mut delays = DelayedStarts::default();
         delays.schedule(DelayedStart::after("new", Duration::ZERO), now);
         assert_eq!(take_due_ids(&mut delays, now), ["new"]);
-        delays.wake("old", now);
+        delays.retry_blocked_on("old", now);
         delays.settle(vec![blocked("new", "old", "node")], now);
         assert_eq!(take_due_ids(&mut delays, now), ["new"]);
         delays.settle(vec![blocked("new", "old", "node")], now);

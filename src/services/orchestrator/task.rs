@@ -62,7 +62,8 @@ pub fn reservations(task: &Task) -> &Resources {
     task.spec().resources().reservations()
 }
 
-/// Returns true if the task has not been told to stop.
+/// Returns true if the task has not been told to stop. A job's task runs with desired state
+/// COMPLETE.
 pub fn is_runnable(task: &Task) -> bool {
     task.desired_state <= COMPLETE
 }
@@ -89,7 +90,7 @@ pub fn is_inactive(task: &Task) -> bool {
 }
 
 /// Returns true if the task is running, or may have started without the manager knowing yet. A task
-/// that was told to stop does not count if its node is down or removed.
+/// that was told to stop does not count if its node is down or removed (`None`).
 pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
     if is_runnable(task) {
         return task.desired_state > READY && !is_terminal(task);
@@ -107,7 +108,7 @@ pub fn status_time_key(task: &Task) -> Option<i128> {
     status_time(task).as_ref().map(time::timestamp_nanos)
 }
 
-/// Returns the time of the last status by the manager's clock, or else by the agent's.
+/// Returns the time at which the manager stored the last status, or else the status's own time.
 pub(crate) fn status_time(task: &Task) -> Option<Timestamp> {
     let status = task.status.as_ref()?;
     status.applied_at.or(status.timestamp)
@@ -247,7 +248,7 @@ pub fn restart_delay(task: &Task) -> Duration {
     delay.unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
 }
 
-/// Task label with the backoff that overrides the policy's restart delay.
+/// The label that holds a replacement task's backoff, which overrides the policy's restart delay.
 pub(crate) const DELAY_LABEL: &str = "swarmmanager.restart-delay";
 
 /// Returns the delay before this replacement task starts.
@@ -594,7 +595,7 @@ mod tests {
             seconds: -1,
             nanos: 0,
         })));
-        // In a policy that is present, an unset condition means `None`.
+        // The policy's default condition is `RestartCondition::None`. A negative delay is ignored.
         assert_eq!(restart_condition(&task), RestartCondition::None);
         assert_eq!(restart_delay(&task), Duration::from_secs(5));
         task.spec.get_or_insert_default().restart = Some(policy(Some(prost_types::Duration {

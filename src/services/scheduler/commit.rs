@@ -25,7 +25,7 @@ pub struct Decision {
 }
 
 impl AsRef<str> for Decision {
-    /// Returns the task ID, which identifies a failed write in the log.
+    /// Returns the task ID, which is logged if the decision cannot be written.
     fn as_ref(&self) -> &str {
         &self.task_id
     }
@@ -49,6 +49,7 @@ pub enum DecisionKind {
 pub struct Placement {
     pub node_id: Arc<str>,
     pub requirements: Arc<Requirements>,
+    /// The generic resources, such as GPUs, that were chosen for the task.
     pub generic: Vec<GenericResource>,
 }
 

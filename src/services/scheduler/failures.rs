@@ -13,7 +13,7 @@ use tracing::warn;
 /// Period for which a failure counts.
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 
-/// Number of failures at which a node is ranked last.
+/// Number of failures within [`WINDOW`] at which a node is ranked last.
 pub const THRESHOLD: usize = 5;
 
 /// Maximum failures recorded per node and version.

@@ -29,7 +29,7 @@ impl NodeIndex {
     }
 }
 
-/// A node's sort key when the service being placed is disregarded. The lowest key is the best.
+/// A node's sort key, the same for all services. The node with the fewest active tasks is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
     active_tasks: u32,
@@ -278,7 +278,8 @@ impl Nodes {
         index
     }
 
-    /// Gives every node a new `order` when [`IdOrder`] is out of gaps, and rebuilds the ranking.
+    /// Gives every node a new `order` and rebuilds the ranking. This is needed when [`IdOrder`] has
+    /// no free number between those of a new node's neighbors.
     fn renumber(&mut self) {
         for (id, order) in self.order.renumber() {
             if let Some(index) = self.by_id.get(id)

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::commit::{Decision, DecisionKind, Placement};
 use super::nodes::NodeIndex;
-use super::placement::{Candidates, ServiceRanking};
+use super::placement::{Candidates, SortKeyInputs};
 use super::queue::{Blocked, Group};
 use super::requirements::{Filter, Requirements};
 use super::state::State;
@@ -160,8 +160,8 @@ impl State {
     /// placements, or no node fits. In the last case, marks the group as blocked.
     fn place_group(&mut self, group: &mut Group, pass: &mut PassState) {
         let (service, version) = &group.key;
-        let ranking = self.ranking(service, version.unwrap_or(0), pass.now);
-        let mut candidates = Candidates::new(ranking, &group.requirements.spread, &self.nodes);
+        let key_inputs = self.sort_key_inputs(service, version.unwrap_or(0), pass.now);
+        let mut candidates = Candidates::new(key_inputs, &group.requirements.spread, &self.nodes);
         let mut rejections: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
         while !group.tasks.is_empty() {
             if pass.placements_left == 0 {
@@ -189,15 +189,20 @@ impl State {
         }
     }
 
-    /// Returns the node ranking for a service version.
-    pub(crate) fn ranking(&self, service: &Arc<str>, version: u64, now: Instant) -> ServiceRanking {
+    /// Returns the inputs for ranking nodes for one version of a service.
+    pub(crate) fn sort_key_inputs(
+        &self,
+        service: &Arc<str>,
+        version: u64,
+        now: Instant,
+    ) -> SortKeyInputs {
         let version = (Arc::clone(service), version);
         let faulty = self.failures.faulty_nodes(&version, now).into_iter();
         let faulty = faulty.filter_map(|(node_id, count)| {
             let index = self.nodes.find(&node_id)?;
             self.nodes.node_and_info(index).map(|_| (index, count))
         });
-        ServiceRanking {
+        SortKeyInputs {
             service: Arc::clone(service),
             faulty: faulty.collect(),
         }

@@ -1,10 +1,11 @@
 //! Node ranking, for one task at a time.
 //!
 //! Spread preferences arrange the nodes in a tree, with one level per label and one branch per
-//! label value. For each task, descend into the branch with the fewest tasks of the service that
-//! can still accept one. In the leaf, pick the best node that passes the filters. Nodes are ordered
-//! by recent failures of the service (if they reach a threshold), active tasks of the service,
-//! total active tasks, and ID. A task is *active* while it is desired to run.
+//! label value. Among the branches that can still accept a task, descend into the one with the
+//! fewest tasks of the service. In the leaf, pick the best node that passes the filters.
+//!
+//! Nodes are ordered by recent failures of the service (if they reach a threshold), active tasks of
+//! the service, total active tasks, and ID. A task is *active* while it is desired to run.
 //!
 //! [`Candidates`] yields the nodes in this order for one group of interchangeable tasks. While the
 //! group is placed, a node's sort key changes only when it gets a task, and a node that the filters
@@ -29,13 +30,13 @@ struct SortKey {
 
 /// The service-specific inputs of a node's [`SortKey`].
 #[derive(Debug, Clone)]
-pub struct ServiceRanking {
+pub struct SortKeyInputs {
     pub service: Arc<str>,
     /// Recent failure counts of this service's version, for the nodes that reach the threshold.
     pub faulty: HashMap<NodeIndex, usize>,
 }
 
-impl ServiceRanking {
+impl SortKeyInputs {
     fn key(&self, nodes: &Nodes, index: NodeIndex) -> Option<SortKey> {
         Some(SortKey {
             failures: self.faulty.get(&index).copied().unwrap_or(0),
@@ -92,16 +93,16 @@ pub enum Candidates {
 }
 
 impl Candidates {
-    pub fn new(ranking: ServiceRanking, spread: &[SpreadLabel], nodes: &Nodes) -> Candidates {
+    pub fn new(key_inputs: SortKeyInputs, spread: &[SpreadLabel], nodes: &Nodes) -> Candidates {
         if spread.is_empty() {
             Candidates::Flat(Flat {
-                ranking,
+                key_inputs,
                 cursor: None,
                 with_service: None,
                 faulty: NodeQueue::default(),
             })
         } else {
-            Candidates::Tree(Tree::new(ranking, spread, nodes))
+            Candidates::Tree(Tree::new(key_inputs, spread, nodes))
         }
     }
 
@@ -126,7 +127,7 @@ impl Candidates {
 /// first, and are taken lazily from [`Nodes::ranking`] to avoid sorting all nodes.
 #[derive(Debug)]
 pub struct Flat {
-    ranking: ServiceRanking,
+    key_inputs: SortKeyInputs,
     /// The last node without a task of the service that was yielded.
     cursor: Option<Rank>,
     /// Nodes that have a task of the service. `None` until all nodes without one are used up.
@@ -149,24 +150,24 @@ impl Flat {
     }
 
     fn next_without_service(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
-        let ranking = &self.ranking;
+        let key_inputs = &self.key_inputs;
         let mut rest = nodes.ranked_after(self.cursor.as_ref());
         let rank = *rest.find(|Rank { index, .. }| {
-            !ranking.faulty.contains_key(index)
-                && nodes.service_tasks(&ranking.service, *index) == 0
+            !key_inputs.faulty.contains_key(index)
+                && nodes.service_tasks(&key_inputs.service, *index) == 0
         })?;
         self.cursor = Some(rank);
         Some(rank.index)
     }
 
     fn queue_remaining_nodes(&mut self, nodes: &Nodes) {
-        let ranking = &self.ranking;
-        let with_service = nodes.with_service(&ranking.service);
-        let healthy = with_service.filter(|index| !ranking.faulty.contains_key(index));
-        let keys = healthy.filter_map(|index| ranking.key(nodes, index));
+        let key_inputs = &self.key_inputs;
+        let with_service = nodes.with_service(&key_inputs.service);
+        let healthy = with_service.filter(|index| !key_inputs.faulty.contains_key(index));
+        let keys = healthy.filter_map(|index| key_inputs.key(nodes, index));
         self.with_service = Some(keys.collect());
-        let faulty = ranking.faulty.keys();
-        let keys = faulty.filter_map(|index| ranking.key(nodes, *index));
+        let faulty = key_inputs.faulty.keys();
+        let keys = faulty.filter_map(|index| key_inputs.key(nodes, *index));
         self.faulty = keys.collect();
     }
 
@@ -174,7 +175,7 @@ impl Flat {
         let Some(with_service) = &mut self.with_service else {
             return; // `queue_remaining_nodes` will pick the node up.
         };
-        if let Some(key) = self.ranking.key(nodes, index) {
+        if let Some(key) = self.key_inputs.key(nodes, index) {
             if key.failures > 0 {
                 self.faulty.push(key);
             } else {
@@ -187,7 +188,7 @@ impl Flat {
 /// Candidates grouped by their spread labels, one level per label.
 #[derive(Debug)]
 pub struct Tree {
-    ranking: ServiceRanking,
+    key_inputs: SortKeyInputs,
     /// Parents come before their children; the first is the root.
     vertices: Vec<Vertex>,
     /// The position in `vertices` of each node's leaf.
@@ -214,9 +215,9 @@ type ChildKey = (u64, String, usize);
 const ROOT: usize = 0;
 
 impl Tree {
-    fn new(ranking: ServiceRanking, spread: &[SpreadLabel], nodes: &Nodes) -> Tree {
+    fn new(key_inputs: SortKeyInputs, spread: &[SpreadLabel], nodes: &Nodes) -> Tree {
         let mut tree = Tree {
-            ranking,
+            key_inputs,
             vertices: vec![Vertex::default()],
             leaf_of: HashMap::new(),
         };
@@ -250,7 +251,7 @@ impl Tree {
     }
 
     fn add_node(&mut self, nodes: &Nodes, leaf: usize, index: NodeIndex) {
-        let Some(key) = self.ranking.key(nodes, index) else {
+        let Some(key) = self.key_inputs.key(nodes, index) else {
             return;
         };
         let count = u64::from(key.service_tasks);
@@ -283,7 +284,7 @@ impl Tree {
         let Some(leaf) = self.leaf_of.get(&index).copied() else {
             return;
         };
-        if let Some(key) = self.ranking.key(nodes, index) {
+        if let Some(key) = self.key_inputs.key(nodes, index) {
             self.vertices[leaf].queue.push(key);
         }
         let mut vertex = Some(leaf);

@@ -23,8 +23,8 @@ pub type ArrivalNumber = u64;
 /// Service ID and index of the spec version.
 pub type GroupKey = (Arc<str>, Option<u64>);
 
-/// Minimum interval between rewrites of a group's explanation. It grows with the number of tasks,
-/// so that node churn does not rewrite a large group repeatedly.
+/// Minimum interval between rewrites of a group's explanation. Each task adds
+/// [`REWRITE_INTERVAL_PER_TASK`], so that node churn does not rewrite a large group repeatedly.
 const REWRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 
@@ -156,8 +156,8 @@ impl Group {
             }
         }
         if !explanations.tasks.is_empty() && text != self.explanation.text {
-            // New tasks got the new text while older ones still have the previous text. Clear it so
-            // that all are rewritten later, even if the reason changes back by then.
+            // New tasks got the new text while older ones still have the previous text. Clear the
+            // recorded text so that all are rewritten later, even if the reason changes back.
             self.explanation.text.clear();
         }
         if !self.explanation.unwritten.is_empty() {
@@ -226,7 +226,7 @@ impl Queue {
         order.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Removes a group so that it can be scheduled. [`Queue::put_back`] returns what is left of it.
+    /// Removes a group so that it can be scheduled. [`Queue::put_back`] reinserts the remainder.
     pub fn take(&mut self, id: GroupId) -> Option<Group> {
         let group = self.groups.remove(&id)?;
         self.cache_bytes -= group.blocked.as_ref().map_or(0, Blocked::bytes);

@@ -1,8 +1,8 @@
 //! Planning of task moves that improve the spread.
 //!
 //! On a copy of the scheduler's model, a task is removed from the service's most loaded node and
-//! placed again by the normal rules. The move is kept only if the new node has a strictly lower
-//! `SpreadScore`, which guarantees termination.
+//! placed again by the normal rules. The move is kept only if, not counting the task itself, the
+//! new node has a strictly lower `SpreadScore` than the old one. This guarantees termination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,8 +69,8 @@ impl State {
         self.nodes.remove_task(from, &task_id, &usage);
 
         let version = example.spec_version.map_or(0, |version| version.index);
-        let ranking = self.ranking(&service_id, version, now);
-        let mut candidates = Candidates::new(ranking, &requirements.spread, &self.nodes);
+        let key_inputs = self.sort_key_inputs(&service_id, version, now);
+        let mut candidates = Candidates::new(key_inputs, &requirements.spread, &self.nodes);
         let mut rejections = vec![None; self.nodes.index_count()];
         let best = self.best_node(&mut candidates, &service_id, &requirements, &mut rejections);
         let load = Load::of(&self.nodes, &service_id, &requirements.spread);

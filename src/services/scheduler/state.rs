@@ -119,7 +119,7 @@ impl Unconfirmed {
 }
 
 impl State {
-    /// Creates a state that tracks no individual tasks.
+    /// Creates a state with these nodes and failures, and no tasks or services.
     pub(super) fn new(nodes: Nodes, failures: RecentFailures) -> State {
         State {
             nodes,
@@ -197,7 +197,7 @@ impl State {
         }
     }
 
-    /// Removes a deleted or terminated task. Returns whether that may unblock others.
+    /// Stops tracking a task and releases its resources. Returns whether that may unblock others.
     pub fn forget(&mut self, task_id: &str) -> bool {
         let Some(tracked) = self.tasks.remove(task_id) else {
             return false;
@@ -339,7 +339,7 @@ impl State {
             let deactivated = self
                 .nodes
                 .set_desired_state(node_index, usage, task.desired_state);
-            // An inactive task no longer counts towards its service's limit of replicas per node.
+            // A task that is told to stop no longer counts towards the limit of replicas per node.
             return deactivated && !self.queue.is_empty();
         }
         let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
@@ -366,8 +366,8 @@ impl State {
             && let Some(info) = self.nodes.info(*index)
         {
             let version = task.spec_version.map_or(0, |version| version.index);
-            let version = (Arc::clone(&usage.service), version);
-            self.failures.record(version, &info.id, now);
+            let service_version = (Arc::clone(&usage.service), version);
+            self.failures.record(service_version, &info.id, now);
         }
     }
 

@@ -107,7 +107,7 @@ impl DryRunModel {
         placed.collect()
     }
 
-    /// Evaluates the nodes for one more task, except those for whose ID `skip` returns true.
+    /// Evaluates the nodes for one more task. Leaves out a node if `skip` returns true for its ID.
     pub fn survey(
         &self,
         service_id: &str,

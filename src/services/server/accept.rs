@@ -132,7 +132,8 @@ struct Acceptor {
     established: mpsc::Sender<Accepted>,
 }
 
-/// Yields established connections until `stop` is cancelled. Cancelling `close_all` closes them.
+/// Accepts connections until `stop` is cancelled, and yields each after its handshake. Cancelling
+/// `close_all` closes the connections.
 pub fn incoming(
     listener: Listener,
     security: Arc<SecurityConfig>,

@@ -1,14 +1,14 @@
 //! The `Health` gRPC service and detection of stalled components.
 //!
 //! Each listener has its own [`HealthService`], with `Raft` registered on the remote port and
-//! `ControlAPI` on the control socket. Other managers check it before they admit this one or vote
-//! for it, so a check must never block.
+//! `ControlAPI` on the control socket. Other managers check `Raft` before they admit or vote for
+//! this manager, so a check must never block.
 //!
 //! A component can hang while raft heartbeats continue, so no election would replace the leader.
 //! Two are watched: the raft thread watches the apply thread, and [`Liveness`] watches the lock
-//! that serializes store transactions (the *writer lock*). Both transfer leadership on a stall. A
-//! manager is also unhealthy from the failure of one of the leader's services until it may start
-//! them again.
+//! that serializes store transactions (the *writer lock*). Both transfer leadership on a stall. If
+//! one of the leader's services fails, the manager is also unhealthy, until the backoff before the
+//! next leadership term has passed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -102,7 +102,7 @@ pub struct Liveness {
     raft: Handle,
     /// Set while the writer lock is stuck.
     writer_failure: Arc<Mutex<Option<Unhealthy>>>,
-    /// The leader service whose failure ended the last leadership term.
+    /// The leader service whose failure ended the last leadership term. Set during the backoff.
     service_failure: Arc<Mutex<Option<Unhealthy>>>,
 }
 

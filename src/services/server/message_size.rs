@@ -35,6 +35,7 @@ mod tests {
         };
         let too_large =
             "Error, decoded message length too large: found 5 bytes, the limit is: 4 bytes";
+        // The new text always names `MESSAGE_BYTES_MAX`, whichever limit tonic reports.
         assert_eq!(
             mapped(Status::out_of_range(too_large)),
             (

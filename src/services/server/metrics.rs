@@ -128,7 +128,8 @@ impl Drop for Call {
     }
 }
 
-/// A counter of gRPC messages in a byte stream. Each has a flag byte and a 32-bit length.
+/// A counter of gRPC messages in a byte stream. Each message is prefixed with a flag byte and a
+/// 32-bit length.
 #[derive(Default)]
 struct MessageCounter {
     /// Bytes read so far of the current five-byte prefix.

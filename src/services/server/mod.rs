@@ -144,7 +144,7 @@ fn http2_server() -> http2::Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        // gRPC has no use for dates, and each new one takes a slot in the connection's HPACK table.
+        // gRPC does not use `Date`, and each new value takes a slot in the HPACK header table.
         .auto_date_header(false);
     server
 }

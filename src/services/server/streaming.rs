@@ -59,7 +59,7 @@ async fn decode<T: Message + Default + 'static>(
         Streaming::new_request(ProstDecoder::default(), body, None, Some(MESSAGE_BYTES_MAX));
     let message = messages.message().await?;
     let message = message.ok_or_else(|| Status::internal("missing request message"))?;
-    // Read the end of the request, so that the stream is not reset.
+    // Read the request to its end. Dropping it unfinished would reset the HTTP/2 stream.
     messages.trailers().await?;
     Ok(Request::from_http(http::Request::from_parts(
         parts, message,

@@ -20,7 +20,8 @@ use crate::services::testutil::objects::{node, service};
 /// A service on nodes n1 to n3, and an `event` that affects it, such as a drain.
 struct Scenario {
     mode: Mode,
-    /// A job's tasks exit successfully, and its `event` happens before the first of them starts.
+    /// If true, the tasks exit successfully and `event` happens before the first of them starts.
+    /// Otherwise they keep running, and `event` happens after they have started.
     is_job: bool,
     event: fn(&World),
     /// Maximum concurrently running tasks, in total and per node.
@@ -80,7 +81,7 @@ impl Scenario {
         assert!(steps > 3, "{steps}");
         for first in 0..steps {
             self.run(&[first]);
-            // Also change leaders in quick succession and after some progress.
+            // Also follow the change with one at the next step, and another four steps later.
             self.run(&[first, first + 1, first + 5]);
         }
     }

@@ -229,7 +229,7 @@ fn peak_tasks_in_crash_loop(restart_delay: Duration, restarts: usize) -> usize {
 #[test]
 fn crash_loop_history_is_bounded() {
     let peak = peak_tasks_in_crash_loop(Duration::from_secs(1), scaled(3_600));
-    // The margin is for tasks created since the last pass of the reaper.
+    // The margin is for tasks created since the reaper last deleted old tasks.
     assert!(peak <= HISTORY_LIMIT + 2, "{peak} tasks");
 }
 

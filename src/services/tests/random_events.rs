@@ -36,8 +36,8 @@ impl EventGenerator {
         items.choose(&mut self.0)
     }
 
-    /// Applies a random event and returns its description. The width of each match arm is the
-    /// event's weight.
+    /// Applies a random event and returns its description. The size of each match arm's range is
+    /// the event's weight.
     fn apply_random_event(&mut self, world: &mut World) -> String {
         match self.0.random_range(0..20) {
             0..=3 => self.change_node(world),
@@ -48,7 +48,7 @@ impl EventGenerator {
                 "leader changes".to_owned()
             }
             15 => {
-                // Global services do not replace manually deleted tasks.
+                // Skip the global service's tasks (slot 0): it does not replace deleted ones.
                 let mut tasks = world.tasks();
                 tasks.retain(|task| task.slot != 0);
                 let Some(task) = self.pick(&tasks) else {
@@ -213,6 +213,7 @@ fn check_convergence(world: &mut World) {
             world.get::<Node>(id).unwrap_or_else(|| node(id)),
         ));
     }
+    // Run until idle, without any leader change.
     world.run_with_leader_changes(&[], |_, _| {});
     let tasks = world.tasks();
     for id in SERVICES {

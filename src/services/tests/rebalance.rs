@@ -96,7 +96,7 @@ fn a_new_node_gets_its_share() {
         parallelism: 0,
         ..update_config()
     };
-    // Two concurrent moves run at most two extra tasks, or with stop-first at most two too few.
+    // Two concurrent moves add at most two running tasks. With stop-first they remove at most two.
     for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
         let mut world = start_world(update);
         let plan = request_rebalance(&world, 2, /* dry_run */ true);
@@ -122,7 +122,7 @@ fn a_new_node_gets_its_share() {
             .and_then(|service| service.update_status);
         assert_eq!(status, None, "a rebalance must not start a service update");
 
-        // Repeat with two successive leader changes, starting at every other step to save time.
+        // Repeat with leader changes at two successive steps. To save time, `first` is always even.
         for first in (0..steps).step_by(2) {
             let mut world = start_world(update);
             let (fewest, most, _) = rebalance_until_done(&mut world, &[first, first + 1]);
@@ -140,7 +140,8 @@ fn a_new_node_gets_its_share() {
     }
 }
 
-/// The running tasks satisfy the new constraint and so keep their old spec, which lacks it.
+/// The running tasks satisfy the new constraint, so they are not updated and their specs lack it.
+/// A move must obey it all the same.
 #[test]
 fn moves_respect_new_constraints() {
     let mut world = start_world(None);

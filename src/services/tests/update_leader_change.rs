@@ -22,9 +22,9 @@ const REPLICAS: usize = 3;
 /// The limits that must hold throughout.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
-    /// Replicas (slots) without a running task.
+    /// Maximum replicas (slots) without a running task.
     down: usize,
-    /// Running tasks beyond the replica count.
+    /// Maximum running tasks beyond the replica count.
     extra: usize,
 }
 
@@ -131,7 +131,7 @@ impl Scenario {
         assert!(steps > 10, "{steps}");
         for first in 0..steps {
             self.run(&[first]);
-            // Also change leaders in quick succession and after some progress.
+            // Also change leaders again at the next step, and once more after some progress.
             self.run(&[first, first + 1, first + 7]);
         }
     }

@@ -40,7 +40,7 @@ use crate::storage::{
 /// Number of steps after which a scenario is considered not to converge.
 const STEPS_MAX: usize = 10_000;
 
-/// A scenario ends when nothing is due for this long.
+/// A scenario ends when no work is due within this much virtual time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The virtual start time, in Unix seconds.
@@ -143,7 +143,7 @@ impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
 /// The behaviour of the simulated agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Agents {
-    /// Start and stop tasks immediately; see `task_outcome`.
+    /// Start and stop tasks immediately. [`task_outcome`] decides how a started task behaves.
     Normal,
     /// Start tasks but never stop them.
     NeverStop,
@@ -328,14 +328,15 @@ impl World {
         !idle || self.run_agents()
     }
 
-    /// Returns the next deadline as elapsed virtual time.
+    /// Returns the next deadline, measured from `started` like `elapsed`.
     pub fn next_due(&self) -> Option<Duration> {
         let due = self.services.iter().filter_map(|service| service.due());
         due.min().map(|due| due.duration_since(self.started))
     }
 
-    /// Runs until nothing is due for ten minutes, changing leaders before the given steps and
-    /// calling `check` after every step. Returns the number of steps.
+    /// Runs until nothing is due within [`IDLE_TIMEOUT`]. Changes the leader before each step whose
+    /// number is in `leader_changes`, and calls `check` after every step. Returns the last step's
+    /// number, counted from 0.
     pub fn run_with_leader_changes(
         &mut self,
         leader_changes: &[usize],

@@ -120,7 +120,7 @@ pub fn node(id: &str) -> Node {
     }
 }
 
-/// Creates a service with one replica of the container image `image`.
+/// Creates a service with one replica, whose container image is named "image".
 pub fn service(id: &str) -> Service {
     Service {
         id: id.to_owned(),

@@ -9,7 +9,7 @@
 //! | Code | Cause |
 //! |---|---|
 //! | `RESOURCE_EXHAUSTED` | the client fell too far behind; resume from the last version |
-//! | `UNAVAILABLE` | the manager is stopping; resume on another one |
+//! | `UNAVAILABLE` | the manager is stopping or cannot read its raft log; resume on another one |
 //! | `OUT_OF_RANGE` | the version was compacted; list the objects again |
 //! | `INVALID_ARGUMENT` | the version is ahead of this manager; resume on the leader |
 
@@ -130,7 +130,7 @@ impl Watch for WatchService {
 struct Watcher {
     changes: ResumedWatch,
     filters: Vec<Filter>,
-    /// Whether update events also carry the previous version of the object.
+    /// Whether update events also carry the object as it was before the update.
     include_old: bool,
     /// Index up to which all matching changes have been delivered.
     version: u64,

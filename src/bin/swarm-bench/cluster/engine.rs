@@ -83,7 +83,8 @@ impl EngineHost {
     /// Returns a command whose process becomes `dockerd`. Further arguments go to `dockerd`.
     pub fn dockerd_command(&self) -> Command {
         let (name, metrics_addr) = (&self.name, self.metrics_addr());
-        // A killed Engine leaves PID files behind. Its mounts go away with its mount namespace.
+        // Remove the PID files that a killed Engine leaves behind. It leaves no mounts, because it
+        // runs in its own mount namespace.
         let script = format!(
             "rm -rf /run/{name}
              mkdir /run/{name}

@@ -168,7 +168,7 @@ impl Manager {
         self.state_dir.with_extension("log")
     }
 
-    /// Fails, quoting the end of its stderr, if the process has exited without [`Self::kill`].
+    /// Fails with the end of the manager's log if the process has exited without [`Self::kill`].
     pub(super) fn ensure_not_crashed(&self) -> anyhow::Result<()> {
         // `/proc` reports no memory use for a process that has exited.
         if self.process.is_none() || self.usage().is_ok() {
@@ -206,7 +206,7 @@ impl Manager {
         Ok(counts.get(table).copied().unwrap_or(0))
     }
 
-    /// Returns the sum of the Prometheus series that start with `prefix`, if there are any.
+    /// Sums the Prometheus series whose names start with `prefix`. Returns `None` if none does.
     pub async fn metric(&self, prefix: &str) -> anyhow::Result<Option<u64>> {
         let mut response = String::new();
         let scrape = async {

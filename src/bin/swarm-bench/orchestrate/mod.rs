@@ -33,7 +33,7 @@ enum Workload {
     Create,
     /// As `create`, then replace all tasks at once, then remove the service
     Lifecycle,
-    /// One step of an update that replaces one task at a time
+    /// Update 50 tasks one at a time, and report the average time per task
     Step,
     /// Reschedule after 10 of 100 nodes fail, with 10,000 tasks
     NodeFailure,

@@ -108,6 +108,7 @@ impl Run {
         let failing_nodes = self.nodes.div_ceil(10);
         let lost_tasks = self.tasks / self.nodes * failing_nodes;
         self.testbed.add_nodes(self.nodes - failing_nodes).await?;
+        // A separate call, because `kill_newest_nodes` kills the nodes of the last one.
         self.testbed.add_nodes(failing_nodes).await?;
         let service_id = self.start_service(None).await?;
 

@@ -27,6 +27,7 @@ pub fn json(report: &Report) -> Value {
         json!({
             "table": fault.table.name(),
             "id": fault.id,
+            // The name of the index or record that disagrees with the object.
             "place": fault.place,
             "text": fault.to_string(),
         })

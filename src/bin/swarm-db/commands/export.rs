@@ -1,7 +1,7 @@
 //! `swarm-db export` and `swarm-db decrypt`: plaintext dumps in SwarmKit's formats.
 //!
 //! Output is staged under a temporary name and renamed once complete. It never overwrites a file or
-//! goes inside the source directory.
+//! goes inside the state directory.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};

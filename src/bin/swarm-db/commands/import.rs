@@ -90,12 +90,12 @@ impl EngineState {
     }
 
     /// Returns the contents of `node.json`, in which `swarmd` keeps its addresses. They are derived
-    /// from `new_addr` if it is given, or else are the Engine's, which advertised `advertise`.
-    fn node_settings(&self, advertise: &str, new_addr: Option<SocketAddr>) -> serde_json::Value {
+    /// from `new_addr` if given. Otherwise the Engine's are kept; it advertised `old_addr`.
+    fn node_settings(&self, old_addr: &str, new_addr: Option<SocketAddr>) -> serde_json::Value {
         let Some(addr) = new_addr else {
             return serde_json::json!({
                 "listen_addr": self.listen_addr.parse::<SocketAddr>().ok(),
-                "advertise_addr": advertise,
+                "advertise_addr": old_addr,
                 "data_path_addr": Some(&self.data_path_addr).filter(|addr| !addr.is_empty()),
             });
         };
@@ -228,7 +228,7 @@ fn check_arguments(args: &Args) -> anyhow::Result<()> {
 }
 
 /// Rejects an import that would duplicate a running member or split a working cluster. Probes the
-/// managers' addresses, because the source may be a copy that no running Engine has locked.
+/// managers' addresses, because file locks do not reveal a running Engine if the source is a copy.
 fn check_running_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
     let own_addr = summary.managers.get(&summary.node_id).with_context(|| {
         format!(

@@ -199,7 +199,7 @@ impl Converter {
             store.applied(),
             /* discard_uncommitted */ false,
         )?;
-        // The log's header has the member's original address; replace it with the current one.
+        // The source's WAL header has the member's original address. Use its latest one instead.
         let identity = &mut source.identity;
         let mut members = plan.members.iter();
         if let Some(member) = members.find(|member| member.raft_id == identity.raft_id) {
@@ -208,8 +208,8 @@ impl Converter {
         }
         if let Mode::Takeover(addr) = mode {
             let addr = addr.map_or(identity.address.clone(), |addr| addr.to_string());
-            // A takeover is an offline `--force-new-cluster`. Clear the marker, or `swarmd` would
-            // record that one-shot flag as used although the operator never passed it.
+            // A takeover is an offline `--force-new-cluster`. `execute` leaves a marker that makes
+            // `swarmd` record this one-shot flag as used. Clear it: nobody passed the flag.
             plan.execute(&mut log, &addr, /* detached */ false)?;
             log.set_marker(FORCED_MARKER, None)?;
             replay(&log, &store)?;
@@ -236,7 +236,7 @@ impl Converter {
             .add_snapshot(data)
             .map_err(|error| Corruption::new(&path, error))?;
         incoming.accept(metadata.index(), metadata.term())?;
-        // The callback reports no size, so the progress is an estimate of one batch per call.
+        // The callback is given no size, so estimate the progress as `BATCH_BYTES` per call.
         let installed = incoming.install(&|| {
             let done = installed_bytes.replace(installed_bytes.get() + BATCH_BYTES as u64);
             self.progress.show("snapshot", done, total);

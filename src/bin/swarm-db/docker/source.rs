@@ -71,15 +71,16 @@ impl Source {
         });
         let mut scan = wal.scan(start.unwrap_or_default())?;
 
-        // A corrupt or missing snapshot can be skipped if the log still has the entries that it
-        // covered. That fails if they were compacted or their key has since been rotated.
+        // A corrupt or missing snapshot can be skipped by replaying the entries that it covered.
+        // That fails if they were compacted, or were encrypted with a key that has been replaced.
         let first_entry = scan.entries.first().map(|entry| wal.entry(entry));
         let can_replay_log = matches!(first_entry, Some(Ok(_)))
             && (scan.corruption.is_none() || on_corruption == OnCorruption::Truncate);
         if !corrupt_snapshots.is_empty() && !can_replay_log {
             bail!(corrupt_snapshots.remove(0));
         }
-        // The log mentions a snapshot newer than any on disk, and cannot be decrypted without it.
+        // A snapshot is missing if the log mentions a newer one than was loaded. Fail if the
+        // entries that it covered cannot be decrypted.
         let LogPosition { index, term } = scan.last_snapshot;
         if index > scan.start.index && matches!(first_entry, Some(Err(_))) {
             let file = snapshots.dir.join(format!("{term:016x}-{index:016x}.snap"));

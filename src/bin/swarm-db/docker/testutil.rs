@@ -234,6 +234,7 @@ impl Writer {
             members: self.members.clone(),
             removed: Vec::new(),
         });
+        // Concatenated protobuf messages decode as one merged message.
         data.extend(
             Snapshot {
                 membership,

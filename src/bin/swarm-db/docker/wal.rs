@@ -50,7 +50,7 @@ struct Segment {
     bytes: usize,
 }
 
-/// The position of an entry's frame, and the entry's term.
+/// The location of an entry's frame, and the entry's term.
 pub(super) struct EntryLocation {
     /// An index into `Wal::segments`.
     segment: usize,
@@ -59,7 +59,7 @@ pub(super) struct EntryLocation {
     term: u64,
 }
 
-/// The intact contents of the log after a snapshot.
+/// The intact log contents that follow a snapshot.
 #[derive(Default)]
 pub(super) struct Scan {
     /// The snapshot's position, or zero without a snapshot.
@@ -71,7 +71,7 @@ pub(super) struct Scan {
     pub entries: Vec<EntryLocation>,
     /// The corruption at which the scan ended.
     pub corruption: Option<Corruption>,
-    /// A torn final write, or a sign that a later segment may be missing.
+    /// A message about a torn final write, or about a later segment that may be missing.
     pub warning: Option<String>,
     /// The last hard state record.
     state: raftpb::HardState,

@@ -282,7 +282,8 @@ fn status_text(status: &StatusResponse) -> String {
     text
 }
 
-/// Lists each distinct value with the members that report it. Returns `None` if all agree.
+/// Lists each distinct value with the members that report it. Returns `None` if all agree. Members
+/// for which `value` returns `None` are ignored.
 fn describe_differences<T: Ord>(
     status: &StatusResponse,
     value: impl Fn(&MemberStatus) -> Option<T>,

@@ -28,7 +28,8 @@ pub fn text(status: &StatusResponse) -> String {
     )
 }
 
-/// Explains why there is no leader, with the recovery steps if the quorum is lost.
+/// Explains why there is no leader. Refers to the status's warnings if there are any; otherwise
+/// gives the recovery steps if the quorum is lost.
 pub fn no_leader_text(status: &StatusResponse) -> String {
     if !status.warnings.is_empty() {
         return "\nThere is no leader; tasks keep running. Resolve the warnings above first. If a \

@@ -100,6 +100,7 @@ pub async fn fetch_key(context: &mut Context) -> anyhow::Result<Option<Zeroizing
     Ok(UnlockKey::from_bytes(&bytes).map(|key| key.text()))
 }
 
+/// Formats the unlock key as JSON. The field `locked` means that autolock is on.
 pub fn key_json(key: Option<Zeroizing<String>>) -> serde_json::Value {
     serde_json::json!({ "locked": key.is_some(), "unlockKey": key.as_deref() })
 }
@@ -120,7 +121,7 @@ pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> anyhow::Resu
     )))
 }
 
-/// Asks the leader to re-encrypt the root CA key with its passphrase.
+/// Asks the leader to re-encrypt the root CA key with the leader's current passphrase.
 pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
     let mut client = RootKeyClient::new(context.channel.clone());
     let response = client.protect(ProtectRootKeyRequest {}).await?;

@@ -118,7 +118,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
         }
     }
 
-    // The rollback target is never removed, and counts as one of the `--keep` versions.
+    // The version that `target` replaces stays for a rollback, as one of the `--keep` versions.
     let removable = versions
         .iter()
         .rev()

@@ -59,6 +59,7 @@ impl fmt::Display for Finding {
 pub struct Inventory {
     pub cluster: Cluster,
     pub services: Vec<Service>,
+    /// The cluster's CSI volumes.
     pub volumes: Vec<String>,
     /// Descriptions of the stored protobuf fields that `swarmd` does not know.
     pub unknown_fields: Vec<String>,
@@ -279,8 +280,8 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
 }
 
 /// Returns the Engines that could not join the raft group once promoted, each as "name (address)".
-/// A promoted Engine dials only its [`pair::join_addr`], so that address must belong to a current
-/// manager or to another Engine that can join first.
+/// A promoted Engine that has a [`pair::join_addr`] dials only that address, which must therefore
+/// belong to a current manager or to another Engine that can join first.
 fn stranded_engines(state: &State) -> Vec<String> {
     let mut manager_addrs: Vec<_> = state.nodes.iter().filter_map(raft_addr).collect();
     let resolve = |addr: &str| Vec::from_iter(addr.to_socket_addrs().into_iter().flatten());

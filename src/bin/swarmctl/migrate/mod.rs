@@ -120,7 +120,8 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     {
         bail!("cannot migrate yet: {step} (see docs/migration.md)");
     }
-    // Skip the backup if this `swarmd` is being demoted, because its manager could stop midway.
+    // Only a `swarmd` manager can take the backup. One that is being demoted does not count,
+    // because it could stop midway.
     if !steps.is_empty() && state.local_swarmd_is_manager() {
         let schedule = state.local_status.and_then(|status| status.backups);
         let has_default_dir = schedule.is_some_and(|schedule| !schedule.directory.is_empty());
@@ -227,7 +228,8 @@ impl Migration<'_> {
         }
     }
 
-    /// Returns the first remaining step. If that is still `expected`, also performs it.
+    /// Returns the first remaining step. If that is still `expected`, also performs it. With
+    /// `--force`, the manual `StartSwarmd` steps are skipped.
     async fn perform_if_next(
         &self,
         expected: Option<&Step>,

@@ -227,7 +227,8 @@ impl State {
         self.paired_swarmd(engine).is_some()
     }
 
-    /// Returns the `swarmd` manager that an Engine is paired with, unless it is being demoted.
+    /// Returns the `swarmd` manager that an Engine is paired with, unless that manager is being
+    /// demoted.
     pub fn paired_swarmd(&self, engine: &Node) -> Option<&Node> {
         let id = pair::swarmd_id(engine)?;
         self.swarmd_managers().find(|swarmd| {

@@ -1,4 +1,5 @@
-//! Tests of the steps and findings of interrupted or unusual migrations.
+//! Tests of the steps and findings of interrupted or unusual migrations. A *revert* is a migration
+//! from `swarmd` back to Engines.
 
 use swarm_manager::api::admin::{MemberStatus, StatusResponse};
 use swarm_manager::api::pair;
@@ -193,7 +194,7 @@ fn revert_needs_engines_with_a_free_port() {
 fn revert_finds_engines_whose_join_address_would_not_respond() {
     let (e1, e2, s2) = ("10.0.0.1:2377", "10.0.0.2:2377", "10.0.0.2:2378");
     let former_manager = "10.0.0.9:2377";
-    // The join addresses of e1 and e2, and the Engines that would be cut off.
+    // The join addresses of e1 and e2, and the Engines that could not join raft once promoted.
     for (join_addrs, expected) in [
         ([None, Some(e1)], vec![]),
         ([Some(e2), Some(s2)], vec![]),

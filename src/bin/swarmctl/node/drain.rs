@@ -181,8 +181,9 @@ async fn monitor_replacements(context: &mut Context, initial_tasks: &[Task]) -> 
     Ok(())
 }
 
-/// Returns the cause if the replacement of `old` has stopped. `tasks` are sorted oldest first, and
-/// `first_replacements` maps the ID of each moved task to the first replacement seen for it.
+/// Returns the cause if the replacement of `old` has stopped. `tasks` are sorted oldest first.
+/// `first_replacements` maps the ID of each moved task to the ID of the first replacement seen for
+/// it, so that a restart cannot hide a failure.
 fn replacement_failure(
     old: &Task,
     tasks: &[Task],
@@ -216,7 +217,7 @@ async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<V
     resolve::tasks_where(context, resolve::node_filter(node_id), is_active).await
 }
 
-/// Returns the runnable tasks of the services that have yet to run, except those on `node_id`.
+/// Returns these services' tasks that should run but do not yet, except those on `node_id`.
 async fn pending_replacements(
     context: &mut Context,
     service_ids: &BTreeSet<String>,
@@ -243,7 +244,7 @@ fn blockers(remaining: &[Task], replacements: &[Task]) -> Vec<String> {
         let err = task.status().err.as_str();
         let reason = match (is_on_node, err) {
             (true, _) => "still on the node".to_string(),
-            (false, "") => match Failures::before_unstarted(task) {
+            (false, "") => match Failures::before_if_not_started(task) {
                 Some(failures) => failures.to_string(),
                 None => format!("{} elsewhere", task.status().state().as_str_name()),
             },

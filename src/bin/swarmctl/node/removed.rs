@@ -70,7 +70,7 @@ pub async fn remove(
 ) -> anyhow::Result<()> {
     for name in references {
         let node = resolve::node(context, name).await?;
-        // Demote a manager first, except the connected one: demotion would close its socket.
+        // Demote a manager first, unless we are connected to it: that would close our socket.
         if force && node.manager_status.is_some() && node.id != context.status().await?.node_id {
             demote_for_removal(context, &node.id).await?;
         }

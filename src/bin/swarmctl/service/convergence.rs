@@ -46,7 +46,7 @@ pub struct Assessment {
     /// Slots with an up-to-date running task or, in a job, a completed one.
     pub done: u64,
     pub total: u64,
-    /// Number of tasks seen during the wait; a restart increases it.
+    /// Number of up-to-date tasks seen during the wait; a restart increases it.
     pub tasks_seen: usize,
     /// A description of the main obstacle, usually one task's state and error; may be empty.
     pub reason: String,
@@ -60,14 +60,14 @@ pub struct View {
 }
 
 impl View {
-    /// Names the nodes that a global service leaves out because they are paused or down.
+    /// Names the nodes that a global service leaves out because they are paused or not ready.
     pub fn skipped_nodes(&self) -> Vec<String> {
         if !task::is_global(&self.service) {
             return Vec::new();
         }
         let requirements = NodeRequirements::of(&self.service);
         let skipped = self.nodes.values().filter_map(|node| {
-            // Evaluate a ready copy, so that nodes that fail the constraints are not reported.
+            // Pretend that the node is ready, to tell a down node from one that never qualifies.
             let mut ready_node = node.clone();
             let status = ready_node.status.get_or_insert_default();
             status.set_state(node_status::State::Ready);
@@ -259,9 +259,9 @@ impl ConvergenceTracker {
                 .filter(|task| !ended_before_wait.contains(&task.id));
             let task_ids = self.task_ids_by_slot.entry(slot).or_default();
             task_ids.extend(recent.clone().map(|task| task.id.clone()));
-            let is_current =
+            let occupies_slot =
                 |task: &&Task| task::is_runnable(task) || task::is_completed_job_task(task);
-            let Some(task) = tasks.clone().rfind(is_current) else {
+            let Some(task) = tasks.clone().rfind(occupies_slot) else {
                 let last = tasks.next_back().filter(|task| may_stay_stopped(task));
                 summary.abandoned = summary.abandoned.or(last);
                 continue;
@@ -357,7 +357,7 @@ mod tests {
         }
     }
 
-    /// Assesses `view` at time `seconds`. The default monitor period ends at 5.
+    /// Assesses `view` at time `seconds`. The default monitor period is 5 s.
     fn assess(view: &View, seconds: i64) -> Assessment {
         ConvergenceTracker::default().assess(view, prost_types::Timestamp { seconds, nanos: 0 })
     }

@@ -20,6 +20,7 @@ struct ServiceRow<'a> {
     name: String,
     labels: BTreeMap<String, String>,
     mode: String,
+    /// Numbers of running, desired and completed tasks.
     running: u64,
     desired: u64,
     completed: u64,

@@ -115,7 +115,7 @@ impl WaitOptions {
                     started.elapsed().as_secs()
                 ),
                 _ => {
-                    // A large service is polled less often, to limit the load on the leader.
+                    // Sleep at least as long as the poll took, to limit the load on the leader.
                     tokio::time::sleep(POLL_INTERVAL.max(polled_at.elapsed())).await;
                     continue;
                 }
@@ -171,7 +171,7 @@ async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
         Ok(View {
             nodes: nodes.map(|node| (node.id.clone(), node)).collect(),
             tasks: resolve::service_tasks(context, service_id).await?,
-            // Read last, so that an update that has replaced these tasks is not missed.
+            // Read last, so that the service is at least as new as its tasks.
             service: resolve::service(context, service_id).await?,
         })
     })

@@ -52,7 +52,8 @@ pub fn warnings(spec: &ServiceSpec, node_count: usize) -> Vec<String> {
     warnings
 }
 
-/// Returns the time until a task that fails every check is marked unhealthy.
+/// Returns the time until a task that fails every check is marked unhealthy, or `None` if the check
+/// is disabled or has no command.
 fn time_to_unhealthy(check: &HealthConfig) -> Option<Duration> {
     if check.test.first().is_none_or(|kind| kind == "NONE") {
         return None;

@@ -3,9 +3,10 @@
 //! Each manager backs up its own state, one backup at a time, on a low-priority thread while writes
 //! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) together with the
 //! keys that decrypt it, copies both to the destination, verifies the copy, and only then gives it
-//! its final name. Scheduled backups then prune this node's oldest ones.
+//! its final name. After a scheduled backup, this node's oldest backups are pruned.
 //!
-//! A failure does not affect the manager. It is logged, shown in the status and retried.
+//! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
+//! is also logged and retried.
 
 mod schedule;
 mod stopped;
@@ -86,7 +87,7 @@ pub struct BackupState {
     pub running: bool,
     /// Start time of the latest complete backup in the default directory, in Unix seconds.
     pub newest_unix_s: Option<i64>,
-    /// Size of the latest complete backup.
+    /// Size of that backup.
     pub newest_bytes: u64,
     /// Error and Unix time of the last attempt, if it failed.
     pub error: Option<(String, i64)>,
@@ -168,7 +169,7 @@ impl Backups {
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<CompletedBackup, BackupFailure> {
-        let is_default_dir = requested.is_none();
+        let is_dir_omitted = requested.is_none();
         let directory = self.directory(requested)?;
         require_outside(&self.shared.parts.state_dir, &directory)?;
         let backup_lock = self.shared.backup_lock.clone().try_lock_owned();
@@ -191,7 +192,7 @@ impl Backups {
             shared.state.lock().running = true;
             // The configured passphrase applies only if no directory was named.
             let passphrase = match (&shared.parts.options.passphrase_file, passphrase) {
-                (Some(path), None) if is_default_dir => read_passphrase(path).map(Some),
+                (Some(path), None) if is_dir_omitted => read_passphrase(path).map(Some),
                 (_, requested) => Ok(requested),
             };
             let result = passphrase
@@ -359,7 +360,7 @@ impl Shared {
         let checkpoint = staging.join("tables");
         // Capture the database, keys and certificates under the key file lock. A concurrent key
         // rotation could otherwise leave data that the saved keys cannot decrypt.
-        // `locked` is whether the key file is encrypted with an unlock key.
+        // `locked` is unrelated to that lock: it means that an unlock key encrypts the key file.
         let (ring, locked, small_files) = parts.key_file.with_lock(|deks, locked| {
             let ring = deks
                 .ring()

@@ -60,7 +60,7 @@ pub fn back_up_stopped(
     backup::prepare_directory(options.directory)?;
     backup::remove_partials(options.directory, &info.node_id)?;
     // The staging directory is named like a partial backup, so that the next backup removes it if
-    // this one crashes. The time in its name is backdated so that it differs from the real one's.
+    // this one crashes. The name is backdated so that it does not collide with the real backup's.
     let backdated = OffsetDateTime::now_utc() - Duration::SECOND;
     let name = BackupName::new(&info.node_id, backdated)?.partial();
     let staging = options.directory.join(name.to_string());
@@ -72,6 +72,7 @@ pub fn back_up_stopped(
     Ok(completed)
 }
 
+/// Copies the database into `staging`, replays the log into the copy, and backs up the copy.
 fn stage_and_write(
     staging: &Path,
     dir: &StateDir,

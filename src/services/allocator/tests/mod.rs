@@ -98,7 +98,8 @@ fn leader_change_writes_nothing() {
     for i in 0..scaled(200) {
         let endpoint = ["", "dnsrr", "port=0/80 port=90/90/host port=0/81"][i % 3];
         let network = format!("net{}", i / 4);
-        // Descending IDs put unallocated objects before allocated ones in the store's order.
+        // With descending IDs, a new leader loads the unallocated objects first. It must not give
+        // them addresses or ports that the objects loaded later already hold.
         let s = format!("s{}", 999 - i);
         harness.run(&format!(
             "network {network}; service {s} net={network} {endpoint}; task {s}.1; task {s}.2; \
@@ -185,6 +186,7 @@ fn late_write_of_a_failed_pass_is_not_allocated_twice() {
     let next = harness.plan().unwrap();
     harness.perform(failed);
     harness.perform(next);
+    // Both passes chose 10.0.0.2. `late` keeps it, so `early` must get the next address.
     let changes = harness.run_until_idle();
     assert!(
         changes.contains("task early: PENDING a=10.0.0.3/24"),
@@ -196,6 +198,7 @@ fn late_write_of_a_failed_pass_is_not_allocated_twice() {
 fn corrupt_records_do_not_block_other_allocations() {
     let mut harness = Harness::new();
     harness.run("network a subnet=10.0.0.0/30; network b; task original net=a");
+    // The /30 has one address for tasks. `duplicate` holds it too, so `x` must wait for both.
     let mut task = harness.get::<Task>("original").unwrap();
     task.id = "duplicate".into();
     harness.put(task.clone());

@@ -72,7 +72,7 @@ impl Harness {
         }
     }
 
-    /// Executes commands, runs the allocator and returns the changed allocations.
+    /// Executes semicolon-separated commands, runs the allocator and returns what changed.
     pub fn run(&mut self, commands: &str) -> String {
         self.execute(commands);
         self.run_until_idle()
@@ -90,7 +90,7 @@ impl Harness {
         outputs.collect()
     }
 
-    /// Reloads the same allocator from the store and discards the pending events.
+    /// Reloads the allocator from the store without replacing it, and discards the pending events.
     pub fn reload(&mut self) {
         self.events = self.store.watch(&self.allocator.interests());
         self.store
@@ -98,6 +98,7 @@ impl Harness {
             .unwrap();
     }
 
+    /// Delivers the pending events to the allocator and plans a pass, if one is due.
     pub fn plan(&mut self) -> Option<Pass> {
         self.observe();
         self.allocator

@@ -151,7 +151,7 @@ async fn root_rotates_to_external_ca() {
     };
     fixture.change_cluster(change).await;
     fixture.start().await;
-    // The certificate verifies under both the old and the new root.
+    // The certificate verifies under both the old root (checked by `join`) and the new one.
     let (node_id, _) = fixture.join(WORKER_TOKEN).await;
     assert_eq!(external.requests().len(), 1);
     let chain = fixture.node(&node_id).certificate.clone().unwrap();
@@ -187,7 +187,7 @@ async fn invalid_external_certificate_is_not_stored() {
     external.set_behavior(Behavior::Signs);
     let state = fixture.node(&node_id).certificate.clone().unwrap().status;
     assert_eq!(state.unwrap().state(), State::Pending);
-    // Changing the lifetime reloads the signer, which retries immediately.
+    // Changing the certificate lifetime reloads the signer, which retries immediately.
     let set_lifetime = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         let config = spec.ca_config.get_or_insert_default();

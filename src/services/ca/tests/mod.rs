@@ -47,7 +47,7 @@ struct SigningTaskHandle {
 }
 
 impl CaFixture {
-    /// Stores a cluster object without starting the signing loop.
+    /// Creates a fixture with a stored cluster object. Does not start the signing loop.
     async fn stopped() -> CaFixture {
         let cluster = TestCluster::new();
         let node = cluster.node("manager", Role::Manager);
@@ -499,7 +499,7 @@ fn parses_grpc_timeout() {
         ("", None),
         ("S", None),
         ("-1S", None),
-        ("123456789S", None),
+        ("123456789S", None), // gRPC allows at most 8 digits.
         ("1x", None),
         ("1µ", None),
     ] {

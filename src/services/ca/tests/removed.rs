@@ -70,7 +70,7 @@ async fn removed_node_is_listed_and_restored() {
     assert_eq!(listed.len(), 1);
     assert!((before..before + 60).contains(&listed[0].removed_unix_seconds));
     let expires = listed[0].certificate_expires_unix_seconds;
-    // The revocation ends with the certificate, whose validity is (start, end).
+    // The listed expiry is that of the node's certificate. `validity` returns (start, end).
     assert!(
         (expires - credentials.validity().1).abs() <= 60,
         "{listed:?}"

@@ -146,19 +146,19 @@ async fn renews_thirty_nodes_per_batch() {
     let first = fixture.start_rotation().await;
     assert!(stepper.step().await);
     assert!(!stepper.step().await, "one batch per interval");
-    // node02 was in this state from the start.
+    // node02 was in `Rotate` from the start; the batch adds node03 to node32.
     assert_eq!(fixture.count_certificates(State::Rotate), 1 + 30);
     for (id, before) in ids.iter().zip(&before) {
         assert_eq!(fixture.node(id), *before, "busy nodes are untouched");
     }
 
-    // Starting a rotation to yet another root makes the nodes that have rotated renew again.
+    // node00 to node30 finish rotating. A rotation to yet another root makes them renew again.
     for id in &ids[..31] {
         fixture.report_issuer(id, &first.ca_cert).await;
     }
     let second = fixture.start_rotation().await;
     assert!(stepper.step().await);
-    // node31 and node32 are still in this state from the first batch.
+    // node31 and node32 are still in `Rotate` from the first batch.
     assert_eq!(fixture.count_certificates(State::Rotate), 2 + 30);
     let states = ids[..30]
         .iter()
@@ -200,7 +200,8 @@ async fn renews_thirty_nodes_per_batch() {
 async fn warns_before_root_expires() {
     let fixture = CaFixture::stopped().await;
     let at = |days: i64| Clock::with_offset(days * 24 * 3600);
-    // A generated root is valid for 7,300 days. Only whole days count, hence 79 and not 80.
+    // A generated root is valid for 7,300 days. On day 7,220 just under 80 are left, which is
+    // rounded down. With 100 days left there is no warning yet.
     for (days, days_left) in [(0, None), (7200, None), (7220, Some(79)), (7310, Some(-10))] {
         let stepper = RotationStepper::with_clock(&fixture, at(days));
         assert_eq!(
@@ -451,7 +452,8 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     assert!(error.contains("unknown authority"), "{error}");
     assert_eq!(manager.root_file(), old.ca_cert);
 
-    // The manager has only the old root and the worker no intermediate, yet they trust each other.
+    // The manager has only the old root, and the worker no longer sends the intermediate. The
+    // manager still accepts the worker, because it trusts the intermediate in its own chain.
     let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let stale_manager = Address::tcp(&listener.local_addr().unwrap().to_string());
     let stop = CancellationToken::new();

@@ -134,7 +134,7 @@ async fn unusable_root_makes_ca_unavailable() {
         tokio::time::sleep(Duration::from_millis(10)).await;
         result = ca.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
     }
-    // A later bad key leaves the loaded signer in place.
+    // If the key becomes invalid again, the CA keeps signing with the one it has loaded.
     ca.change_cluster(|cluster| root_mut(cluster).ca_key = b"garbage".to_vec())
         .await;
     ca.join(WORKER_TOKEN).await;
@@ -174,7 +174,7 @@ async fn failed_signer_load_is_retried() {
 async fn lifetime_change_applies_without_a_restart() {
     let ca = CaFixture::running().await;
     let lifetime_hours = |certificate: X509| {
-        // Subtract the hour of backdating.
+        // The CA sets `not_before` one hour in the past; subtract that hour.
         (certificate.not_after - certificate.not_before) / 3600 - 1
     };
     assert_eq!(lifetime_hours(ca.join(WORKER_TOKEN).await.1), 2160);

@@ -71,12 +71,12 @@ pub fn first_or_all(selectors: impl IntoIterator<Item = Option<By>>) -> By {
     selectors.into_iter().flatten().next().unwrap_or(By::All)
 }
 
-/// Returns whether the filter is empty or contains `value`. Unknown enum numbers are not an error.
+/// Returns whether the filter is empty or contains `value`. The filter may hold unknown numbers.
 pub fn enum_matches(filter: &[i32], value: i32) -> bool {
     filter.is_empty() || filter.contains(&value)
 }
 
-/// Returns whether every label in the filter is present. An empty filter value matches any value.
+/// Returns whether `actual` has every label of the filter. An empty filter value matches any value.
 pub fn labels_match(filter: &BTreeMap<String, String>, actual: &BTreeMap<String, String>) -> bool {
     filter.iter().all(|(key, value)| {
         let actual_value = actual.get(key);
@@ -115,7 +115,7 @@ impl<'a> NameFilters<'a> {
             && self.id_prefixes.matches_prefix(id)
     }
 
-    /// Returns the selectors in order of precedence.
+    /// Returns the three selectors in the order in which [`first_or_all`] should prefer them.
     pub fn selectors(&self) -> [Option<By>; 3] {
         [
             self.names.selector(By::Name),

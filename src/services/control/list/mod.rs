@@ -87,7 +87,7 @@ pub(super) async fn paged<R: Scan>(
     request: Request<R>,
 ) -> ControlResult<Response<Pages<R::Object>>> {
     if control.paged_list_permits.available_permits() == 0 {
-        // A list that fits into one page needs no permit, so try that before waiting for one.
+        // A list that fits into one page needs no paged-list permit, so try that before waiting.
         let mut one_page = control.clone();
         one_page.options.list_bytes_max = PAGE_BYTES;
         let mut copy = Request::new(request.get_ref().clone());
@@ -110,7 +110,7 @@ pub(super) async fn paged<R: Scan>(
         let (mut page, mut bytes) = (Vec::new(), 0);
         R::scan(&control, &tx, request, &mut |object| {
             if bytes >= PAGE_BYTES {
-                // Release the permit while sending, so that a slow client cannot block other scans.
+                // Send without the scan permit, so that a slow client cannot block other scans.
                 drop(scan_permit.take());
                 let sending = send_and_reacquire(&control, &sender, std::mem::take(&mut page));
                 scan_permit = Some(Handle::current().block_on(sending)?);

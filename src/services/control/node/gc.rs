@@ -1,13 +1,13 @@
 //! Garbage collection of nodes that never finished joining, and of workers that stay down.
 //!
 //! A node object is created when its certificate is requested. A node that is interrupted before it
-//! registers gets a new ID on its next attempt and leaves the old object behind. The leader
-//! therefore removes nodes that have not registered within [`REGISTRATION_TIMEOUT`] and revokes
-//! their certificates. Raft members are never removed.
+//! registers with the dispatcher gets a new ID on its next attempt and leaves the old object
+//! behind. The leader therefore removes nodes that have not registered within
+//! [`REGISTRATION_TIMEOUT`] and revokes their certificates. Raft members are never removed.
 //!
 //! A machine that leaves and joins again also gets a new ID. If the cluster sets
 //! [`DOWN_NODE_RETENTION_LABEL`], workers without runnable tasks are removed after being down for
-//! that long. Otherwise they remain until `swarmctl node prune`.
+//! that long. Without the label, they remain until `swarmctl node prune`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,8 +62,9 @@ impl LeaderService for NodeGc {
     }
 }
 
-/// Removes nodes whose registration timeout or down-node retention has expired at `now`. Also
-/// purges expired certificate revocations that are stored outside the cluster object.
+/// Removes nodes whose registration timeout or down-node retention has expired at `now`, except
+/// raft members and nodes with runnable tasks. Also purges the expired certificate revocations
+/// among those that are stored outside the cluster object.
 pub(crate) async fn sweep(
     store: &Store,
     membership: &dyn MembershipView,
@@ -134,6 +135,7 @@ fn registration_timed_out(node: &Node, now: Timestamp) -> bool {
     let created = node.meta().created_at;
     let created = created.map_or(now.seconds, |created| created.seconds);
     let is_accepted = node.spec().membership() == Membership::Accepted;
+    // A node gets its description when it registers.
     node.description.is_none()
         && is_accepted
         && now.seconds - created > REGISTRATION_TIMEOUT.as_secs() as i64

@@ -233,7 +233,7 @@ fn check_demotion(
         ));
     }
     let members = members.ok_or_else(membership_unknown)?;
-    // The demotion of a node that never joined raft does not affect the quorum.
+    // Skip the quorum check if the demotion is forced or the node is not a raft member.
     let Some(member) = members::of_node(members, &node.id).filter(|_| !force) else {
         return Ok(());
     };
@@ -245,8 +245,9 @@ fn check_demotion(
     })
 }
 
-/// Removes a node: revokes its certificate, orphans its tasks, deletes it. `members` is `None` if
-/// this manager is not a raft member.
+/// Deletes a node, revokes its certificate and orphans its tasks. The result says whether the
+/// caller must finish the orphaning in batches. `members` is `None` if this manager is not a raft
+/// member.
 pub(super) fn remove(
     tx: &mut Tx,
     id: &str,

@@ -20,6 +20,7 @@ pub(super) fn create(
 ) -> ControlResult<()> {
     let mut swarmd = fetch_for_update::<Node>(tx, manager_id)?;
     let mut engine = fetch_for_update::<Node>(tx, &request.engine_id)?;
+    // The join address is the manager address through which the Engine joined the cluster.
     let stored_addr = pair::join_addr(&engine).map(str::to_owned);
     let join_addr = match request.join_addr.as_str() {
         "" => None,
@@ -48,9 +49,9 @@ pub(super) fn create(
             engine.id
         )));
     }
-    // `activate` marks an Engine that has just joined. One that joins again has a new ID, so it
-    // inherits the labels and availability of its previous node (or else of the `swarmd` node) to
-    // keep satisfying placement constraints.
+    // `activate` marks an Engine that has just joined, and so has a new node ID. To keep satisfying
+    // placement constraints, it inherits the labels and availability of the previously paired
+    // Engine, or else of the `swarmd` node.
     if request.activate {
         let previous = match pair::engine_id(&swarmd) {
             Some(id) => tx.get::<Node>(id)?,

@@ -127,7 +127,7 @@ fn read_if_overflowed(resource: &Resource) -> Option<RemovedNode> {
 /// Returns a predicate that tests whether a node is revoked. The predicate runs for every request,
 /// so it keeps its own copy of the cluster object, which can be too large for the store's cache.
 ///
-/// A read error yields `UNAVAILABLE` rather than a denial, which the node would treat as final.
+/// A read error yields `UNAVAILABLE`, because the node would treat a denial as final.
 pub(crate) fn removed_node_predicate(
     store: &Store,
 ) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {
@@ -188,7 +188,7 @@ pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> C
 /// Returns the fields that are needed to restore a node.
 fn restorable_fields(node: &Node) -> Node {
     let certificate = node.certificate.as_ref();
-    // Keep only an issued certificate: a pending request is not resumed after a restore.
+    // Keep only an issued certificate: a pending signing request is not resumed after a restore.
     let certificate = certificate.filter(|certificate| !certificate.certificate.is_empty());
     let certificate = certificate.map(|issued| Certificate {
         csr: Vec::new(),

@@ -109,8 +109,9 @@ fn new_job_status() -> JobStatus {
     }
 }
 
-/// Adds an endpoint's published ports to the port index. The index may first have to load all
-/// services, so this runs on the blocking pool unless the endpoint publishes no ports.
+/// Adds an endpoint's published ports to the port index, which detects conflicts between services.
+/// The index may first have to load all services, so this runs on the blocking pool unless the
+/// endpoint specifies no published port.
 pub(super) async fn claim_ports(
     ports: PortIndex,
     service_id: &str,

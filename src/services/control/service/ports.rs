@@ -6,8 +6,8 @@
 //! To avoid scanning all services on every write, an index lists the services that *may* use each
 //! port, and the transaction checks only those. The index allows false positives but no false
 //! negatives: a write adds its ports to the index (a [`PortClaim`]) before its transaction starts,
-//! and keeps them there until the store has sent the write's event, which updates the index for
-//! good. Of two concurrent writes, the second therefore always sees the first.
+//! and holds the claim until the store has sent the write's event. The index then learns the ports
+//! from that event. Of two concurrent writes, the second therefore always sees the first.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -59,7 +59,8 @@ impl PortIndex {
         }
     }
 
-    /// Adds the ports of a service that is about to be written. May read all services from disk.
+    /// Adds the ports of a service that is about to be written, until the claim is dropped. May
+    /// read all services from disk.
     pub fn claim(&self, service_id: &str, ports: &[PortConfig]) -> ControlResult<PortClaim> {
         let mut ports = ports.to_vec();
         ports.retain(|port| port.published_port != 0);

@@ -56,7 +56,7 @@ fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
     } else {
         running = counts.observed(TaskState::Running);
     }
-    // The store counts these by service ID and job iteration.
+    // The counts of running tasks on down nodes are keyed by service ID and job iteration.
     let on_down_nodes = tx.running_on_down_nodes()?.get(&(id.to_owned(), iteration));
     Ok(ServiceStatus {
         service_id: id.to_owned(),

@@ -51,7 +51,8 @@ impl ControlService {
         let store = self.store.clone();
         let ports = self.ports.clone();
         let write = async move {
-            // If the service changes after this read, the transaction's version check fails.
+            // A rollback claims the ports of the previous spec. Reading it outside the transaction
+            // is safe: if the service changes meanwhile, the transaction's version check fails.
             let stored = store.view(|tx| tx.get::<Service>(&change.id))?;
             let new = match &stored {
                 Some(stored) if change.rollback => stored.previous_spec(),
@@ -150,7 +151,7 @@ pub(in crate::services) fn replace_spec(
     service.update_status = None;
 }
 
-/// Swaps the current and previous specs, and marks the rollback as started.
+/// Swaps the current and previous specs, and marks the rollback as started, except for a job.
 pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()> {
     if service.previous_spec.is_none() {
         return Err(ControlError::FailedPrecondition(format!(

@@ -71,7 +71,7 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
     env.put([first, manager, pending, without_description])
         .await;
 
-    // Results are ordered by filter value, then by index key, so not always by ID.
+    // Results follow the order of the filter's values, then the index, so not always the IDs.
     assert_eq!(list_node_ids(&env, |_| {}).await, "a1 b2 c3 d4");
     let without_filters = Request::new(ListNodesRequest { filters: None });
     assert_eq!(
@@ -457,7 +457,7 @@ async fn oversized_lists_and_filters_are_rejected() {
     );
 }
 
-/// Starts a list of twelve tasks in six pages, and reads the first page.
+/// Starts a list of twelve tasks in six pages, and reads only the first page.
 async fn stalled_list() -> (Fixture, Pages<Task>) {
     let env = Fixture::with_options(ControlOptions {
         list_bytes_max: 10_000,

@@ -121,7 +121,8 @@ async fn demotion_keeps_the_quorum() {
     assert_eq!(demote(&env, "m1").await, no_quorum);
     assert_eq!(demote(&env, "m2").await, no_quorum);
     assert!(env.group.force_removal_calls.lock().is_empty());
-    // Force skips the check. A failed update clears the force flag again.
+    // Force skips the check and marks raft member 2 for forced removal. A failed update clears the
+    // mark again.
     let stale_version = Some(Version { index: 1 });
     let rejected = force_demotion(&env, "m2", stale_version).await;
     assert_ne!(rejected, "OK", "the version is stale");
@@ -135,7 +136,7 @@ async fn demotion_keeps_the_quorum() {
     assert_eq!(update_spec(&env, "m2", promote).await, "OK");
     assert_eq!(demote(&env, "m3").await, "OK");
 
-    // Simulate the role manager.
+    // Simulate the role manager, which removes a demoted node from raft and then sets its role.
     set_members(&[(1, true), (2, true)]);
     set_role(&env, "m3", Worker).await;
     assert_eq!(demote(&env, "m2").await, "OK");

@@ -127,6 +127,7 @@ async fn new_engine_inherits_a_drain_only_from_an_engine() {
 async fn engine_manager_pairs_without_losing_its_role() {
     let env = paired_cluster().await;
     let mut engine = node("e3", Manager, Ready);
+    // The version marks the node as a Docker Engine.
     let description = engine.description.get_or_insert_default();
     description.engine.get_or_insert_default().engine_version = "26.1.5".into();
     env.put([engine]).await;
@@ -167,6 +168,7 @@ async fn merged_update_sends_the_role_to_swarmd_atomically() {
         .await);
         assert_eq!(roles(), [role, Worker]);
     }
+    // An update with an outdated version of `e1` fails, and must not demote `m1` either.
     assert!(
         Control::update_node(&env.control, merged_request(stale_demotion))
             .await

@@ -172,7 +172,7 @@ async fn removal_frees_ports_and_allocated_ports_conflict() {
 #[tokio::test]
 async fn only_one_concurrent_create_gets_the_port() {
     let env = setup().await;
-    // The port index is loaded on first use.
+    // The first use loads the index of published ports. Do that before proposals are held.
     env.try_create(spec_with_ports("warm-up", &[port(1, Ingress)]))
         .await;
     env.store.hold();

@@ -15,7 +15,7 @@ use crate::identity::{CaPassphrases, Clock, Kek, KeyFile, PrivateKey};
 
 type Pem = Vec<u8>;
 
-/// Creates a cluster whose root issued the manager's certificate.
+/// Creates the cluster `c1`, whose root CA is the one that issued the manager's certificate.
 async fn setup() -> Fixture {
     let env = Fixture::new();
     let (certificate, key) = env.issuer.root.signing_pem().unwrap();
@@ -324,7 +324,7 @@ async fn root_without_a_key_needs_an_external_ca() {
     let current = [external(&server.url, b"")];
     let (next, next_key) = generate_root();
 
-    // The key can be dropped if an external CA signs.
+    // The root's key can be removed from the store if an external CA signs for that root.
     assert_eq!(
         env.request_root(&original.ca_cert, &[], &current).await,
         "OK"
@@ -352,7 +352,7 @@ async fn root_without_a_key_needs_an_external_ca() {
     assert_eq!(outcome, format!("InvalidArgument: {expected_text}"));
     assert_eq!(env.root(), keyless);
 
-    // For a rotation to a local root, the external CA cross-signs.
+    // In a rotation to a root with a key, the external CA cross-signs the new root.
     assert_eq!(env.request_root(&next, &next_key, &current).await, "OK");
     assert_cross_signed(&env.root());
     env.edit_stored_root(|root| *root = keyless.clone()).await;
@@ -379,7 +379,8 @@ async fn root_without_a_key_needs_an_external_ca() {
     );
     assert_eq!(env.root(), original);
 
-    // A rotation to a root without a key needs an external CA for its entire duration.
+    // While a rotation to a root without a key is in progress, every update needs an external CA
+    // for that root. The second `force_rotation(6)` is an update that changes nothing.
     env.force_rotation(6).await.unwrap();
     env.edit_stored_root(|root| root.root_rotation.as_mut().unwrap().ca_key.clear())
         .await;

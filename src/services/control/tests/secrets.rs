@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Creates a secret whose data is `bytes` times the byte 7. The error is the status text.
+/// Creates a secret whose data is `vec![7; bytes]`. The error is the status text.
 async fn create_secret(env: &Fixture, name: &str, bytes: usize) -> Result<Secret, String> {
     let spec = SecretSpec {
         annotations: named(name),
@@ -17,7 +17,7 @@ async fn create_secret(env: &Fixture, name: &str, bytes: usize) -> Result<Secret
         .map_err(|_| outcome)
 }
 
-/// Creates a config whose data is `bytes` times the byte 7. The error is the status text.
+/// Creates a config whose data is `vec![7; bytes]`. The error is the status text.
 async fn create_config(env: &Fixture, name: &str, bytes: usize) -> Result<Config, String> {
     let spec = ConfigSpec {
         annotations: named(name),

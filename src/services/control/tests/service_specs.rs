@@ -182,7 +182,7 @@ async fn resources_constraints_and_policies_are_validated() {
             |s| reservations(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: the amount of 'gpu' is negative",
         ),
-        // The size limit leaves room for an update or restart to put two specs in one log entry.
+        // An update or restart puts two specs in one log entry, so each may use under half of it.
         (
             |s| container_mut(s).env = vec!["x".repeat(800_000)],
             "InvalidArgument: the service spec has 800",
@@ -387,7 +387,7 @@ async fn generic_runtime_needs_a_custom_kind_and_a_payload() {
             "InvalidArgument: Generic runtime: invalid name",
         ),
         (
-            // The name is too short.
+            // The kind, which the error calls a name, is too short.
             |s| set_generic_runtime(s, "c", Some(("t", b"v"))),
             "InvalidArgument: Generic runtime: invalid name",
         ),

@@ -122,7 +122,8 @@ async fn counts_depend_on_service_mode() {
     .await;
 
     // The service, then its desired, running and completed tasks. "removed" has tasks but no
-    // service, "unknown" has neither, and "converged" is requested twice.
+    // service, "unknown" has neither, and "converged" is requested twice. A job counts only the
+    // tasks of its current iteration.
     let expected = [
         ("converged", 3, 3, 0),
         ("scaling-up", 7, 4, 0),

@@ -43,7 +43,7 @@ fn check_cert_expiry(spec: &ClusterSpec) -> ControlResult<()> {
     Ok(())
 }
 
-#[allow(deprecated)] // Old clients may still send it; it is checked and otherwise ignored.
+#[allow(deprecated)] // Old clients may still send a policy. It is checked, but has no effect.
 fn check_acceptance_policy(spec: &ClusterSpec) -> ControlResult<()> {
     let policies = spec.acceptance_policy().policies.iter();
     for secret in policies.filter_map(|policy| policy.secret.as_ref()) {

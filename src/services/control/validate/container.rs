@@ -75,7 +75,7 @@ fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
     Ok(())
 }
 
-/// Checks the file name at which the secret or config `name` is mounted, and adds it to
+/// Checks the file name at which the secret or config `name` is mounted, and adds that file name to
 /// `used_names`.
 fn check_target<'a>(
     kind: &str,

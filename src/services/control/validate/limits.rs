@@ -8,7 +8,7 @@ use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Tx};
 
-/// Cluster label with the maximum replica count or job concurrency of a service.
+/// Cluster label that sets the replica limit: a service's maximum replica count or job concurrency.
 pub const MAX_REPLICAS_LABEL: &str = "swarmmanager.max-replicas";
 const DEFAULT_MAX_REPLICAS: u64 = 100_000;
 
@@ -16,8 +16,8 @@ const DEFAULT_MAX_REPLICAS: u64 = 100_000;
 /// completed tasks.
 const COMPLETIONS_PER_REPLICA: u64 = 10;
 
-/// The total size of a service's tasks is limited to this times the replica limit. Every task
-/// holds a copy of the spec.
+/// The limit on the total size of a service's tasks, in bytes per replica that the replica limit
+/// allows. Every task holds a copy of the spec.
 const BYTES_PER_REPLICA: u64 = 16 << 10;
 
 /// The number and size of the tasks that a spec creates. All zero for global modes.
@@ -27,7 +27,7 @@ struct TaskTotals {
     concurrent: u64,
     /// All tasks, including those that a job has completed.
     total: u64,
-    /// The size of one spec per task.
+    /// The encoded size of the spec, times `total`.
     bytes: u64,
 }
 

@@ -40,14 +40,15 @@ mod tests {
     /// Returns a history in which each session replaced the previous one.
     fn sessions(hosts: &[&str], now: SystemTime) -> Vec<SessionRecord> {
         let last = hosts.len() - 1;
-        let session = |(at, host): (usize, &&str)| SessionRecord {
+        let session = |(index, host): (usize, &&str)| SessionRecord {
             host: Some(host.to_string()),
-            ended: (at < last).then_some((now, EndReason::Replaced)),
+            ended: (index < last).then_some((now, EndReason::Replaced)),
         };
         hosts.iter().enumerate().map(session).collect()
     }
 
-    /// Registers from `host`, `elapsed` after the sessions from `hosts`, and returns the duplicate.
+    /// Calls `duplicate_host` for a registration from `host`. The node's earlier sessions came from
+    /// `hosts`, and replaced each other `elapsed` ago.
     fn detect(hosts: &[&str], host: &str, elapsed: Duration) -> Option<String> {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let sessions = sessions(hosts, now);

@@ -1,6 +1,6 @@
 //! The sessions, deadlines and registration counts of all nodes during one leadership term.
 //!
-//! The registry does no I/O: callers pass in the deadlines and perform the writes that it returns.
+//! The registry does no I/O: callers pass in the deadlines and store the changes that it reports.
 //! Each node has at most one deadline, and one timer serves them all. Replacing a session replaces
 //! its deadline, so an old deadline cannot expire a new session.
 //!
@@ -388,7 +388,7 @@ impl Registry {
         expiries
     }
 
-    /// Extends all earlier deadlines to `deadline`, for example after this manager was stalled.
+    /// Moves every deadline to at least `deadline`, for example after this manager was stalled.
     pub fn extend_deadlines(&mut self, deadline: Instant) {
         for entry in self.entries.values_mut() {
             self.deadlines.postpone(entry, deadline);
@@ -414,7 +414,8 @@ impl Registry {
         self.entries.get(node_id).is_some_and(Entry::is_connected)
     }
 
-    /// Ends a node's session. The node may register again at once, and must by `deadline`.
+    /// Ends a node's session and resets its rate limit, so that it can register again at once. The
+    /// node does not expire before `deadline`.
     pub fn disconnect(&mut self, node_id: &str, deadline: Instant) {
         let entry = ensure_entry(&mut self.entries, node_id);
         self.deadlines.postpone(entry, deadline);

@@ -213,7 +213,8 @@ async fn node_behind_a_hung_follower_has_time_to_reconnect() {
         caller.forwarded_by = Some(forwarder.to_owned());
         harness.dispatcher.session(request).await.unwrap();
     }
-    // Both nodes stay silent for 30 s. Only n1 gets the extra 20 s of `RECONNECT_TIME`.
+    // n1 and n2 stay silent for 30 s. Only n1 gets the extra 20 s of `RECONNECT_TIME`, because the
+    // follower that forwards its calls is silent too.
     for _ in 0..6 {
         harness.heartbeat("alive", &session_id).await.unwrap();
         tokio::time::sleep(seconds(5)).await;

@@ -269,6 +269,7 @@ async fn empty_manager_list_is_never_sent() {
     );
     assert_eq!(next(&mut feed).await.managers.len(), 1);
     harness.managers.send_replace(Vec::new());
+    // A manager with an unspecified address is left out, so this list counts as empty too.
     harness
         .managers
         .send_replace(vec![manager("m2", "0.0.0.0:2377")]);
@@ -414,7 +415,7 @@ async fn node_expires_after_abandoned_registration() {
     harness.store.release();
     tokio::time::sleep(seconds(1)).await;
     assert_eq!(harness.node_status("n1").0, NodeState::Ready);
-    // Three heartbeat periods take at most 16.5 s.
+    // Three heartbeat periods of 5 s, with 10% of jitter, take at most 16.5 s.
     tokio::time::sleep(seconds(17)).await;
     assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
@@ -425,7 +426,7 @@ async fn abandoned_registration_does_not_replace_newer_session() {
     harness.store.proposer().refuse(Some(ProposeError::Busy));
     let abandoned = harness.session("n1", "", None);
     assert!(tokio::time::timeout(seconds(1), abandoned).await.is_err());
-    // Both attempts are written together.
+    // The abandoned registration and the new one are committed in the same write.
     let (session, ()) = tokio::join!(harness.session("n1", "", None), async {
         tokio::time::sleep(seconds(1)).await;
         harness.store.proposer().refuse(None);

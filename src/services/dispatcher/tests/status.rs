@@ -215,26 +215,27 @@ async fn full_queue_blocks_reporters() {
 #[tokio::test(start_paused = true)]
 async fn failed_write_is_retried() {
     let harness = Harness::leading(Settings::default(), NODES).await;
-    harness.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = harness.register("n1").await;
-    for error in [
-        ProposeError::Dropped,
-        ProposeError::DiskFull("no space".to_owned()),
+    for (id, error) in [
+        ("t1", ProposeError::Dropped),
+        ("t2", ProposeError::DiskFull("no space".to_owned())),
     ] {
+        harness.create(task(id, "n1", TaskState::Assigned)).await;
         harness.store.proposer().refuse(Some(error));
         harness
-            .report("n1", &session_id, vec![update("t1", TaskState::Running)])
+            .report("n1", &session_id, vec![update(id, TaskState::Running)])
             .await
             .unwrap();
         wait_for_flush().await;
+        // A later report of a lower state must not replace the one that awaits the retry.
         harness
-            .report("n1", &session_id, vec![update("t1", TaskState::Starting)])
+            .report("n1", &session_id, vec![update(id, TaskState::Starting)])
             .await
             .unwrap();
         tokio::time::sleep(seconds(3)).await;
         harness.store.proposer().refuse(None);
         tokio::time::sleep(seconds(1)).await;
-        assert_eq!(harness.task_state("t1"), TaskState::Running);
+        assert_eq!(harness.task_state(id), TaskState::Running);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The constraint enforcer, which evicts tasks from nodes that no longer meet their requirements.
+//! The constraint enforcer, which evicts a task if its node no longer meets its requirements.
 //!
 //! When the labels, role or capacity of an active node change, tasks that no longer fit are marked
 //! REJECTED, and their orchestrator replaces them. The enforcer never changes a desired state.
@@ -102,7 +102,8 @@ impl Reconciler for Enforcer {
         for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
             let nodes = nodes.to_vec();
             let tasks_to_evict = read(&store, move |view| {
-                // One per view, so that the cached constraints are as recent as the tasks.
+                // An evictor caches constraints. Use a new one per view, so that they are as recent
+                // as the tasks.
                 let mut evictor = Evictor::default();
                 let mut tasks_to_evict = Vec::new();
                 for node_id in nodes {

@@ -164,7 +164,7 @@ impl ServiceMode for GlobalMode {
 /// The changes that one service needs.
 #[derive(Default)]
 struct Plan {
-    /// Eligible nodes without a task.
+    /// IDs of the eligible nodes whose slot needs a new task.
     vacant_nodes: Vec<String>,
     /// The tasks that occupy the slots on eligible nodes, one list per node.
     occupied_slots: Vec<Vec<Arc<Task>>>,

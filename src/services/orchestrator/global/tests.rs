@@ -52,11 +52,13 @@ fn a_node_needs_an_executor_for_the_image() {
         .get_or_insert_default()
         .task
         .get_or_insert_default();
+    // The image `host` selects a host process instead of a container.
     task.runtime = Some(Runtime::Container(ContainerSpec {
         image: "host".to_owned(),
         ..ContainerSpec::default()
     }));
     let process_service = NodeRequirements::of(&global);
+    // A node that advertises no executor runs containers.
     let docker_node = node(node_status::State::Ready, Availability::Active);
     let mut process_node = docker_node.clone();
     let description = process_node.description.get_or_insert_default();

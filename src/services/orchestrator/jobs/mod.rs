@@ -32,7 +32,7 @@ use progress::{JobProgress, SlotState};
 /// The control loop that runs replicated jobs.
 pub type JobOrchestrator = Orchestrator<JobMode>;
 
-/// The replicated job mode, with the progress of each job.
+/// The replicated job mode, with the progress of each job by service ID.
 #[derive(Debug, Default)]
 pub struct JobMode {
     progress: HashMap<String, JobProgress>,
@@ -110,12 +110,14 @@ async fn load_iteration(
         })
         .await?;
     }
+    // A slot whose tasks were all stopped without completing depends on the restart policy.
     let undecided_slots = progress.take_undecided();
     refresh_slots(store, pass, service, &mut progress, undecided_slots).await?;
     Ok(progress)
 }
 
-/// Builds the progress of `iteration`. Also returns the IDs of tasks of other iterations.
+/// Builds the progress of `iteration`. Also returns the IDs of other iterations' tasks that are not
+/// yet marked for removal.
 fn scan(
     view: &ReadTx,
     service_id: String,

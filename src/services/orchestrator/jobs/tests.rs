@@ -53,7 +53,7 @@ fn lowest_free_slots_are_filled_up_to_the_job_limits() {
     let stopped = (0..10).map(|slot| (slot, SHUTDOWN, NEW));
     assert_eq!(slots_to_fill(&mut progress(stopped), &job), slots(0, 10));
 
-    // Tasks that have failed and are about to be replaced count as running.
+    // The 5 failed tasks are about to be replaced and count as running, so only 5 more may start.
     let complete = (0..10).map(|slot| (slot, COMPLETE, COMPLETE));
     let failed = (10..15).map(|slot| (slot, COMPLETE, FAILED));
     assert_eq!(

@@ -4,8 +4,8 @@
 //! also deletes the oldest tasks of each slot (replica) that has more tasks than the cluster's
 //! history limit. Deletions are collected and then made together in a *pass*.
 //!
-//! Tasks of a removed service are deleted even on down nodes, because agents stop tasks that are
-//! missing from their assignments when they reconnect. When scaling down removes a slot, its failed
+//! Tasks of a removed service are deleted even on down nodes, because an agent that reconnects
+//! stops the tasks that are no longer assigned to it. When scaling down removes a slot, its failed
 //! tasks are retained for a while for diagnosis.
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ pub struct Reaper {
     /// unfinished. The next pass checks them again, but they do not trigger one.
     overlapping_slots: BTreeSet<SlotKey>,
     failed_task_retention: Duration,
-    /// The end of the retention and the ID of each failed task that is kept for diagnosis.
+    /// The failed tasks that are kept for diagnosis, as (end of retention, task ID).
     retained: BTreeSet<(Instant, String)>,
     /// Whether a service was removed while a pass was running. The tasks that the pass decided to
     /// retain must then be checked again, because they may have belonged to that service.
@@ -80,8 +80,8 @@ struct QueuedWork {
     check_all_slots: bool,
     /// IDs of the tasks to consider for deletion regardless of the history limit.
     task_ids: BTreeSet<String>,
-    /// Queries for the tasks of down nodes and removed services. Those that are marked for removal
-    /// are considered for deletion.
+    /// Queries for the tasks of down nodes and removed services. Matching tasks that are marked for
+    /// removal are considered for deletion.
     task_queries: Vec<By>,
 }
 
@@ -270,8 +270,8 @@ impl Reaper {
         }
     }
 
-    /// Queues the tasks that are kept only while their service exists: failed tasks that are
-    /// retained, and tasks that are waiting for a down node to stop them.
+    /// Queues the tasks that are kept only while their service exists: the retained failed tasks of
+    /// all services, and this service's tasks that wait for a down node to stop them.
     fn observe_service_removal(&mut self, service_id: &str) {
         self.service_removed_during_pass = true;
         let retained = std::mem::take(&mut self.retained).into_iter();
@@ -304,7 +304,7 @@ impl Reaper {
 }
 
 /// Returns true if the task is marked for removal and no agent runs it, or if it has terminated and
-/// has no service.
+/// never belonged to a service.
 fn is_ready_for_deletion(task: &Task) -> bool {
     let state = task::observed_state(task);
     let on_agent = (ASSIGNED..COMPLETE).contains(&state);
@@ -374,7 +374,7 @@ fn overfull_slots(view: &ReadTx, history_limit: i64) -> Result<BTreeSet<SlotKey>
             *stopped.entry(SlotKey::of(task, service)).or_default() += 1;
         }
     })?;
-    // The limit includes the slot's live task.
+    // The limit includes the slot's live task, so `limit` stopped tasks already exceed it.
     stopped.retain(|slot, count| {
         let service = services.get(&slot.service_id);
         let limit = service.and_then(|service| slot_limit(service, history_limit));
@@ -429,8 +429,8 @@ fn plan_slots<'a>(
         return Ok(Vec::new());
     };
     // Without stopped tasks there is nothing to delete, so the slots need not be read. A limit
-    // below 2 is the exception: two running tasks in a slot already exceed it, and such a slot must
-    // be found now so that a later pass checks it again.
+    // below 2 is the exception: two running tasks in a slot already exceed it. Such a slot must be
+    // added to `overlapping_slots` now, because a task that stops does not queue its slot.
     let is_stopped = |desired, observed| desired > task::COMPLETE || observed > task::RUNNING;
     if limit >= 2 && view.task_counts_of_service(&service.id).sum(is_stopped) == 0 {
         return Ok(Vec::new());

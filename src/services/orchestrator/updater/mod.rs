@@ -55,7 +55,7 @@ pub(crate) use policy::{has_unfinished_update, is_in_progress, is_rolling_back, 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
 
-/// Maximum number of skipped, paused nodes named in an update's status message.
+/// Maximum number of nodes that an update's status message lists as skipped for being paused.
 const SKIPPED_NODES_MAX: usize = 10;
 
 /// Returns true if the service has an update that is about to start, in progress or paused, and
@@ -238,8 +238,9 @@ impl Updates {
             && !run.is_finished()
             && run.targets_spec_of(&survey.service)
         {
-            // If the status says "in progress" but this run writes no status, nothing would end
-            // that state. If the status is missing, an update with the same spec has cleared it.
+            // Have the run write its status anew in two cases. If the status is missing, an
+            // `UpdateService` call with the same spec has cleared it. If it says "in progress" but
+            // this run writes no status, nothing would ever end that state.
             let would_stay_in_progress =
                 policy::is_in_progress(&survey.service) && !run.writes_status;
             if survey.service.update_status.is_none() || would_stay_in_progress {
@@ -307,8 +308,8 @@ enum Outcome {
     Superseded,
 }
 
-/// Executes the steps. A pass calls this before it restarts and scales, so that after a rollback
-/// those use the restored spec.
+/// Executes the steps. A pass calls this before it restarts tasks and scales services, so that
+/// tasks created after a rollback use the restored spec.
 pub(super) async fn execute(
     store: &Store,
     steps: Vec<PlannedStep>,
@@ -363,8 +364,8 @@ fn perform(
     }
 }
 
-/// Applies a status change. A final status also names the cause of the failure, or else the paused
-/// nodes that were skipped, and is added to the service's update history.
+/// Applies a status change. Any change but `Begin` is also added to the service's update history,
+/// and its message names the cause of the failure or else the paused nodes that were skipped.
 fn write_status(
     tx: &mut Tx,
     before: &Service,

@@ -108,7 +108,7 @@ impl Monitor {
         }
     }
 
-    /// Returns the time by which every task has a result, or `None` if one is not running yet.
+    /// Returns when the last monitor period ends, or `None` if a task is not running yet.
     pub fn finishes_at(&self, now: Instant) -> Option<Instant> {
         let last = self.by_deadline.last().map_or(now, |(end, _)| *end);
         (self.starting_count() == 0).then_some(last)
@@ -118,7 +118,7 @@ impl Monitor {
         self.tasks.keys()
     }
 
-    /// Returns the number of slots that are or were monitored.
+    /// Returns the number of slots that have a final result or a monitored task.
     pub fn slot_count(&self) -> usize {
         self.decided_slots.len() + self.tasks.len()
     }

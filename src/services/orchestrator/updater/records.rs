@@ -1,7 +1,7 @@
 //! The update history of a service, which outlives the tasks involved.
 //!
-//! It is stored as a `Resource` object with the service's ID, written by the transaction that ends
-//! an update and removed with the service.
+//! The history is a `Resource` object with the same ID as the service. The transaction that ends an
+//! update appends to it, and it is removed together with the service.
 
 use prost_types::Timestamp;
 
@@ -24,8 +24,8 @@ impl Record for StoredUpdates {
 /// Number of updates kept per service.
 const UPDATES_MAX: usize = 10;
 
-/// Appends the outcome of an update. `before` and `after` are the service before and after its
-/// final status change.
+/// Appends the outcome of an update. `before` and `after` are the service before and after the
+/// status change that ends the update.
 pub fn append(
     tx: &mut Tx,
     before: &Service,

@@ -102,8 +102,8 @@ impl Run {
     /// Starts a run, or returns `None` if there is nothing to do.
     ///
     /// `is_resumed` means that the update began earlier, such as under another leader. The number
-    /// of slots that were outdated then is unknown, so the run assumes that all were. It also
-    /// counts the failures that the survey found.
+    /// of slots that were outdated then is unknown, so the run assumes that all were. A
+    /// resumed run also counts the failures that the survey found.
     pub fn begin(survey: Survey, is_resumed: bool, now: Now) -> Option<Run> {
         let in_progress = policy::is_in_progress(&survey.service);
         if policy::blocks_replacement(&survey.service) || (survey.is_up_to_date() && !in_progress) {
@@ -182,7 +182,8 @@ impl Run {
         }
     }
 
-    /// Records an exit. Exceeding the failure ratio fails the run, unless the action is `continue`.
+    /// Records an exit, and fails the run if the failure ratio is exceeded. With failure action
+    /// `continue`, the ratio is checked only at the end of the run.
     fn task_exited(&mut self, task_id: &str) {
         if self.monitor.record_exit(task_id)
             && self.outcome.is_none()
@@ -202,8 +203,8 @@ impl Run {
         policy::same_target(&self.service, service)
     }
 
-    /// Queues the `UPDATING` status again, because the `UpdateService` call clears the status even
-    /// if it does not change the spec.
+    /// Queues the `UPDATING` status again, and turns a cleanup run into one that writes a status.
+    /// For example, an `UpdateService` call clears the status even if it does not change the spec.
     pub fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
         self.writes_status = true;
@@ -233,7 +234,8 @@ impl Run {
         self.finished = true;
     }
 
-    /// Returns when [`Run::take_steps`] next has work. `None` while steps are in flight.
+    /// Returns when [`Run::take_steps`] next has work, or `None` if steps are in flight or nothing
+    /// is scheduled.
     pub fn next_due(&self, now: Instant) -> Option<Instant> {
         if !self.in_flight.is_empty() {
             return None;
@@ -403,8 +405,8 @@ impl Run {
 
     /// Tracks a slot whose new task terminated, so that the slot's old task is stopped once the
     /// restarted task runs. If the terminated task `is_stopped`, its restart has already been
-    /// decided. A slot whose failure is final is not tracked; a cleanup run handles it after the
-    /// update has ended.
+    /// decided. A slot whose failure is final is left to a cleanup run after the update has ended.
+    /// A cleanup run follows restarts only with start-first.
     fn follow_restart(&mut self, task_id: &str, slot: SlotKey, is_stopped: bool) {
         let should_follow = if self.writes_status {
             self.monitor.is_retrying(&slot)

@@ -57,7 +57,8 @@ pub fn advance(
     }
 }
 
-/// Like [`advance`], but never creates a task. Used after a new task has terminated.
+/// Like [`advance`], but never creates a task. Used after a new task has terminated, to stop the
+/// slot's old task once the restarted task runs.
 pub fn follow_restart(
     tx: &mut Tx,
     service: &Service,
@@ -187,15 +188,15 @@ fn shut_down(
 /// The reason why a slot's previous task no longer runs.
 #[derive(Debug, PartialEq)]
 pub enum Vacancy {
-    /// The previous task was stopped by an update or a user.
+    /// The previous task was told to stop by an update or a user, and may still be stopping.
     Stopped,
     /// The previous task exited or failed.
     Terminated(Arc<Task>),
-    /// There was no previous task, or its node was lost.
+    /// There was no previous task, it is orphaned, or its node is down, drained or removed.
     Other,
 }
 
-/// Classifies a slot by its last stopped task.
+/// Classifies a slot by its newest task that was assigned to a node and has been told to stop.
 pub fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
     let tasks = key.tasks(|by| view.find::<Task>(by))?;
     let placed = tasks

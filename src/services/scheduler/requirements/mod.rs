@@ -30,7 +30,7 @@ use crate::services::orchestrator::task::reservations;
 /// costs memory per node.
 const SPREAD_LEVELS_MAX: usize = 16;
 
-/// The node filters, in evaluation order. A filter converts to its name in API responses.
+/// The node filters, in evaluation order. API responses name a filter by its `&str` conversion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
@@ -144,7 +144,7 @@ impl Requirements {
         }
     }
 
-    /// Returns the usage of a task that is about to be placed.
+    /// Returns the resources that a task with these requirements will hold on its node.
     pub fn usage(&self, service: &Arc<str>) -> TaskUsage {
         TaskUsage {
             service: Arc::clone(service),
@@ -155,8 +155,8 @@ impl Requirements {
         }
     }
 
-    /// Returns a node's usage and the first filter that rejects the node, if any does. Returns
-    /// `None` if the node was removed or has not been seen yet.
+    /// Returns a node's [`NodeInfo`] and the first filter that rejects the node, if any does.
+    /// Returns `None` if the node was removed or has not been seen yet.
     pub(crate) fn run_filters<'a>(
         &self,
         nodes: &'a Nodes,
@@ -170,8 +170,8 @@ impl Requirements {
         Some((info, self.rejected_by(node, info, service_tasks)))
     }
 
-    /// Returns the first filter that rejects the node, which runs `service_tasks` active tasks of
-    /// the service.
+    /// Returns the first filter that rejects the node. `service_tasks` is the number of the
+    /// service's active tasks on that node.
     pub(crate) fn rejected_by(
         &self,
         node: &Node,

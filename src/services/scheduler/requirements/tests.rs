@@ -102,6 +102,7 @@ fn executor_must_match_the_image() {
     };
     let process_node = node_with_plugins(&[("Executor", "process")]);
     let container_node = node_with_plugins(&[("Volume", "local")]);
+    // The image `host`, with no tag other than `latest`, asks for a process instead of a container.
     assert_eq!(rejecting_filter(&image("host"), &process_node), None);
     assert_eq!(rejecting_filter(&image("host:latest"), &process_node), None);
     assert_eq!(

@@ -171,6 +171,7 @@ async fn same_pending_reason_is_written_once() {
 async fn old_leadership_term_does_not_affect_successor() {
     let (store, _) = one_node_and_task().await;
     let shared = SchedulerView::default();
+    // `shared` shows the state of the scheduler that was created last.
     let mut old = SchedulerLoop::with_view(shared.clone());
     let mut new = SchedulerLoop::with_view(shared.clone());
     for scheduler in [&mut new, &mut old] {

@@ -213,6 +213,7 @@ fn withdrawn_task_of_old_version_is_shut_down() {
     let mut withdrawn = task("t", "web", 1, &[]);
     withdrawn.desired_state = SHUTDOWN;
     let mut state = state(vec![node("n1", 8, &[])], vec![withdrawn]);
+    // It is left alone until the service has a newer spec version than the task.
     assert!(state.pass(now).0.is_empty());
     let newer = Service {
         spec_version: Some(Version { index: 2 }),
@@ -263,12 +264,12 @@ fn failing_node_ranks_last() {
     let sequence = place_and_fail(&mut two_nodes_one_in_use(), now, 8, |_| 1);
     // The empty n2 is preferred until five tasks have failed on it.
     assert_eq!(sequence, "22222111");
-    // A new service version resets the failure count.
+    // The seventh task has a new service version, which resets the failure count of n2.
     let sequence = place_and_fail(&mut two_nodes_one_in_use(), now, 15, |number| {
         if number < 6 { 1 } else { 2 }
     });
     assert_eq!(sequence, "222221222221111");
-    // Old failures expire.
+    // Failures expire after five minutes.
     let mut state = two_nodes_one_in_use();
     assert_eq!(place_and_fail(&mut state, now, 6, |_| 1), "222221");
     let later = now + Duration::from_secs(5 * 60);
@@ -365,7 +366,7 @@ fn terminated_task_releases_everything() {
         "{while_running:?}"
     );
 
-    // A stopping task is inactive but still holds its resources.
+    // A task that was told to stop no longer counts as active, but still holds its resources.
     holder.desired_state = SHUTDOWN;
     state.observe_task(&holder, now);
     let stopping = state.nodes.counts();

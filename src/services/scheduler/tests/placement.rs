@@ -48,7 +48,8 @@ impl Model {
         model_node.own_tasks + model_node.other_tasks < model_node.cpus
     }
 
-    /// Picks the node for the next task. `depth` of the `levels` spread labels are already applied.
+    /// Picks the node for the next task. The task spreads over the first `levels` of
+    /// `SPREAD_LABELS`. The nodes in `among` have the same values for the first `depth` labels.
     fn best_node(&self, among: &[usize], levels: usize, depth: usize) -> Option<usize> {
         if depth == levels {
             let free = among

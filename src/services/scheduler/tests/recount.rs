@@ -40,11 +40,11 @@ enum Step {
     },
     ReportState {
         task: u8,
-        state: i32,
+        reported: i32,
     },
     SetDesired {
         task: u8,
-        state: i32,
+        desired: i32,
     },
     UnassignTask(u8),
     DeleteTask(u8),
@@ -66,9 +66,10 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(service, cpus, port, generic, on_node)| {
                 Step::CreateTask { service, cpus, port, generic, on_node }
             }),
-        4 => (any::<u8>(), states).prop_map(|(task, state)| Step::ReportState { task, state }),
+        4 => (any::<u8>(), states)
+            .prop_map(|(task, reported)| Step::ReportState { task, reported }),
         2 => (any::<u8>(), desired_states)
-            .prop_map(|(task, state)| Step::SetDesired { task, state }),
+            .prop_map(|(task, desired)| Step::SetDesired { task, desired }),
         1 => any::<u8>().prop_map(Step::UnassignTask),
         1 => any::<u8>().prop_map(Step::DeleteTask),
         6 => (1u8..6).prop_map(Step::Deliver),
@@ -155,20 +156,20 @@ impl FakeStore {
                 }
                 self.put_task(task);
             }
-            Step::ReportState { task, state } => {
+            Step::ReportState { task, reported } => {
                 if let Some(mut task) = self.pick_task(*task)
                     && tasks::observed_state(&task) >= ASSIGNED
-                    && tasks::observed_state(&task) <= *state
+                    && tasks::observed_state(&task) <= *reported
                 {
-                    task.status.as_mut().unwrap().state = *state;
+                    task.status.as_mut().unwrap().state = *reported;
                     self.put_task(task);
                 }
             }
-            Step::SetDesired { task, state } => {
+            Step::SetDesired { task, desired } => {
                 if let Some(mut task) = self.pick_task(*task)
-                    && task.desired_state < *state
+                    && task.desired_state < *desired
                 {
-                    task.desired_state = *state;
+                    task.desired_state = *desired;
                     self.put_task(task);
                 }
             }

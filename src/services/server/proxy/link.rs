@@ -38,7 +38,7 @@ pub enum SendOutcome {
 struct LeaderConnection {
     peer: Peer,
     channel: Channel,
-    /// Cancelled when another member becomes the leader.
+    /// Cancelled when another member becomes the leader, or the link is dropped.
     deposed: CancellationToken,
     /// Cancelled when a call fails or no leader is known. The connection is then not reused.
     stale: CancellationToken,
@@ -126,7 +126,7 @@ impl LeaderLink {
             deposed: self.shutdown.token().child_token(),
             stale: CancellationToken::new(),
         };
-        // If the leader is the same, calls on the old connection may still succeed, so keep them.
+        // Cancel the old connection's calls only if the leader changed. Otherwise they may succeed.
         if let Some(old) = slot.replace(connection.clone())
             && old.peer != connection.peer
         {

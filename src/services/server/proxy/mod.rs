@@ -431,9 +431,9 @@ where
 /// Returns whether a request served by this manager must be buffered under a quota, so that many
 /// incomplete requests cannot exhaust memory.
 ///
-/// Requests from managers are exempt, except on methods that need no certificate: a removed manager
-/// can still call those. Requests from unauthorized callers need no buffering either, because they
-/// are rejected before their body is read.
+/// Client streams and control socket calls are never buffered. Managers are trusted, except on
+/// methods that need no certificate, which a removed manager can still call. Unauthorized requests
+/// need no buffering, because they are rejected before their body is read.
 fn needs_buffering(method: &MethodAuth, caller: Option<&Connection>) -> bool {
     let Some(caller) = caller.filter(|caller| !caller.local) else {
         return false;

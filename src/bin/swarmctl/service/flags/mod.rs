@@ -110,8 +110,8 @@ impl CreateFlags {
             ModeName::Replicated => Mode::Replicated(ReplicatedService { replicas: 1 }),
             ModeName::Global => Mode::Global(GlobalService {}),
             ModeName::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
-                // These are only defaults: each of the two flags defaults to the value of the
-                // other. `SharedFlags::apply` then stores the flags that were given.
+                // Not swapped by mistake: `--max-concurrent` and `--replicas` default to each
+                // other. `SharedFlags::apply` overwrites these defaults with the given flags.
                 max_concurrent: self.shared.replicas.unwrap_or(1),
                 total_completions: self.shared.max_concurrent.unwrap_or(1),
             }),

@@ -47,7 +47,8 @@ pub fn words(text: &str) -> Result<Words> {
     shlex::split(text).context("unclosed quote")
 }
 
-/// Validates an image reference and adds the default tag, except to `host` (a process task).
+/// Validates an image reference and adds `:latest` if it has no tag or digest. The name `host` gets
+/// no tag, because it selects a host process instead of an image.
 pub fn image(text: &str) -> Result<String> {
     let image = ImageRef::parse(text).with_context(|| format!("invalid image {text:?}"))?;
     let needs_no_tag = text == "host" || image.tag.or(image.digest).is_some();
@@ -86,7 +87,7 @@ pub fn env_file(path: &Path) -> Result<Vec<String>> {
     Ok(entries)
 }
 
-/// Converts `net_admin` to `CAP_NET_ADMIN`.
+/// Converts a name such as `net_admin` to `CAP_NET_ADMIN`. `ALL` and `RESET` get no prefix.
 pub fn capability(text: &str) -> Result<String> {
     match text.to_uppercase().trim_start_matches("CAP_") {
         "" => bail!("expected a name such as NET_ADMIN"),
@@ -164,7 +165,7 @@ pub fn mount(text: &str) -> Result<Mount> {
     Ok(mount)
 }
 
-/// Returns `None` if the key is unknown or the value is invalid.
+/// Sets one `--mount` field. Returns `None` if the key is unknown or the value is invalid.
 fn set_mount_field(mount: &mut Mount, key: &str, value: &str) -> Option<()> {
     let upper = value.to_uppercase();
     let flag = match upper.as_str() {

@@ -39,6 +39,7 @@ use crate::services::server::{Listener, bind_remote, serve};
 struct FakeGroup {
     raft_id: u64,
     leadership: watch::Sender<Leadership>,
+    /// `None` if this node is not a member.
     members: Mutex<Option<Vec<Member>>>,
 }
 
@@ -361,7 +362,7 @@ async fn anonymous_callers_have_separate_buffer_quota() {
     let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&follower.address);
     let mut channel = connect::connect(&address, anonymous).await.unwrap();
-    // Send half of the declared length.
+    // Bytes 1 to 4 of the gRPC prefix declare the message's length. Send only half of the message.
     let mut partial = vec![0; 5 + 2 * 1024 * 1024];
     partial[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
     let body = FakeBody {
@@ -391,7 +392,8 @@ async fn anonymous_callers_have_separate_buffer_quota() {
     anonymous_caller.abort();
 }
 
-/// Starts `count` requests of almost 4 MiB that never complete. Each task returns its status.
+/// Starts `count` requests of almost 4 MiB that are never sent in full. If one is rejected, its
+/// task returns the status.
 fn start_incomplete_requests(
     channel: &tonic::transport::Channel,
     path: &'static str,
@@ -534,7 +536,8 @@ async fn call_is_not_forwarded_twice() {
         rejected.message(),
         "more than one redirect to leader from: 192.0.2.1:1"
     );
-    // A follower that forwards to a former leader retries until it learns the right one.
+    // The follower takes `third` for the leader, which does not forward the call again. The
+    // follower retries until it learns of the real leader.
     let third = Manager::start(&cluster, 3).await;
     third.group.put_member(1, &leader.address, true);
     third.group.set_leader(Some(1));
@@ -660,8 +663,8 @@ async fn hanging_dial_is_aborted_on_leader_change() {
     }
 }
 
-/// Starts a TCP relay to `manager`. Connections that are open when it is interrupted silently stop
-/// carrying data.
+/// Starts a TCP relay to `manager` and returns its address. When `interrupted` is cancelled, the
+/// open connections silently stop carrying data. Later connections work.
 async fn tcp_relay(manager: &str, interrupted: CancellationToken) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -685,7 +688,8 @@ async fn tcp_relay(manager: &str, interrupted: CancellationToken) -> String {
     address
 }
 
-// TCP retransmission backoff could stall the old connection for a long time.
+// The follower must dial again even if the same leader returns. After a network outage, TCP
+// retransmission backoff could stall the old connection for a long time.
 #[tokio::test]
 async fn reconnects_after_leaderless_period() {
     let (cluster, leader, follower) = leader_and_follower().await;
@@ -846,7 +850,7 @@ async fn quorum_loss_fails_fast_and_names_missing_managers() {
         .await
         .unwrap_err();
     assert!(start.elapsed().is_zero());
-    // A new leader resets the timer.
+    // Finding a leader resets the time without one, so the next lookup waits the full delay again.
     group.set_leader(Some(1));
     let leader = Route::Leader(lookup::Peer {
         raft_id: 1,

@@ -273,6 +273,7 @@ async fn every_method_admits_only_its_allowed_callers() {
 
 #[tokio::test]
 async fn expired_certificate_fails_handshake() {
+    // Longer than the default certificate lifetime of 90 days.
     const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
     let (cluster, mut leader, _follower) = leader_and_follower().await;
     let key = PrivateKey::generate().unwrap();
