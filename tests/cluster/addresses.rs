@@ -90,7 +90,8 @@ async fn restored_manager_drops_stale_address() {
     let _ = child.wait();
 }
 
-/// The worker learns the advertised addresses, and reconnects once any manager is reachable.
+/// A worker that joined through a forwarded port learns the manager's advertised address. It
+/// reconnects to that address when the forwarded port no longer works.
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_behind_forwarded_port_reconnects() {
     let manager = Swarmd::start(NO_EXECUTOR);
@@ -153,8 +154,8 @@ fn non_local_address_is_reported_at_startup() {
 }
 
 /// Of four managers, `nodes[3]` is down, and `nodes[0]` and `nodes[1]` have new ports. Both can
-/// reach `nodes[2]`, but it missed a write and cannot be elected. One of the two must win with the
-/// other's vote, so `nodes[2]` has to give them each other's new address.
+/// reach `nodes[2]`, but it missed a write and cannot be elected. The quorum is three, so each of
+/// the two needs the other's vote, and `nodes[2]` has to give them each other's new address.
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_managers_find_each_other_through_a_third() {
     let mut nodes = start_managers(4);

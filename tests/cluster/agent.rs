@@ -4,7 +4,8 @@ use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 use std::path::Path;
 
-/// Creates a service of one task that runs a shell script and is never replaced.
+/// Creates a service of one task that runs a shell script and is never replaced. The image name
+/// `host` makes the task a host process.
 fn create_service(node: &Swarmd, name: &str, script: &str) {
     node.ctl(&[
         "service",

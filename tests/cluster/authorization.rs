@@ -31,7 +31,7 @@ const IDLE_CLIENTS: usize = 100;
 const ADDED_LATENCY_MAX: Duration = Duration::from_millis(100);
 /// The time within which the manager closes a silent connection: its handshake timeout plus slack.
 const CLOSED_WITHIN: Duration = Duration::from_secs(15);
-/// Invalid tokens allowed per address before it is blocked for a minute.
+/// The number of invalid tokens after which an address is blocked for up to a minute.
 const WRONG_TOKENS_MAX: usize = 10;
 
 /// Several times the longest delay with which the manager batches its own writes.
@@ -248,7 +248,6 @@ async fn bad_certificates_fail_the_handshake() {
         &authority.cluster_id,
         now + BEYOND_CERTIFICATE_LIFETIME,
     );
-    // The foreign root has the same subject as ours, so the signature check is what fails.
     for versions in TLS_VERSIONS {
         let options = TlsOptions {
             versions,
@@ -261,6 +260,7 @@ async fn bad_certificates_fail_the_handshake() {
             "{version:?}"
         );
         for (identity, alert) in [
+            // The foreign root has the same subject as ours, so the signature check is what fails.
             (&foreign, AlertDescription::DecryptError),
             (&expired, AlertDescription::CertificateExpired),
             (&not_yet_valid, AlertDescription::CertificateExpired),

@@ -305,7 +305,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     // A manager that is down when autolock is disabled needs its key one last time.
     nodes[2].kill();
     nodes[0].ctl(&["cluster", "update", "--autolock=false"]);
-    write_unlock_key(&nodes[2], &second_key);
+    write_unlock_key(&nodes[2], &second_key); // The node's flags already name this file.
     nodes[2].restart();
     wait_for("an unencrypted key file", TIMEOUT, || {
         if is_key_file_encrypted(&nodes[2]) {
@@ -316,7 +316,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     });
     let third_key = enable_autolock(&nodes);
 
-    // Demotion unlocks the node.
+    // Demotion decrypts the key file, because autolock applies only to managers.
     let id = id_of(&nodes[2]);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     wait_for("a worker's key file", TIMEOUT, || {
@@ -409,7 +409,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert_eq!(quarantine.count(), 1);
 }
 
-/// A manager whose unlock key is lost cannot start, so it must be able to leave while stopped.
+/// A manager that is configured with a wrong unlock key exits at startup, so it must be able to
+/// leave while stopped.
 #[test]
 fn stopped_locked_manager_leaves_and_stays_decryptable() {
     let mut nodes = vec![Swarmd::start(NO_EXECUTOR)];

@@ -586,7 +586,6 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         &token,
     ]);
     wait_for("two managers again", TIMEOUT, || {
-        // Status is unavailable while the manager restarts to install the snapshot.
         let status = members::status(&third);
         match status["members"].as_array().map(Vec::len) {
             Some(2) => Ok(()),

@@ -122,7 +122,7 @@ fn lists_print_tables_and_json() {
     }
 }
 
-/// The token is validated before connecting. Nothing listens on this address.
+/// The token is validated before connecting, so `swarmd` does not wait for the unreachable address.
 #[test]
 fn malformed_join_token_fails_immediately() {
     let not_a_token = "pvkmaoxxdp1knrp7qhrb1a6cj";

@@ -165,6 +165,7 @@ fn job_is_awaited_after_update_scale_and_rollback() {
         "create --name job --mode replicated-job host sh -c 'echo >>{}'",
         run_counter.display()
     );
+    // Each command runs the whole job again: three tasks after the scaling, and one otherwise.
     for (command, total_runs) in [
         (&*create, 1),
         ("update --force job", 2),
@@ -316,6 +317,7 @@ fn demotion_overrides_a_promotion_in_progress() {
         &node.token("worker"),
     ]);
     let id = id_of(&worker);
+    // The frozen worker cannot complete its promotion.
     worker.freeze();
     run_ok(&node, &format!("node promote {id}"));
     run_ok(&node, &format!("node demote {id}"));

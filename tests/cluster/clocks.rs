@@ -49,7 +49,7 @@ async fn assert_stable(group: &Group, label: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn clock_jumps_cause_no_disruption() {
-    // The CA must be older than the largest backward jump.
+    // Create the CA in the past, so that its certificate is still valid after a backward jump.
     let mut group = Group::start_with_clock_offset(3, -2 * HOUR_SECS).await;
     for node in &group.nodes {
         node.set_clock(0);
@@ -82,7 +82,7 @@ async fn clock_jumps_cause_no_disruption() {
             assert_stable(&group, &format!("{skewed}-back")).await;
         }
     }
-    // The same certificates work for new connections.
+    // Restarts force new TLS handshakes, which must accept the certificates despite the skew.
     group.nodes[follower].set_clock(HOUR_SECS);
     group.kill_and_restart(follower).await;
     group.nodes[leader].set_clock(-HOUR_SECS);

@@ -169,7 +169,7 @@ async fn replace_lost_and_corrupt_disks() {
     assert_ne!(nodes[1].token("worker"), old_token);
 }
 
-/// Moves one manager at a time, then all at once.
+/// Moves managers to new addresses: first one at a time, then all at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn change_addresses() {
     let mut nodes = start_managers(3);

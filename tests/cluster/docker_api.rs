@@ -129,7 +129,7 @@ impl Client {
 }
 
 /// Runs `METHOD PATH [BODY] [| POINTER]`. The JSON pointer selects a part of the response, or of
-/// each element of a list. `$TASK` stands for a minimal task template.
+/// each element of a list. `$TASK` stands for a minimal task template. IDs are printed as `<id>`.
 impl goldenscript::Runner for Client {
     fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
         let line = command.name.replace(
@@ -183,6 +183,7 @@ fn service(image: &str, replicas: u32) -> Value {
 fn registry_credentials_survive_updates_and_are_never_returned() {
     let manager = Swarmd::start(MANAGER_FLAGS);
     let mut client = Client::new(&manager);
+    // The `X-Registry-Auth` header, the route, and the credentials that are stored afterwards.
     for (header, route, expected) in [
         ("auth-1", "create", "auth-1"),
         ("", "web/update?version=$VERSION", "auth-1"),
@@ -369,6 +370,7 @@ fn past_events_survive_a_crash() {
     manager.restart();
 
     let client = Client::new(&manager);
+    // `since` is a Unix time, so 1 selects all recorded events.
     let mut events = client.send_streaming("GET /events?since=1").into_body();
     // The allocator and the dispatcher add further events in between.
     for (kind, action, key, value) in [

@@ -1,4 +1,5 @@
-//! Recovery from expired certificates and wrong clocks.
+//! Recovery from expired certificates and wrong clocks. `run_recipe` runs a named block of commands
+//! from `docs/operations.md`.
 
 use super::autolock::{enable_autolock, write_unlock_key};
 use super::doc_recipes::run_recipe;

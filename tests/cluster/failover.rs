@@ -289,6 +289,7 @@ async fn last_survivor_forces_new_cluster() {
     // Entries commit without the manager that will survive, so it may lag. Let it catch up.
     wait_acknowledged(&nodes);
     let mut survivor = nodes.remove((leader + 1) % 3);
+    // Freeze it first, so that it cannot react to the loss of the others.
     survivor.freeze();
     kill_together(&mut nodes);
     survivor.kill();

@@ -45,7 +45,7 @@ const BACKUP_POINTS: [Failpoint; 5] = [
     ("backup::after_manifest", 1, Trigger::BackUp),
     ("backup::before_rename", 1, Trigger::BackUp),
 ];
-/// Failpoints in snapshot installation on a joining manager.
+/// Failpoints in snapshot installation on a joining manager. Only `make soak` uses all of them.
 const INSTALL_POINTS: [&str; 5] = [
     "snapshot::after_active",
     "snapshot::after_accept",
@@ -141,7 +141,7 @@ impl CrashTarget {
     }
 
     async fn crash_and_check(&mut self, round: usize, (point, max_hits, trigger): &Failpoint) {
-        // The prime factor spreads the rounds over `1..=max_hits`.
+        // The arbitrary prime 37 makes consecutive rounds pick hits that are far apart.
         let hit = 1 + round * 37 % max_hits;
         let context = format!("round {round}, {point} at hit {hit}");
         self.node.kill();

@@ -99,7 +99,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     let kill_count = scaled(60).max(6) as u64;
     for attempt in 0..kill_count {
         survivor.spawn();
-        // The recovery takes less than half a second.
+        // Spread the kills over 600 ms, since the recovery takes less than half a second.
         tokio::time::sleep(Duration::from_millis(attempt * 600 / kill_count)).await;
         survivor.kill();
         rearm(&survivor, "force-new-cluster");
@@ -206,7 +206,7 @@ fn demotion_that_breaks_quorum_needs_force() {
     );
     nodes[0].ctl(&["node", "demote", "--force", &ids[2]]);
     nodes[3].restart_manager();
-    // After the first removal, the restarted node has moved from index 3 to 2.
+    // `remove(0)` shifts the restarted node from index 3 to 2.
     let (first, restarted) = (nodes.remove(0), nodes.remove(2));
     wait_converged(&[first, restarted]);
 }

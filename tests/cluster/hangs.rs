@@ -15,7 +15,7 @@ use swarm_manager::api::types::health_client::HealthClient;
 
 /// The stall threshold for these tests. The default is 30 seconds.
 const STALL_THRESHOLD: Duration = Duration::from_secs(2);
-/// The deadline for another manager to take over.
+/// The time for another manager to take over, once the stall threshold has passed.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn prepare_manager(flags: &[&str]) -> Swarmd {

@@ -226,7 +226,7 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
         }
         calls.push(call);
     }
-    // Falsify one result in 30% of the histories.
+    // In 30% of the histories, try to falsify one result.
     if rng.random_bool(0.3) {
         let index = rng.random_range(0..calls.len());
         calls[index].outcome = match calls[index].outcome {
@@ -259,7 +259,7 @@ fn agrees_with_brute_force_search() {
     );
 }
 
-/// Many callers share one object, and a fifth of the responses are lost.
+/// Many callers share one object. Half the calls are updates, 40% of which get no response.
 #[test]
 fn long_history_is_checked_quickly() {
     const CALLERS: u64 = 16;

@@ -112,6 +112,7 @@ async fn rejoin_killed_after_admission_completes_on_restart() {
     assert!(!nodes[1].wait_ready_or_exit());
     nodes[1].wait_exit();
     create_config(&nodes[0], "written-without-the-learner").await;
+    // Remove the failpoint.
     nodes[1].env.clear();
     nodes[1].spawn();
     nodes[1].wait_line("join completed");
@@ -177,8 +178,8 @@ fn interrupted_rejoin_never_returns_to_the_old_group() {
     recovered.kill();
 
     nodes.iter_mut().for_each(Swarmd::restart_manager);
+    // Drop the failpoint and `--rejoin`, and point the node at the old group.
     node.env.clear();
-    // Drop `--rejoin`, and point the node at the old group.
     node.flags.truncate(NO_EXECUTOR.len());
     node.flags
         .extend(["--join-addr".to_owned(), nodes[0].remote()]);

@@ -136,7 +136,7 @@ async fn write_overload_causes_no_election() {
     assert_eq!((status.is_leader, status.term), (true, term));
 }
 
-/// Clients of the other managers see no errors.
+/// While each manager restarts in turn, clients of the other two see no errors.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_fails_no_write() {
     let mut group = Group::start(3).await;

@@ -152,6 +152,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_snapshot_transfers_do_not_delay_another() {
     let mut leader = Swarmd::prepare(NO_EXECUTOR);
+    // Keep the leader from removing the stalled learners during the test.
     leader
         .env
         .push(("SWARM_TEST_LEARNER_TIMEOUT_MS".into(), "600000".into()));

@@ -59,4 +59,5 @@ mod split_brain;
 mod streams;
 mod systemd;
 mod tech_stack;
+#[cfg(feature = "failpoints")]
 mod upgrade;

@@ -35,7 +35,7 @@ fn query(manager: &Swarmd, args: &[&str]) -> Result<Value, String> {
 }
 
 /// Waits until both Raft and the node objects list exactly these members, and all are reachable.
-/// Otherwise the quorum check could refuse the next demotion.
+/// An unreachable member could make the quorum check refuse the next demotion.
 fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
     wait_for("raft and the node objects agree", TIMEOUT, || {
         let members: BTreeSet<String> = raft_ids(manager).into_keys().collect();

@@ -116,7 +116,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     nodes[1].restart();
     wait_converged(&nodes);
     nodes.iter().for_each(wait_no_findings);
-    // `ingress`, `bridge` and `host`.
+    // The three default networks are `ingress`, `bridge` and `host`.
     wait_metric(&nodes[1], "swarm_manager_networks_total 3\n");
 
     // After a cold start, the first manager names the one that it waits for.
@@ -188,7 +188,7 @@ fn doctor_reports_low_disk_of_another_manager() {
     second.restart();
     let nodes = [first, second];
     wait_converged(&nodes);
-    // Less than 1 GiB is a warning, and less than 256 MiB is critical.
+    // Less than 1 GiB of free space is a warning, and less than 256 MiB is critical.
     disk.resize_leaving_free(600 << 20);
     let subject = wait_findings(&nodes[0], EXIT_WARNING, &["low_disk"]).remove(0)["subject"].take();
     assert!(
@@ -207,7 +207,7 @@ fn doctor_reports_stale_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (backups, moved) = (dir.path().join("backups"), dir.path().join("moved"));
     let node = start(&["--executor=none", "--backup-dir", backups.to_str().unwrap()]);
-    // A request is rejected while a scheduled backup runs.
+    // Retry, because `backup create` is rejected while a scheduled backup runs.
     let back_up = || {
         wait_for("a backup succeeds", TIMEOUT, || {
             crate::harness::stdout(node.ctl_output(&["backup", "create"]))
@@ -338,7 +338,7 @@ fn exported_metrics_match_the_documentation() {
     ] {
         wait_metric(&node, &format!("grpc_server_{name}{{{labels}}} 1\n"));
     }
-    // A dagger marks the metrics that are exported only once they have a value.
+    // In the documentation, † marks the metrics that are exported only once they have a value.
     let docs = include_str!("../../docs/monitoring.md");
     let rows = docs
         .lines()

@@ -58,6 +58,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
     };
     let (endpoint, networks) = state(&manager);
     assert_eq!(endpoint["ports"][0]["publishedPort"], 30000);
+    // In both subnets, .1 is the gateway. In the ingress subnet, the node already has .2.
     assert_eq!(endpoint["virtualIps"][0]["addr"], "172.31.0.3/20");
     assert_eq!(endpoint["virtualIps"][1]["addr"], "172.30.0.2/26");
     // The 64 addresses of a /26, less the 6 in use.
@@ -82,6 +83,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
 fn task_explain_reports_exhausted_network() {
     let manager = Swarmd::start(&words("--executor sim"));
     let ctl = |command: &str| manager.ctl(&words(command));
+    // A /29 has 5 free addresses. Service `a` takes them all: a VIP, 3 tasks and the node.
     ctl("network create --subnet 10.7.0.0/29 small");
     ctl("service create --name a --network small --replicas 3 --update-monitor=1ms x");
     ctl("service create -d --name b --network small x");

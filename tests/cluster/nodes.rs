@@ -113,8 +113,8 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
     workers
 }
 
-/// No worker is marked DOWN, a worker in state UNKNOWN shows the reason, and all workers are READY
-/// within ten seconds of the election.
+/// No worker is marked DOWN. Each is UNKNOWN, with the leadership change as the reason, until it
+/// registers again. All are READY within ten seconds of the election.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_are_ready_soon_after_a_failover() {
     let mut managers = start_managers(3);
@@ -219,7 +219,7 @@ fn frozen_leader_marks_no_node_down() {
         managers[old_leader].freeze();
         let frozen_at = Instant::now();
         let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
-        // Outlast three heartbeat periods plus jitter.
+        // Outlast the heartbeat timeout: three periods of 1 s, plus jitter.
         while frozen_at.elapsed() < Duration::from_secs(6) {
             assert_up(&managers[others[0]]);
             std::thread::sleep(Duration::from_millis(100));
@@ -258,7 +258,7 @@ fn frozen_leader_marks_no_node_down() {
 }
 
 /// A down node's tasks are replaced, shown as stale and not counted as running. `node ls` warns
-/// that it shares its hostname with a new node. It can still be found by ID prefix, and pruned.
+/// that a new node has the same hostname. The down node can be found by ID prefix, and pruned.
 #[test]
 fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(NO_EXECUTOR);
@@ -380,7 +380,7 @@ async fn short_outage_replaces_no_task() {
         network.set_both_ways(0, 1, Link::Lost);
         tokio::time::sleep(Duration::from_millis(short_or_full(2_200, 3_200))).await;
         network.heal();
-        // Wait until three periods have passed since the outage began. The node must stay up.
+        // With these 4 s, three periods have passed since the outage began. The node must stay up.
         let healed_at = Instant::now();
         while healed_at.elapsed() < Duration::from_secs(4) {
             assert_ne!(state_of(&manager, &id).as_deref(), Ok("DOWN"));

@@ -8,7 +8,7 @@ use std::path::Path;
 use swarm_manager::api::types::ListConfigsRequest;
 use swarm_manager::identity::Clock;
 
-/// Unix time at which the fixtures were written. Managers run with their clock set to it, so the
+/// Unix time at which the fixtures were written. The managers' clocks start at this time, so the
 /// certificates never expire.
 const WRITTEN_AT_UNIX_SECS: i64 = 1_798_157_586;
 

@@ -63,7 +63,7 @@ fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
 /// longer run; see `make churn`.
 #[test]
 fn churn_cycles_complete() {
-    // The report has one row for each resource whose growth the benchmark tracks.
+    // The growth limit, in percent, is too high to fail. The report has one row per resource.
     let trends =
         run_benchmark("churn --duration 0s --interval 0s --stacks 1 --nodes 2 --max-growth 100000");
     assert_eq!(trends[0]["resource"], "memory (MB)");

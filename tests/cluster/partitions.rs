@@ -171,7 +171,7 @@ async fn network_stalls_cause_no_election() {
     assert_eq!(raft_term(&group, leader).await, term_before);
 }
 
-/// Covers a follower's one-way link in each direction, and slow links.
+/// Covers a link between leader and follower that is cut in either direction, and slow links.
 #[tokio::test(flavor = "multi_thread")]
 async fn degraded_links_cause_no_election() {
     let group = Group::start_with_proxies(3).await;
@@ -188,7 +188,7 @@ async fn check_one_way_links(group: &Group, leader: usize) {
         .enumerate()
     {
         group.network().set(from, to, Link::Lost);
-        // Keep writing for as long as the longest election timeout.
+        // Keep writing for the longest randomized election timeout.
         let until = Instant::now() + Duration::from_secs(2);
         let mut number = 0;
         while Instant::now() < until {
@@ -237,7 +237,7 @@ async fn a_flapping_follower_causes_no_election() {
     let rounds = scaled(30);
     for round in 0..rounds {
         group.network().set_links_of(flapping_follower, Link::Lost);
-        // Outlast the shortest election timeout, so that the follower can campaign.
+        // Outlast the shortest randomized election timeout (1 s), so the follower can campaign.
         let until = Instant::now() + Duration::from_millis(1_500);
         write(&group, leader, &format!("cut-{round}")).await;
         tokio::time::sleep_until(until.into()).await;

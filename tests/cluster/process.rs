@@ -1,4 +1,5 @@
-//! The `swarmd` process: shutdown, directory locking, file permissions, flags and host tasks.
+//! The `swarmd` process: shutdown, directory locking, file permissions, flags, and tasks with the
+//! image `host`, which run as plain processes.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, wait_for};

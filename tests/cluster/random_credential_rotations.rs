@@ -27,7 +27,8 @@ fn wait_ready(nodes: &[Swarmd]) {
     wait_all_ready(&nodes[0], nodes.len());
 }
 
-/// Returns the current unlock key, or an empty string. Retries while there is no leader.
+/// Returns the current unlock key, or other text if autolock is off. Retries while there is no
+/// leader.
 fn unlock_key(manager: &Swarmd) -> String {
     wait_for("a manager returns the unlock key", TIMEOUT, || {
         let output = manager.ctl_output(&["unlock-key", "--quiet"]);

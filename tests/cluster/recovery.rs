@@ -190,6 +190,7 @@ async fn running_member_rejoins_a_recovered_group_that_has_all_its_entries() {
     nodes[2].kill();
     create_config(&nodes[0], "acknowledged").await;
     kill_together(&mut nodes);
+    // The second manager is lost for good. The third, which missed the write, becomes `nodes[1]`.
     nodes.remove(1);
     nodes[1].restart_manager();
     set_flags(&mut nodes[0], &[FORCE]);
@@ -362,7 +363,7 @@ async fn recovery_is_refused_until_rearmed_if_a_peer_has_a_longer_raft_log() {
     assert_contains(&log, "has entries that this one lacks");
     assert_contains(&log, "swarm-db rearm");
 
-    // The flag stays set, as in a systemd unit. It must not act even once that peer is down.
+    // The flag stays set, as in a systemd unit. It must not act even once `nodes[1]` is down.
     nodes[1].kill();
     assert_contains(
         &nodes[2].start_expecting_failure(),
@@ -507,8 +508,9 @@ fn verify_rejects_what_a_start_rejects() {
         [root, certificate, "worker/key", "state.json"].map(|file| (file, b"rubbish".to_vec()));
     let foreign_files = [root, certificate]
         .map(|file| (file, std::fs::read(other.state_dir().join(file)).unwrap()));
-    // Change the first character of the second base64 line (a line is 64 characters and a
-    // newline). It lies inside the private scalar, so the key is wrong but still parses.
+    // Change the first character of the second base64 line. The first line follows a blank one,
+    // starts with "M" and takes 65 bytes. The character lies inside the private scalar, so the key
+    // is wrong but still parses.
     let key = "certificates/swarm-node.key";
     let mut pem = std::fs::read_to_string(dir.join(key)).unwrap();
     let position = pem.find("\n\nM").unwrap() + 2 + 65;
@@ -547,6 +549,7 @@ fn verify_rejects_what_a_start_rejects() {
     assert!(swarm_db("verify", &[&dir]).status.success());
 
     let dry_run = output_text(&node.command().args([FORCE, "--dry-run"]).output().unwrap());
+    // The object counts include one cluster.
     assert_contains(&dry_run, "cluster 1");
     assert_contains(&dry_run, "Last entry");
     assert!(!dry_run.contains("WARN"), "{dry_run}");
@@ -671,6 +674,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
     node.restart();
     nodes.push(node);
     wait_converged(&nodes);
+    // Shrinking the disk first makes it quick to fill.
     disk.resize_leaving_free(12 << 20);
     disk.fill_leaving(0);
     wait_status(&nodes[0], &format!("at {}: ", nodes[2].remote()));

@@ -47,7 +47,8 @@ async fn copy_of_a_running_manager_is_refused() {
     wait_converged(&nodes);
     let before = raft_ids(&nodes[0]);
     let text = start_error(&copy, &[]);
-    // If the original responds too slowly for the copy to notice, the leader refuses instead.
+    // The copy normally finds the original itself. If the original responds too slowly, the leader
+    // refuses the copy instead. Both errors contain this text.
     let expected = format!("runs at {}", nodes[2].remote());
     assert!(text.contains(&expected), "{text}");
     wait_converged(&nodes);
@@ -197,7 +198,8 @@ async fn rolled_back_disk_is_reported() {
     nodes[2].spawn();
     wait_for("the rollback is detected", TIMEOUT, || {
         let log = nodes[2].read_log().join("\n");
-        // A new leader cannot detect the rollback, and sends the missing entries.
+        // A newly elected leader does not know what the member had acknowledged, so it cannot
+        // detect the rollback. It just sends the missing entries.
         let has_new_leader = status(&nodes[0])["term"].as_u64() > term;
         if has_new_leader || log.contains("was rolled back") {
             Ok(())

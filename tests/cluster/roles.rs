@@ -273,8 +273,8 @@ fn manager_is_found_at_new_address() {
         wait_managers(node, 3);
         wait_address(node, &second);
     }
-    // The raft IDs are unchanged unless there was an election: a new leader does not know what the
-    // manager acknowledged, and may admit it as a new member.
+    // The raft IDs are unchanged unless there was an election: a new leader does not know which
+    // entries the moved manager acknowledged, and may admit it as a new member.
     let (term_now, after) = term_and_ids();
     assert!(term_now != term || after == before, "{after:?}");
     third.kill();
@@ -320,8 +320,7 @@ fn wait_configs(node: &Swarmd, count: u64) {
     });
 }
 
-/// Creates the configs numbered `from..to`, one at a time. Retries are needed because a manager
-/// restarts its services to install a snapshot, and frequent compaction can cause that at any time.
+/// Creates the configs numbered `from..to`, one at a time. Reconnects and retries after an error.
 async fn create_configs(node: &Swarmd, from: u64, to: u64) {
     let deadline = std::time::Instant::now() + TIMEOUT;
     let mut control = None;
@@ -340,7 +339,7 @@ async fn create_configs(node: &Swarmd, from: u64, to: u64) {
                     let spec = Some(spec.clone());
                     match connected.create_config(CreateConfigRequest { spec }).await {
                         Ok(_) => break,
-                        // The response to the first attempt was lost.
+                        // An earlier attempt succeeded, but its response was lost.
                         Err(status) if status.code() == tonic::Code::AlreadyExists => break,
                         Err(status) => {
                             control = None;

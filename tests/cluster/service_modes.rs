@@ -62,10 +62,11 @@ fn global_services_and_jobs_from_the_command_line() {
     let report = String::from_utf8_lossy(&check.stderr);
     assert!(!check.status.success());
     assert!(report.contains("no more will start"), "{report}");
+    // The row of `import`: 0 of at most 2 concurrent tasks are running.
     let table = node.ctl(&["service", "ls"]);
     assert!(table.contains("0/2 (4/4 completed)"), "{table}");
 
-    // Flags for another mode are rejected, and nothing is created.
+    // `--max-concurrent` is rejected for a service that is not a job, and nothing is created.
     let args = ["--replicas", "2", "--max-concurrent", "1"];
     let output = create("web", &[&args[..], &["host", "true"]].concat());
     assert!(!output.status.success());

@@ -51,8 +51,8 @@ async fn other_epoch_cannot_demote_through_a_certificate_renewal() {
     let (mut majority, forced_manager) = split_cluster().await;
     let node = &mut majority[0];
     forced_manager.ctl(&["node", "demote", "--wait", &id_of(node)]);
-    // Make the node renew its 90-day certificate, with the forced manager as the only other one
-    // that it knows. That manager would issue it a worker's certificate.
+    // Make the node renew its 90-day certificate through the forced manager, which would issue a
+    // worker's certificate. Emptying `state.json` makes the node forget all other managers.
     std::fs::write(node.state_dir().join("state.json"), "[]").unwrap();
     set_flags(node, &["--join-addr", &forced_manager.remote()]);
     node.enable_test_clock();
@@ -187,6 +187,7 @@ async fn forced_start_is_refused_if_a_peer_runs_an_old_version_or_tls_fails() {
     nodes[1].kill();
     create_config(&nodes[0], "later").await;
     kill_together(&mut nodes);
+    // This manager reports version 0.1.0 and feature level 1.
     nodes[1]
         .env
         .push(("SWARM_TEST_RELEASE".into(), "0.1.0:1".into()));
@@ -195,6 +196,7 @@ async fn forced_start_is_refused_if_a_peer_runs_an_old_version_or_tls_fails() {
     assert_contains(&nodes[0].start_expecting_failure(), "runs version 0.1");
 
     rearm(&nodes[0], "force-new-cluster");
+    // After 100 days, the 90-day certificates have expired.
     nodes[0].enable_test_clock();
     nodes[0].set_clock(100 * DAY_SECS);
     assert_contains(&nodes[0].start_expecting_failure(), "TLS fails");

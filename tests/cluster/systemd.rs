@@ -54,6 +54,7 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
     let listener = UnixListener::bind(api_socket(&node)).unwrap();
     // Clear close-on-exec, so that `swarmd` inherits the socket.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
+    // systemd passes descriptor 3. The `listenfd` crate accepts another in `LISTEN_FDS_FIRST_FD`.
     node.env.extend([
         ("LISTEN_FDS".into(), "1".into()),
         (

@@ -76,8 +76,8 @@ fn sample_thread(thread_dir: &Path) -> Option<(String, i64, u64)> {
 type DiskCall = (String, PathBuf);
 
 /// Samples the system calls of a process for `duration`, and counts all syncs and the writes under
-/// `dir`. Continues for longer until it has seen the raft thread do one, which proves that the
-/// sampling works.
+/// `dir`. Continues, up to [`TIMEOUT`], until it has counted a call of the raft thread, which
+/// proves that the sampling works.
 fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u32> {
     const SYNCS: [i64; 3] = [
         libc::SYS_fsync,

@@ -12,6 +12,7 @@ use swarm_manager::api::types::node_status::State;
 /// managers must support.
 const OLD_RELEASE: &str = "0.1.0:1";
 const NEW_RELEASE: &str = "0.2.0:2";
+/// The environment variable that makes a `swarmd` built with failpoints report another release.
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
 /// The limit on the median convergence time. Single rounds may take longer on a loaded machine.
 const AGREE_WITHIN: Duration = Duration::from_secs(2);

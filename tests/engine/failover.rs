@@ -125,7 +125,7 @@ pub fn wait_ready(manager: &Swarmd, id: &str) {
     });
 }
 
-/// Returns a node's version, which changes with its state.
+/// Returns the version of a node object, which grows with every write, such as a state change.
 pub fn node_version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     let output = manager.ctl_output(&["--format", "json", "node", "inspect", "--raw", id]);
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -137,8 +137,8 @@ pub fn node_version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     text.parse().map_err(|_| node.to_string())
 }
 
-/// Waits until a new leader has marked the node unknown and then ready. `old_version` is the node's
-/// version under the old leader.
+/// Waits until the node is ready at a version above `old_version`, its version under the old
+/// leader. A new leader marks the node unknown, and then ready once it has registered again.
 pub fn wait_reregistered(manager: &Swarmd, id: &str, old_version: u64) {
     wait_for(
         "the Engine has registered again",
@@ -218,7 +218,7 @@ fn engine_survives_manager_failover() {
     assert!(states.iter().all(is_up), "{states:?}");
     drop(monitor);
 
-    // Every manager returns and accepts the same tokens.
+    // Every manager reports the same worker token and accepts it.
     for manager in &managers {
         assert_eq!(manager.token("worker"), token);
     }

@@ -156,7 +156,8 @@ fn in_place_import_replaces_one_of_three_managers() {
     let mut pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
     wait_output(&first, count_reachable, "3");
     // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the Engine's
-    // node. The node of `swarmd` is therefore drained unless it leads. Each node matches one line.
+    // node. The node of `swarmd` is therefore drained unless it leads. The query counts the two
+    // nodes if both are in the expected state.
     let node_query = "docker node ls -f node.label=disk=ssd \
         --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
         grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";

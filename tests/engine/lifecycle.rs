@@ -144,6 +144,7 @@ fn force_new_cluster_is_checked_and_repeatable() {
     wait_output(&third, COUNT_MANAGERS, "3");
     sh(&third, "docker swarm leave --force");
     for _ in 0..2 {
+        // Without `second`, `first` has no quorum and may force a new cluster.
         second.kill();
         std::fs::remove_dir_all(second.state_dir()).unwrap();
         spawn(&mut second);

@@ -188,8 +188,8 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
     let (before, containers) = (addresses(), server_engine.running_containers());
 
-    // Sets all clocks `hours` ahead and sends requests until the keys rotate. Returns the leader's
-    // index.
+    // Sets the managers' clocks `hours` ahead and sends HTTP requests until the network keys
+    // rotate. Returns the leader's index in `managers`.
     let rotate = |managers: &mut [Swarmd], hours: i64| {
         managers
             .iter()

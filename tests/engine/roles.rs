@@ -113,7 +113,7 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
     third.restart();
 
     // A manager dies while a fourth voter joins. The quorum of three now depends on the joiner,
-    // which must be able to finish its join without a leader.
+    // so the Engine steps down, and the joiner must finish its join without a leader.
     let mut fourth = spawn_held_at("join::Snapshot");
     fourth.wait_line("joined the raft group");
     second.kill();
@@ -142,6 +142,7 @@ fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
     let mut node = Swarmd::prepare_on(&lan.add_host(), &[NO_EXECUTOR, &flags].concat());
     node.hold_at("join::responded");
     node.spawn();
+    // The Engine has added the blocked joiner as a voter, and so loses its quorum.
     wait_for("the Engine steps down", 3 * TIMEOUT, || {
         stdout(engine.docker_output(&["node", "ls"]))
             .err()
@@ -173,7 +174,7 @@ fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
     wait_writable(&engine, &id);
 }
 
-/// Waits until a node can be updated through `engine`, which takes a few Engine elections.
+/// Waits until a node can be updated through `engine`. The timeout allows for a few elections.
 fn wait_writable(engine: &Engine, node_id: &str) {
     wait_for("a write commits", 3 * TIMEOUT, || {
         stdout(engine.docker_output(&["node", "update", "--label-add", "written=yes", node_id]))

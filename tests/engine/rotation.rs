@@ -69,7 +69,7 @@ fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
     (engines, ids)
 }
 
-/// Three managers and two monitored Engines.
+/// Three managers and two Engines whose node states are polled in the background.
 struct Fixture {
     managers: Vec<Swarmd>,
     engines: [Engine; 2],

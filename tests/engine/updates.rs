@@ -94,6 +94,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
         report.contains("stopped at service web") && report.contains("unhealthy"),
         "{report}"
     );
+    // After a second failed rotation, the rollback must still find the last good value.
     run_secret_command("rotate", "bad-2").unwrap_err();
     manager.ctl(&["secret", "rotate", "--rollback", "pw"]);
     assert_eq!(mounted_value(), "good-2");

@@ -102,8 +102,8 @@ fn containers_survive_a_manager_crash() {
     let mut manager = Swarmd::start(&["--executor", "none"]);
     let engine = Engine::start();
     join_with_token(&manager.token("worker"), &manager, &engine);
-    // The configs exceed gRPC's default message limit. They arrive in several messages at first,
-    // and in one complete assignment set after the crash.
+    // Together, the six configs exceed gRPC's default message limit of 4 MiB. They arrive in
+    // several messages at first, and in one complete assignment set after the crash.
     let data = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&data, vec![b'x'; 900_000]).unwrap();
     let mut create = vec![

@@ -150,7 +150,8 @@ pub async fn handshake(remote: &str, config: Arc<ClientConfig>) -> Result<(), Al
         let stream = TcpStream::connect(remote).await.expect("connect");
         let name = ServerName::try_from("swarm-manager").expect("a valid server name");
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
-        // In TLS 1.3 the client finishes before the server has verified the client certificate.
+        // In TLS 1.3 the client finishes before the server has verified the client certificate, so
+        // only a read reveals a rejection.
         stream.read_u8().await
     };
     let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;

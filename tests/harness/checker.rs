@@ -3,14 +3,14 @@
 //! The checker searches for a sequential order of the calls that respects real time and explains
 //! every result (the Wing-Gong algorithm, with Lowe's memoization). To *place* or *linearize* a
 //! call is to append it to that order. A call is *determinate* if its outcome is known, and
-//! *indeterminate* if it failed or timed out. An *incarnation* is one life of the object, from a
-//! create to a removal. Four observations keep the search fast:
+//! *indeterminate* otherwise, as after a timeout. An *incarnation* is one life of the object, from
+//! a create to a removal, and is named by the created value. Four facts keep the search fast:
 //!
 //! - A read or rejected write can be placed as soon as its result matches the object's state,
 //!   since it affects no other call.
 //! - An indeterminate call is placed only if it takes effect.
-//! - Values are unique, so a write that was acknowledged or observed is the only possible successor
-//!   of the value it replaced.
+//! - Values are unique, so each is replaced at most once. If an update was acknowledged or
+//!   observed, no other write is tried on the state that it expected.
 //! - Indeterminate writes that have the same precondition, and whose values no caller observed, are
 //!   interchangeable. Only the earliest is tried.
 
@@ -240,7 +240,8 @@ impl Order {
         }
     }
 
-    /// Linearizes all reads and rejected writes that are valid here, then returns `candidates`.
+    /// Places all reads and rejected writes that are valid here, then returns the result of
+    /// [`Order::candidates`].
     fn place_read_only(&mut self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
         loop {
             let (candidates, earliest_end) = self.candidates(calls)?;

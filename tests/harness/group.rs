@@ -27,7 +27,7 @@ impl Group {
         Group::start_with_clock_offset(count, 0).await
     }
 
-    /// Starts managers on a fault-injecting network.
+    /// Starts managers on a fault-injecting network, which puts a proxy in front of each.
     pub async fn start_with_proxies(count: usize) -> Group {
         Group::new(Some(Network::new()))
             .add_managers(count, 0)

@@ -139,7 +139,7 @@ impl Host {
     }
 }
 
-/// Returns a command that runs `program` on `host`, or in the test's own namespace.
+/// Returns a command that runs `program` on `host` or, without one, in the test's own namespace.
 pub fn command_on(host: Option<&Host>, program: impl AsRef<OsStr>) -> Command {
     match host {
         Some(host) => host.command(program),

@@ -11,7 +11,7 @@ use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, Li
 /// Flags of a node that runs no tasks.
 pub const NO_EXECUTOR: &[&str] = &["--executor", "none"];
 
-/// Starts a cluster of `count` managers. They restart without their join flags.
+/// Starts a cluster of `count` managers. A later restart of one of them omits its join flags.
 pub fn start_managers(count: usize) -> Vec<Swarmd> {
     let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");
@@ -74,8 +74,8 @@ pub fn leader_of(nodes: &[Swarmd]) -> usize {
     })
 }
 
-/// Kills nodes as a power failure would. If they were killed one by one, the last ones could elect
-/// a leader and append entries in between.
+/// Kills nodes as a power failure would. It freezes all of them first, or the last ones could elect
+/// a leader and append entries between the kills.
 pub fn kill_together(nodes: &mut [Swarmd]) {
     for node in nodes.iter_mut() {
         if node.is_running() {
@@ -104,7 +104,8 @@ pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
     ids.collect()
 }
 
-/// Waits until every node sees exactly these nodes as reachable voters, under one leader.
+/// Waits until every node lists `nodes.len()` members, all of them reachable voters, and all nodes
+/// name the same leader.
 pub fn wait_converged(nodes: &[Swarmd]) {
     wait_for("the group has converged", TIMEOUT, || {
         let statuses: Vec<Value> = nodes.iter().map(status).collect();

@@ -28,7 +28,7 @@ pub enum Link {
     Slow(Duration),
     /// Like packet loss: connections stay open, but data is held back until the link recovers.
     Lost,
-    /// Existing and new connections are closed.
+    /// The connections that the sender has dialled are closed, and so are new ones.
     Cut,
 }
 
@@ -115,7 +115,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // A runtime may not be dropped where another one is running.
+        // A plain drop of a runtime blocks, which panics in an async test.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -165,7 +165,7 @@ impl Proxy {
         }
     }
 
-    /// Returns when the link from member `from` to this proxy's member is cut.
+    /// Waits until the link from member `from` to this proxy's member is cut.
     async fn wait_until_cut(&self, from: usize) {
         let mut links = self.links.subscribe();
         let cut = links.wait_for(|links| links[from][self.member_index] == Link::Cut);

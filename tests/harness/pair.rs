@@ -49,7 +49,7 @@ impl Pair {
         shell(&self.socket(), script)
     }
 
-    /// Repeats a script until its whole output is `expected`.
+    /// Repeats a script until its trimmed output equals `expected`.
     pub fn wait_output(&self, script: &str, expected: &str) {
         wait_output(&self.swarmd, script, expected);
     }

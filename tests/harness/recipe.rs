@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Timeout per block. Some start a cluster or wait for a failover.
+/// Timeout per block. Some blocks start a cluster or wait for a failover.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(180);
 /// The comment that names the following block.
 const NAME_MARKER: &str = "<!-- recipe: ";
@@ -20,7 +20,7 @@ pub fn recipes(document: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Extracts the first shell block.
+/// Extracts the commands of the first `bash` code block in Markdown text.
 pub fn first_block(text: &str) -> String {
     let (_, rest) = text.split_once("```bash\n").expect("no bash block");
     let (commands, _) = rest.split_once("```").expect("unterminated bash block");

@@ -94,8 +94,8 @@ impl Swarmd {
         format!("{ip}:{}", self.port)
     }
 
-    /// Removes `--join-addr`, `--join-token` and their values, which must be the first flags. Later
-    /// starts then depend on the addresses that the node has stored.
+    /// Removes `--join-addr`, `--join-token` and their values, which must come first in `flags`.
+    /// Later starts depend on the addresses that the node has stored.
     pub fn remove_join_flags(&mut self) {
         self.flags.drain(..4);
     }
@@ -147,7 +147,7 @@ impl Swarmd {
         self.dir.path().join("hold")
     }
 
-    /// Sets the offset of the node's clock from the host's.
+    /// Sets the offset of the node's clock from the real time.
     pub fn set_clock(&self, offset_secs: i64) {
         let next = self.dir.path().join("clock.next");
         std::fs::write(&next, offset_secs.to_string()).expect("write the clock file");

@@ -79,8 +79,8 @@ fn slow_restore_prints_progress_without_a_terminal() {
     assert!(output.status.success(), "{}", output_text(&output));
     let backup = only_backup_in(&backups);
 
-    // Replace one file with a FIFO, whose first read takes 5 s. That is the interval between
-    // progress lines.
+    // Replace one file with a FIFO, so that the first read of it takes 5 s. That is the interval
+    // between progress lines.
     let slow_file = backup.join("raft/db/ACTIVE");
     let content = fs::read(&slow_file).expect("read the file");
     fs::rename(&slow_file, &moved_file).expect("move the file aside");

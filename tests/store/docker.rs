@@ -75,7 +75,7 @@ fn config_ids(dir: &TempDir, name: &str) -> String {
         .collect()
 }
 
-/// Lists the entries below `dir` with the time of their last change.
+/// Lists the entries below `dir` with their size and the time of their last change.
 fn listing(dir: &Path) -> String {
     let find = Command::new("find")
         .arg(dir)
@@ -330,6 +330,7 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
     let mut writer = sample(Cipher::Secretbox);
     writer.start_segment(8);
     let middle_segment = writer.start_segment(8);
+    // Encrypt entry 8 with a key that is not in the key file.
     writer.key = Dek::generate().unwrap();
     writer.create_config(8, 2, "d");
     writer.flush();
@@ -357,6 +358,7 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
 #[test]
 fn missing_snapshot_is_named_if_the_log_cannot_replace_it() {
     let mut writer = Writer::new(Cipher::Secretbox);
+    // The log cannot replace the snapshot, because its entry is encrypted with an unknown key.
     writer.key = Dek::generate().unwrap();
     writer.create_config(1, 2, "a");
     writer.commit(1, 2);

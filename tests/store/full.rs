@@ -276,7 +276,8 @@ fn snapshot_install_preserves_disk_reserve() {
         }
         config
     });
-    // Leave the 96 MiB that a manager keeps free, plus half of what the installation needs.
+    // Leave the 96 MiB that a manager keeps free, plus half of the 40 MB that the installation
+    // needs: 20 MB of configs, written to both the WAL and SST files.
     disk.fill_leaving((96 + 20) << 20);
     let result = incoming.install(&|| true);
     assert!(matches!(result, Err(SnapshotError::Full)), "{result:?}");

@@ -53,7 +53,7 @@ pub fn create_node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
     DekRing::single(Dek::from_bytes(dek.as_bytes()).expect("32 bytes"))
 }
 
-/// Returns the name of the service that entry `index` creates. Tests search for `needle` to detect
+/// Returns the name of the service that entry `index` creates. Tests search for "needle" to detect
 /// plaintext in files and output.
 pub fn service_name(index: u64) -> String {
     format!("needle-service-{index}")

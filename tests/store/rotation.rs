@@ -323,7 +323,7 @@ fn unwritable_key_file_delays_rotation() {
     let file = certificates.join("swarm-node.key");
     let content = || std::fs::read(&file).expect("the key file");
     let before = content();
-    // A directory at the temporary file's path makes the write fail.
+    // The key file is written through a temporary file. A directory at that path blocks the write.
     let obstacle = certificates.join(".tmp-swarm-node.key");
     let block = || std::fs::create_dir(&obstacle).expect("create the obstacle");
     let unblock = || std::fs::remove_dir(&obstacle).expect("remove the obstacle");

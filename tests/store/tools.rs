@@ -1,8 +1,9 @@
 //! `swarm-db log`, `ls`, `diff`, `stats`, `export` and `decrypt`, and the helpers that run
 //! `swarm-db` for the other tests.
 //!
-//! In the test managers, raft log entry 1 is applied as the initial membership, and each later
-//! entry N creates the service `needle-service-N`.
+//! `Member::create_service` appends a raft log entry N that creates the service `needle-service-N`.
+//! Entry 1 holds such a request too, but is applied as the initial membership instead: raft ID
+//! 0xabc is the only member, and 0xdead is removed.
 
 use crate::member::{
     Member, apply_to, create_node_key, read_files, request, service, service_name,

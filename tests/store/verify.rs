@@ -62,7 +62,6 @@ fn checksummed_files(dir: &Path) -> BTreeMap<PathBuf, usize> {
     files
         .filter(|(path, _)| has_checksums(path))
         .filter_map(|(path, content)| {
-            // Ignore preallocated zeros.
             let used_bytes = content.iter().rposition(|byte| *byte != 0)? + 1;
             Some((path, used_bytes))
         })
@@ -184,7 +183,6 @@ fn each_corrupt_file_is_reported() {
         .collect();
     // The largest files hold objects.
     sst_files.sort_by_key(|(_, used_bytes)| **used_bytes);
-    // Corrupt two SST files and a raft log entry that is compacted but still in its file.
     let [.., (first, _), (last, _)] = sst_files[..] else {
         panic!("fewer than two SST files");
     };
@@ -192,6 +190,7 @@ fn each_corrupt_file_is_reported() {
         flip(file, 10);
     }
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
+    // Offset 2000 is in an early entry, which is compacted but still in the file.
     flip(&log, 2000);
     let output = swarm_db(&["verify", path_text(temp.path()), "--format", "json"]);
     assert_eq!(

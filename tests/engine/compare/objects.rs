@@ -22,7 +22,7 @@ pub fn setup_cases() -> Vec<Case> {
             ..Default::default()
         }),
         case("list clusters", |_| ListClustersRequest::default()),
-        // Wait until the node is listed as a reachable leader. The summary shows its role, desired
+        // Wait until the node is listed as a reachable leader. The text lists its role, desired
         // role, membership, availability (0 is active), labels and (is leader, reachability).
         case("list nodes", |_| ListNodesRequest::default())
             .until("Manager desired Manager Accepted 0 {} manager Some((true, Reachable))"),

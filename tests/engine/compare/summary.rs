@@ -1,5 +1,5 @@
 //! Response summaries that omit IDs, versions, times and allocated addresses, which differ between
-//! clusters. Summarizing an object also records it in `LastObjects` for later cases.
+//! clusters. Summarizing an object also records it in `LastObjects` for later test cases.
 
 use super::calls::LastObjects;
 use std::collections::BTreeMap;

@@ -27,7 +27,7 @@ use crate::harness::pair::{self, Pair};
 const COMMANDS: &str = include_str!("../../data/docker-api/commands.txt");
 /// Regular expressions that match the intended differences.
 const DIFFERENCES: &str = include_str!("../../data/docker-api/differences.txt");
-/// JSON objects with arbitrary keys, which are not compared.
+/// Path suffixes of the JSON objects that have arbitrary keys. Their contents are not compared.
 const FREE_FORM_MAPS: [&str; 4] = [".Labels", ".Options", ".Containers", ".Services"];
 
 /// One line for each distinct route, status and response field seen from a server.

@@ -27,6 +27,7 @@ impl Client {
         wait_output(&manager, "docker node ls --format {{.Status}}", "Ready");
         let write = |name, text| std::fs::write(manager.dir.path().join(name), text).unwrap();
         write("env", "# comment\n\nFROM_FILE=a b\nUNSET\n");
+        // The credentials are `user:pass` in base64.
         write(
             "config.json",
             r#"{"auths": {"registry.example": {"auth": "dXNlcjpwYXNz"}}}"#,
