@@ -61,6 +61,8 @@ const KNOWN_NAMES: [&str; 9] = [
 /// A state directory error.
 #[derive(Debug, thiserror::Error)]
 pub enum StateDirError {
+    #[error("{0} is a symbolic link to a missing directory; mount or restore its target")]
+    DanglingLink(String),
     #[error(
         "the state directory {path} is in use by {lock_holder}; stop that process first, or choose \
          another directory"
@@ -150,11 +152,31 @@ impl StateDir {
         take_lock(&path, &mut lock, FlockOperation::NonBlockingLockExclusive)?;
         // The process ID only improves an error message, so a full disk must not fail the open.
         let _ = write_pid(&lock);
-        Ok(StateDir {
+        let dir = StateDir {
             path,
             access: Access::Exclusive,
             _lock: Some(lock),
-        })
+        };
+        dir.check_links()?;
+        Ok(dir)
+    }
+
+    /// Fails if a subdirectory is a symbolic link to nothing, as when its disk is not mounted.
+    pub fn check_links(&self) -> Result<(), StateDirError> {
+        let subdirs = [
+            self.certificates(),
+            self.safety(),
+            self.worker(),
+            self.raft(),
+            self.raft_log(),
+            self.raft_db(),
+            self.raft_incoming(),
+        ];
+        let is_dangling = |path: &&PathBuf| path.is_symlink() && !path.exists();
+        match subdirs.iter().find(is_dangling) {
+            Some(link) => Err(StateDirError::DanglingLink(link.display().to_string())),
+            None => Ok(()),
+        }
     }
 
     /// Opens an existing directory read-only, with a shared lock.
@@ -377,6 +399,14 @@ mod tests {
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().mode() & 0o777
+    }
+
+    #[test]
+    fn dangling_link_is_rejected() {
+        let temp = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("unmounted", temp.path().join("raft")).unwrap();
+        let error = StateDir::open(temp.path()).unwrap_err();
+        assert!(matches!(error, StateDirError::DanglingLink(_)), "{error}");
     }
 
     #[test]

@@ -17,6 +17,7 @@ use swarm_manager::storage::safety::EpochHistory;
 /// and that the raft data belongs to the node in the certificate.
 pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Result<()> {
     let dir = inspection.dir();
+    dir.check_links()?;
     let certificates = dir.certificates();
     let key_pem = Zeroizing::new(fs::read(
         KeyFile::new(&certificates, Kek::default()).key_path(),

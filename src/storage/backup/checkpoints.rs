@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::error::BackupError;
-use super::write::read_checkpoint_info;
+use super::write::{open_checkpoint, read_checkpoint_info};
 use crate::storage::db::active;
 use crate::storage::state_dir::{self, CHECKPOINT_FILE, FILE_MODE, StateDir, StateDirError};
 use crate::storage::store::Store;
@@ -98,7 +98,7 @@ impl Checkpoints {
         state_dir::create_dir(&db_root)?;
         let database = db_root.join(active::FIRST_NUMBER.to_string());
         store.checkpoint(&database)?;
-        let info = read_checkpoint_info(&database, &store.data_keys())?;
+        let info = read_checkpoint_info(&open_checkpoint(&database, &store.data_keys())?)?;
         let write =
             |name: &str, text: &[u8]| state_dir::write_atomic(&partial.join(name), text, FILE_MODE);
         let active = active::active_text(active::FIRST_NUMBER);

@@ -11,6 +11,8 @@
 //! single-member group and needs none. With a passphrase, every file is encrypted, and the backup
 //! is called *sealed*.
 //!
+//! A database with a corrupt table file is not backed up.
+//!
 //! A backup is written under a `.partial` name and renamed only after it has been read back and
 //! verified. Partial backups are never restored, and the next attempt removes them. The manager
 //! keeps serving writes during a backup, which fails rather than fill the manager's disk. A restore

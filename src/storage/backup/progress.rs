@@ -8,7 +8,7 @@ use super::error::BackupError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Step {
-    /// Checkpointing the database.
+    /// Checkpointing the database and checking its files.
     Checkpoint,
     /// Writing files.
     Writing,
@@ -31,7 +31,7 @@ pub struct Progress {
     pub bytes_total: u64,
 }
 
-/// A callback invoked at least once per step and once per MiB. It can cancel the operation.
+/// A callback invoked at least once per step, and once per MiB copied. It can cancel the operation.
 pub type Observer<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
 /// A byte counter that reports progress.

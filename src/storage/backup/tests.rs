@@ -11,6 +11,7 @@ use super::write::SmallFile;
 use super::*;
 use crate::api::types::{Annotations, Node, NodeSpec};
 use crate::storage::crypto::seal::DekRing;
+use crate::storage::db::DbError;
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::RESTORED_MARKER;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
@@ -110,6 +111,28 @@ fn restore_to(
 
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
+}
+
+#[tokio::test]
+async fn corrupt_database_is_not_backed_up() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    create_nodes(&store, 0, 200).await;
+    store.db().flush().unwrap();
+    let files = store.db().table_files().unwrap();
+    let largest = files.iter().max_by_key(|file| file.bytes).unwrap();
+    let mut content = fs::read(&largest.path).unwrap();
+    // The middle of the file is in a data block, which opening the database does not read.
+    let middle = content.len() / 2;
+    content[middle] ^= 1;
+    fs::write(&largest.path, content).unwrap();
+
+    let error = back_up(&store, directory.path(), None).unwrap_err();
+    assert!(
+        matches!(error, BackupError::Db(DbError::CorruptTable { .. })),
+        "{error}"
+    );
+    assert!(list(directory.path()).unwrap().is_empty());
 }
 
 #[tokio::test]

@@ -192,7 +192,7 @@ fn write_contents(
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
     let partial = &plan.directory.join(name.partial().to_string());
-    let checkpoint = read_checkpoint_info(database, ring)?;
+    let checkpoint = verify_checkpoint(database, ring, observe)?;
     let db_files = file_sizes(database)?;
     let active = active::active_text(active::FIRST_NUMBER);
     let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
@@ -310,21 +310,39 @@ pub(super) struct CheckpointInfo {
     pub objects: std::collections::BTreeMap<String, u64>,
 }
 
-/// Reads a checkpoint's metadata, which also proves that `ring` decrypts it.
-pub(super) fn read_checkpoint_info(
+/// Verifies a checkpoint's table files and returns its metadata. The manifest's hashes only show
+/// that a backup is a faithful copy, and a copy of corrupt files would displace intact backups.
+fn verify_checkpoint(
     database: &Path,
     ring: &DekRing,
+    observe: Observer<'_>,
 ) -> Result<CheckpointInfo, BackupError> {
+    let db = open_checkpoint(database, ring)?;
+    let tables = db.table_files()?;
+    let total = tables.iter().map(|table| table.bytes).sum();
+    let mut meter = ProgressMeter::new(observe, Step::Checkpoint, total);
+    for table in &tables {
+        db.verify_table(table)?;
+        meter.advance(table.bytes as usize)?;
+    }
+    read_checkpoint_info(&db)
+}
+
+/// Opens a checkpoint for reading, which also proves that `ring` decrypts it.
+pub(super) fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>, BackupError> {
     let options = DbOptions {
         block_cache_bytes: READ_CACHE_BYTES,
         ..DbOptions::default()
     };
-    let db = Arc::new(Db::open_read_only(database, ring, &options)?);
+    Ok(Arc::new(Db::open_read_only(database, ring, &options)?))
+}
+
+pub(super) fn read_checkpoint_info(db: &Arc<Db>) -> Result<CheckpointInfo, BackupError> {
     let applied = db.applied()?;
     let membership = rows::read_membership(&db.view())?;
     let counts = summary::Summary::load(&db.view())?;
     Ok(CheckpointInfo {
-        ca_key_encrypted: is_ca_key_encrypted(&db)?,
+        ca_key_encrypted: is_ca_key_encrypted(db)?,
         applied,
         members: GroupMember::list(&membership),
         objects: Table::ALL

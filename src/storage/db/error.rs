@@ -38,6 +38,11 @@ pub enum DbError {
     #[error("the database {0} has lost some writes, but holds later ones; {ADVICE_CORRUPT}")]
     LostWrites(String),
     #[error(
+        "the database file {path} is corrupt at offset {offset}; use another manager's data, or \
+         restore a backup"
+    )]
+    CorruptTable { path: String, offset: u64 },
+    #[error(
         "the database {path} has layout {found}, this release knows layout {supported}; start the \
          release that wrote it"
     )]
@@ -46,7 +51,7 @@ pub enum DbError {
         found: u32,
         supported: u32,
     },
-    /// A failure to create a directory or a temporary file.
+    /// A failed file operation outside RocksDB, such as creating a directory.
     #[error("{0}")]
     Files(String),
 }
@@ -56,9 +61,10 @@ impl DbError {
         match self {
             DbError::RocksDb { kind, .. } => *kind,
             DbError::Record { error, .. } => error.kind(),
-            DbError::Sealed { .. } | DbError::MissingRecord { .. } | DbError::LostWrites(_) => {
-                FailureKind::Corruption
-            }
+            DbError::Sealed { .. }
+            | DbError::MissingRecord { .. }
+            | DbError::LostWrites(_)
+            | DbError::CorruptTable { .. } => FailureKind::Corruption,
             DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
         }
     }

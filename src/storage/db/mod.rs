@@ -19,6 +19,7 @@ pub(super) mod active;
 mod error;
 mod lease;
 mod options;
+pub(super) mod table_file;
 #[cfg(test)]
 mod tests;
 pub(super) mod view;
@@ -527,6 +528,27 @@ impl Db {
             })
         });
         Ok(files.collect())
+    }
+
+    /// Checks every block checksum of an SST file, and records any corruption. A file that a
+    /// compaction has deleted meanwhile passes.
+    pub(super) fn verify_table(&self, file: &TableFile) -> Result<(), DbError> {
+        let path = file.path.display().to_string();
+        let report = files::if_exists(table_file::verify(&file.path))
+            .map_err(|error| DbError::Files(format!("cannot read {path}: {error}")))?;
+        let Some(region) = report.and_then(|mut report| report.corruptions.pop()) else {
+            return Ok(());
+        };
+        let offset = region.offset;
+        self.record_corruption(&format_args!("{} in {path}", region.reason));
+        Err(DbError::CorruptTable { path, offset })
+    }
+
+    /// Reads all SST files to find corruption that no other read has met yet. Call it before this
+    /// database becomes the only copy of the cluster's state.
+    pub(crate) fn verify_tables(&self) -> Result<(), DbError> {
+        let files = self.table_files()?;
+        files.iter().try_for_each(|file| self.verify_table(file))
     }
 
     /// Returns the block cache usage in bytes.

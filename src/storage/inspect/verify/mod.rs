@@ -6,7 +6,6 @@
 //! raft log file in memory. [`super::check`] compares indexes with objects.
 
 mod record_file;
-mod table_file;
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -17,6 +16,7 @@ use std::{fs, io};
 use serde::Serialize;
 
 use super::entries;
+use crate::storage::db::table_file::{self, CorruptRegion};
 use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::files::total_file_bytes;
 use crate::storage::log::{LogPosition, WatermarkFile, scan};
@@ -24,7 +24,6 @@ use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::tables::{records, rows};
 use crate::storage::{OpenError, StoreError, recovery};
-use table_file::CorruptRegion;
 
 /// Maximum number of faults listed. Further ones are only counted.
 pub(crate) const LISTED_FAULTS_MAX: usize = 1000;

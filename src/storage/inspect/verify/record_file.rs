@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::table_file::{CorruptRegion, mask_crc};
+use crate::storage::db::table_file::{CorruptRegion, mask_crc};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
