@@ -7,6 +7,7 @@ use crate::raft::{ForceError, RaftError};
 use crate::services::monitor::http::BindError;
 use crate::services::server::ServeError;
 use crate::services::server::control_socket::ControlSocketError;
+use crate::storage::db::DbError;
 use crate::storage::failure::FailureKind;
 use crate::storage::log::LogError;
 use crate::storage::safety::OneShotFlag;
@@ -53,6 +54,8 @@ pub enum ManagerError {
     },
     #[error(transparent)]
     Force(#[from] ForceError),
+    #[error("cannot force a new cluster (raft data unchanged): {0}")]
+    CorruptSurvivor(DbError),
     /// This member was removed from its raft group. A removal needs a quorum, so the group holds
     /// every entry that the member committed, unless a disk was rolled back.
     #[error("{}", RaftError::MemberRemoved)]
@@ -105,7 +108,6 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use crate::storage::db::DbError;
 
     #[test]
     fn full_disk_during_the_layout_upgrade_is_not_corruption() {

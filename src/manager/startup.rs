@@ -585,6 +585,11 @@ async fn force_new_cluster(
     let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
     let mut data = blocking(move || -> Result<OpenData, ManagerError> {
         fail::fail_point!("manager::force");
+        // The other survivors will give up their data for this copy.
+        data.store
+            .db()
+            .verify_tables()
+            .map_err(ManagerError::CorruptSurvivor)?;
         let plan = ForcePlan::new(
             &data.log,
             &data.store.membership(),

@@ -66,7 +66,7 @@ pub enum LeaveError {
     NotRunning,
     #[error("cannot demote this manager: {0}; use --force to leave anyway")]
     Demotion(String),
-    #[error("demotion is still in progress after {0:?}; try again later, or use --force")]
+    #[error("demotion is still in progress after {0:?}; see `swarmctl cluster status`")]
     DemotionTimeout(std::time::Duration),
     #[error(
         "cannot remove {0} tasks of this node; try again later, or use --force to abandon them"

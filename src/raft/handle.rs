@@ -69,6 +69,8 @@ pub struct MemberView {
     /// A learner's progress. Only the leader knows it.
     pub catch_up: Option<CatchUp>,
     pub reachable: bool,
+    /// The member reports a storage fault; see [`Status::storage_error`].
+    pub faulty: bool,
     /// The highest index that the member is known to store; 0 unless this node leads.
     pub match_index: u64,
     /// The highest index that the member may have acknowledged to this or an earlier leader. A
@@ -280,7 +282,7 @@ impl Handle {
     }
 
     /// Removes a member, and returns once the change is committed. Fails with
-    /// [`RaftError::CannotRemoveMember`] if no reachable, caught-up quorum would remain.
+    /// [`RaftError::CannotRemoveMember`] if no healthy, caught-up quorum would remain.
     pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
         let member = RaftMember {
             raft_id,

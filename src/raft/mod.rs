@@ -52,7 +52,7 @@ pub use membership::quorum;
 pub(crate) use membership::recovery::ForceError;
 pub use membership::recovery::ForcePlan;
 pub use membership::survivors::RecoveryPlan;
-pub(crate) use membership::{QuorumShortage, QuorumStatus, check_removal};
+pub(crate) use membership::{QuorumShortage, QuorumStatus, Voter, check_removal};
 pub use node::start::start;
 pub(crate) use storage::ROLLBACK_MARKER;
 pub use transport::NoPeers;

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use crate::api::naming::is_docker_engine;
 use crate::api::types::raft_member_status::Reachability;
 use crate::api::types::{ManagerStatus, Node};
-use crate::raft::{self, QuorumShortage};
+use crate::raft::{self, QuorumShortage, Voter};
 use crate::storage::ProposeError;
 
 /// Response metadata of reads: `leader` or `local`, see [`ReadFrom`].
@@ -30,6 +30,8 @@ pub struct Member {
     pub leader: bool,
     /// True for this manager itself and for members it has contact with.
     pub reachable: bool,
+    /// The member reports a full disk, or corrupt or rolled-back data.
+    pub faulty: bool,
     /// Whether the member is still catching up and so does not count towards the quorum.
     pub learner: bool,
 }
@@ -70,7 +72,11 @@ pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), QuorumShort
     let voters = members
         .iter()
         .filter(|member| !member.learner)
-        .map(|member| (member.raft_id, member.reachable));
+        .map(|member| Voter {
+            raft_id: member.raft_id,
+            reachable: member.reachable,
+            faulty: member.faulty,
+        });
     raft::check_removal(voters, raft_id)
 }
 
@@ -117,6 +123,7 @@ mod tests {
             node_id: format!("node{}", index + 1),
             addr: String::new(),
             leader: index == 0,
+            faulty: false,
             learner: false,
             reachable: *reachable,
         };

@@ -47,7 +47,8 @@ impl JoinProgress {
             if current == last_progress {
                 tracing::error!(
                     "joining hangs at stage {stage}: no data from the leader for {} s; \
-                     check connectivity in both directions between the managers and {}",
+                     check the free disk space here, and connectivity in both directions between \
+                     the managers and {}",
                     LOG_INTERVAL.as_secs(),
                     self.address
                 )

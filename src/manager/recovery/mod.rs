@@ -49,6 +49,7 @@ pub fn preview(
     let stores = ReadOnlyStores::open(&dir, &ring, &RaftStoreOptions::default())?;
     let (log, db) = (stores.log?, stores.db?);
     let applied = stores.status?.index;
+    db.verify_tables().map_err(ManagerError::CorruptSurvivor)?;
     let store = Store::open(db)?;
     let plan = ForcePlan::new(&log, &store.membership(), applied, discard_uncommitted)?;
     let hostname = |member: &RaftMember| -> Option<String> {

@@ -8,7 +8,7 @@
 //! has only just died therefore does not count. Nor does one that is still receiving old entries or
 //! a snapshot: every write would wait for the end of that transfer.
 
-use super::{Members, check_removal};
+use super::{Members, Voter, check_removal};
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::raft::convert::{self, ChangeKind};
@@ -139,14 +139,8 @@ impl ConfChanges {
     }
 
     /// Returns the entry to propose once the change is approved. Fails a removal if too few voters
-    /// are ready by the deadline. `matched` returns the highest index that a voter has stored.
-    pub fn poll(
-        &mut self,
-        leader: u64,
-        members: &Members,
-        matched: impl Fn(u64) -> u64,
-        now: Instant,
-    ) -> Option<Entry> {
+    /// are ready by the deadline. `voters` lists each voter with the highest index it has stored.
+    pub fn poll(&mut self, leader: u64, voters: Vec<(Voter, u64)>, now: Instant) -> Option<Entry> {
         let (change, stage) = self.current.as_mut()?;
         match stage {
             Stage::Proposed => return None,
@@ -157,17 +151,19 @@ impl ConfChanges {
                 deadline,
             } => {
                 let raft_id = change.member.raft_id;
-                let is_ready = |id| responded.contains(&id) && matched(id) >= *target;
-                let voters = members
-                    .voters()
-                    .map(|id| (id, id == leader || is_ready(id)));
+                let voters = voters.into_iter().map(|(mut voter, matched)| {
+                    if voter.raft_id != leader && voter.raft_id != raft_id {
+                        voter.reachable = responded.contains(&voter.raft_id) && matched >= *target;
+                    }
+                    voter
+                });
                 if let Err(shortage) = check_removal(voters, raft_id) {
                     if now >= *deadline {
                         tracing::warn!(
                             raft_id = format!("{raft_id:x}"),
                             ready = shortage.reachable,
                             needed = shortage.needed,
-                            "cannot remove voter: too few others are reachable and caught up"
+                            "cannot remove voter: too few others are healthy and caught up"
                         );
                         self.abort(RaftError::CannotRemoveMember.into());
                     }

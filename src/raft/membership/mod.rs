@@ -248,30 +248,67 @@ impl fmt::Display for QuorumStatus {
     }
 }
 
-/// A removal that would leave no reachable quorum.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("without it {reachable} managers are reachable, {needed} are needed")]
+/// A voter as seen by [`check_removal`].
+#[derive(Debug, Clone, Copy)]
+pub struct Voter {
+    pub raft_id: u64,
+    pub reachable: bool,
+    /// Whether it reports a storage fault: a full disk, or corrupt or rolled-back data.
+    pub faulty: bool,
+}
+
+/// A removal that would leave no quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuorumShortage {
-    /// The reachable voters that would remain.
+    /// The remaining voters that count towards the quorum.
     pub reachable: usize,
+    /// The remaining voters that are reachable, but do not count because they are faulty.
+    pub faulty: usize,
     /// The size of a quorum after the removal.
     pub needed: usize,
 }
 
-/// Checks that a reachable quorum remains without `raft_id`. `voters` yields each voter's raft ID
-/// and whether it is reachable.
+impl fmt::Display for QuorumShortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "without it {} managers are reachable, {} are needed",
+            self.reachable, self.needed
+        )?;
+        match self.faulty {
+            0 => Ok(()),
+            faulty => write!(
+                f,
+                ", not counting {faulty} with a full disk or corrupt data; see `swarmctl cluster \
+                 status`"
+            ),
+        }
+    }
+}
+
+/// Checks that a reachable quorum remains without `raft_id`.
+///
+/// A removed voter gives up its data. If it is healthy, faulty voters therefore do not count: it may
+/// hold the last intact copy. If it is down or faulty itself, they do, so that it can be replaced.
 pub fn check_removal(
-    voters: impl IntoIterator<Item = (u64, bool)>,
+    voters: impl IntoIterator<Item = Voter>,
     raft_id: u64,
 ) -> Result<(), QuorumShortage> {
-    let remaining = voters.into_iter().filter(|(id, _)| *id != raft_id);
-    let remaining = QuorumStatus::of(remaining.map(|(_, reachable)| reachable));
-    if remaining.has_quorum() {
+    let (removed, remaining): (Vec<_>, Vec<_>) = voters
+        .into_iter()
+        .partition(|voter| voter.raft_id == raft_id);
+    let removes_healthy = removed.iter().any(|voter| voter.reachable && !voter.faulty);
+    let reachable = remaining.iter().filter(|voter| voter.reachable);
+    let (faulty, counted): (Vec<&Voter>, Vec<_>) =
+        reachable.partition(|voter| voter.faulty && removes_healthy);
+    let needed = quorum(remaining.len());
+    if counted.len() >= needed {
         return Ok(());
     }
     Err(QuorumShortage {
-        reachable: remaining.reachable,
-        needed: remaining.quorum_size(),
+        reachable: counted.len(),
+        faulty: faulty.len(),
+        needed,
     })
 }
 
@@ -340,6 +377,33 @@ mod tests {
         }
     }
 
+    fn voter(raft_id: u64, reachable: bool) -> Voter {
+        Voter {
+            raft_id,
+            reachable,
+            faulty: false,
+        }
+    }
+
+    #[test]
+    fn healthy_voter_is_not_removed_in_favour_of_faulty_ones() {
+        let faulty = |raft_id| Voter {
+            faulty: true,
+            ..voter(raft_id, true)
+        };
+        let shortage = check_removal([voter(1, true), faulty(2)], 1).unwrap_err();
+        assert_eq!((shortage.reachable, shortage.faulty), (0, 1));
+        // A voter that is faulty or down can still be replaced.
+        assert_eq!(
+            check_removal([voter(1, true), faulty(2), faulty(3)], 3),
+            Ok(())
+        );
+        assert_eq!(
+            check_removal([voter(1, true), faulty(2), voter(3, false)], 3),
+            Ok(())
+        );
+    }
+
     #[test]
     fn removal_needs_a_reachable_quorum() {
         // Group size, unreachable members, member to remove, and whether that is allowed.
@@ -356,7 +420,7 @@ mod tests {
             (5, &[4, 5], 3, false),
         ];
         for (count, down, removed, allowed) in cases {
-            let members = (1..=count).map(|id| (id, !down.contains(&id)));
+            let members = (1..=count).map(|id| voter(id, !down.contains(&id)));
             let result = check_removal(members, removed);
             assert_eq!(
                 result.is_ok(),
@@ -364,7 +428,8 @@ mod tests {
                 "{count} members, {down:?} down, removing {removed}: {result:?}"
             );
         }
-        let shortage = check_removal([(1, true), (2, false), (3, true)], 3).unwrap_err();
+        let shortage =
+            check_removal([voter(1, true), voter(2, false), voter(3, true)], 3).unwrap_err();
         assert_eq!((shortage.reachable, shortage.needed), (1, 2));
     }
 
@@ -372,8 +437,8 @@ mod tests {
     fn allowed_changes_leave_a_reachable_majority() {
         for count in 1..=7u64 {
             for up in 1..=count {
-                let members = || (1..=count).map(|id| (id, id <= up));
-                let status = QuorumStatus::of(members().map(|(_, reachable)| reachable));
+                let members = || (1..=count).map(|id| voter(id, id <= up));
+                let status = QuorumStatus::of(members().map(|voter| voter.reachable));
                 for removed in 1..=count {
                     let (remaining, remaining_up) = (count - 1, up - u64::from(removed <= up));
                     let majority = remaining > 0 && 2 * remaining_up > remaining;

@@ -28,9 +28,9 @@ use super::error::{Fatal, RaftError};
 use super::handle::{Handle, Leadership, MemberView, Shared, Status};
 use super::inbox::{ApplyProgress, InboxBatch, Request, WakeOn};
 use super::logging::{self, LogRateLimiter};
-use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError, ConfChanges};
 use super::membership::learners::{self, LEARNER_INFLIGHT_MAX, Learners};
+use super::membership::{Members, Voter};
 use super::metrics::{LEADER_CHANGES, LOG_REPAIRS, LOG_WRITE_LATENCY};
 use super::storage::{DISK_FULL_RETRY_INTERVAL, DiskError, LogStore, LogView};
 use super::transport::Outbox;
@@ -338,6 +338,15 @@ impl<L: LogStore> Node<L> {
                 .outbox
                 .is_reachable(raft_id)
                 .unwrap_or(is_assumed_reachable)
+    }
+
+    /// Returns whether a member has a storage fault, as far as this one knows.
+    fn is_faulty(&self, raft_id: u64) -> bool {
+        if raft_id == self.raw.raft.id {
+            return self.rollback.error().is_some() || self.disk_error().is_some();
+        }
+        let peer = self.outbox.capabilities(raft_id);
+        peer.is_some_and(|peer| !peer.fault.is_empty())
     }
 
     // Inputs
@@ -702,9 +711,14 @@ impl<L: LogStore> Node<L> {
         if !self.is_leader() {
             return;
         }
+        // Only a removal needs the voters, and this runs in every iteration.
+        let voters = if self.conf_changes.is_probing() {
+            self.voters_with_match_index()
+        } else {
+            Vec::new()
+        };
         let raft = &mut self.raw.raft;
-        let matched = |id| raft.prs().get(id).map_or(0, |progress| progress.matched);
-        let Some(entry) = self.conf_changes.poll(raft.id, &self.members, matched, now) else {
+        let Some(entry) = self.conf_changes.poll(raft.id, voters, now) else {
             return;
         };
         // `MsgPropose` would reject the entry: raft-rs cannot decode SwarmKit's number for
@@ -715,6 +729,19 @@ impl<L: LogStore> Node<L> {
         }
         raft.pending_conf_index = raft.raft_log.last_index();
         raft.bcast_append();
+    }
+
+    fn voters_with_match_index(&self) -> Vec<(Voter, u64)> {
+        let describe = |raft_id| {
+            let voter = Voter {
+                raft_id,
+                reachable: self.is_reachable(raft_id),
+                faulty: self.is_faulty(raft_id),
+            };
+            let progress = self.raw.raft.prs().get(raft_id);
+            (voter, progress.map_or(0, |progress| progress.matched))
+        };
+        self.members.voters().map(describe).collect()
     }
 
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<Membership, Fatal> {
@@ -898,18 +925,13 @@ impl<L: LogStore> Node<L> {
         }
         let raft = &self.raw.raft;
         let matched = |id| raft.prs().get(id).map(|progress| progress.matched);
-        let is_healthy = |id| {
-            self.outbox
-                .capabilities(id)
-                .is_none_or(|peer| peer.fault.is_empty())
-        };
         self.members
             .voters()
             .filter(|id| *id != raft.id && self.outbox.is_reachable(*id) != Some(false))
             // Ties break differently in each term, so that no voter is skipped forever.
             .max_by_key(|id| {
                 (
-                    is_healthy(*id),
+                    !self.is_faulty(*id),
                     !self.outbox.is_engine(*id),
                     matched(*id),
                     id.wrapping_mul(raft.term | 1),
@@ -1048,6 +1070,7 @@ impl<L: LogStore> Node<L> {
             learner,
             catch_up: self.learners.progress(raft_id).filter(|_| learner),
             reachable: self.is_reachable(raft_id),
+            faulty: self.is_faulty(raft_id),
             match_index: matched.unwrap_or(0),
             max_acked_index: match matched {
                 // No ack in this term yet. Assume the voter acknowledged every entry before this

@@ -461,6 +461,7 @@ mod tests {
                 node_id: format!("n{id}"),
                 addr: String::new(),
                 leader: id == 1,
+                faulty: false,
                 learner: false,
                 reachable: true,
             });

@@ -68,10 +68,10 @@ fn deferred_demotions(store: &Store, members: &[Member], now: Timestamp) -> Vec<
             return None;
         }
         let cause = match check_removal(members, member.raft_id) {
-            Err(shortage) => format!("{shortage}; start or demote the unreachable managers"),
+            Err(shortage) => format!("{shortage}; repair or demote the others"),
             // The leader's check is stricter: it counts only the voters that have caught up.
             Ok(()) if now.seconds - node.meta().updated_at?.seconds > DEMOTION_SECS_MAX => {
-                "a remaining manager is catching up or out of disk space; wait or free space".into()
+                "a remaining manager is still catching up; wait".into()
             }
             Ok(()) => return None,
         };
@@ -185,6 +185,7 @@ mod tests {
             addr: String::new(),
             leader: raft_id == 1,
             reachable: true,
+            faulty: false,
             learner: false,
         });
         assert!(deferred_demotions(&store, &members, now).is_empty());

@@ -24,7 +24,7 @@ use super::reconcile::{Now, Reconciler, control_loop};
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
-use crate::runtime::Backoff;
+use crate::runtime::{Backoff, blocking};
 use crate::services::members::{Member, check_removal};
 use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
@@ -145,7 +145,9 @@ impl Reconciler for RoleReconciler {
             let node = store.view(|view| view.get::<Node>(&id))?;
             // A deleted node's raft member is removed, as in a demotion.
             match node.as_deref().map_or(Some(NodeRole::Worker), desired_role) {
-                Some(NodeRole::Worker) if !remove_members(&pass.group, &id).await => retry.push(id),
+                Some(NodeRole::Worker) if !remove_members(&store, &pass.group, &id).await => {
+                    retry.push(id)
+                }
                 Some(role) if node.is_some() => set_role(&store, &id, role).await?,
                 _ => {}
             }
@@ -205,12 +207,13 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
 
 /// Removes a node's raft members and returns whether all are gone. After a disk loss, a node may be
 /// a member under both an old and a new raft ID.
-async fn remove_members(group: &Arc<dyn GroupControl>, node_id: &str) -> bool {
+async fn remove_members(store: &Store, group: &Arc<dyn GroupControl>, node_id: &str) -> bool {
     let Some(members) = group.members() else {
         return false;
     };
     for member in &members {
-        if member.node_id == node_id && !remove_member(group, &members, member.raft_id).await {
+        if member.node_id == node_id && !remove_member(store, group, &members, member.raft_id).await
+        {
             return false;
         }
     }
@@ -219,7 +222,12 @@ async fn remove_members(group: &Arc<dyn GroupControl>, node_id: &str) -> bool {
 
 /// Removes a raft member and returns whether it is gone. If the member is this manager, tries to
 /// transfer leadership instead, so that the next leader removes it.
-async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
+async fn remove_member(
+    store: &Store,
+    group: &Arc<dyn GroupControl>,
+    members: &[Member],
+    raft_id: u64,
+) -> bool {
     let id = format!("{raft_id:x}");
     if !group.is_removal_forced(raft_id)
         && let Err(shortage) = check_removal(members, raft_id)
@@ -250,6 +258,17 @@ async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_i
                 error!(%error, "leadership transfer task failed");
                 return false;
             }
+        }
+    }
+    // This manager is about to hold the only copy of the state. If that copy is corrupt, verifying
+    // it makes this manager report a fault, and the removal is then rejected.
+    let other_voters = members
+        .iter()
+        .filter(|member| !member.learner && member.raft_id != group.raft_id());
+    if other_voters.map(|voter| voter.raft_id).eq([raft_id]) {
+        let store = store.clone();
+        if let Err(error) = blocking(move || store.db().verify_tables()).await {
+            tracing::warn!(%error, "cannot verify the database before removing the other manager");
         }
     }
     match tokio::time::timeout(REMOVAL_TIMEOUT, group.remove(raft_id)).await {
@@ -300,6 +319,7 @@ mod tests {
                 node_id: format!("n{id}"),
                 addr: String::new(),
                 leader: id == 1,
+                faulty: false,
                 learner: false,
                 reachable: *reachable,
             });
@@ -541,6 +561,7 @@ mod tests {
             node_id: "n3".into(),
             addr: String::new(),
             leader: false,
+            faulty: false,
             learner: false,
             reachable: true,
         };

@@ -286,6 +286,7 @@ pub(super) fn member(raft_id: u64, node_id: &str, reachable: bool) -> Member {
         node_id: node_id.into(),
         addr: format!("10.0.0.{raft_id}:2377"),
         leader: raft_id == 1,
+        faulty: false,
         learner: false,
         reachable,
     }

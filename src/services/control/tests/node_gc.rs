@@ -32,6 +32,7 @@ async fn unregistered_nodes_expire_unless_raft_members() {
         raft_id: 1,
         node_id: "member".into(),
         addr: "10.0.0.1:2377".into(),
+        faulty: false,
         leader: true,
         learner: false,
         reachable: true,

@@ -62,6 +62,7 @@ impl Group for Handle {
                 leader: status.leader == Some(member.raft_id),
                 learner: membership.is_learner(member.raft_id),
                 reachable: peer.is_some_and(|peer| peer.reachable),
+                faulty: peer.is_some_and(|peer| peer.faulty),
             }
         });
         Some(members.collect())

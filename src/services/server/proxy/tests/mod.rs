@@ -67,6 +67,7 @@ impl FakeGroup {
             node_id: format!("node{raft_id}"),
             addr: addr.to_owned(),
             leader: false,
+            faulty: false,
             learner: false,
             reachable,
         };
