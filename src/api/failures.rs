@@ -25,7 +25,7 @@ pub struct Failures {
 
 impl Failures {
     /// Returns the failures that preceded `task`, or `None` once `task` has reached `RUNNING`.
-    pub fn before_if_not_started(task: &Task) -> Option<Failures> {
+    pub fn of_predecessors_until_running(task: &Task) -> Option<Failures> {
         let state = task.status.as_ref()?.state;
         Failures::before(task).filter(|_| state < TaskState::Running as i32)
     }

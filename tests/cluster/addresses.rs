@@ -128,7 +128,7 @@ async fn worker_behind_forwarded_port_reconnects() {
     manager.kill();
     worker.spawn();
     tokio::task::block_in_place(|| {
-        manager.restart();
+        manager.start_and_wait_ready();
         wait_for("the worker is back", TIMEOUT, || {
             let record = manager.ctl_json(&["node", "inspect", "--raw", &id]);
             if record["status"]["state"] == "READY" {

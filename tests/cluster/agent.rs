@@ -87,7 +87,7 @@ fn killed_agent_reattaches_to_its_tasks() {
         }
     });
 
-    node.restart();
+    node.start_and_wait_ready();
     let failed = wait_state(&node, "exiter", "FAILED");
     assert!(failed.to_string().contains("non-zero exit (7)"), "{failed}");
     let after = wait_state(&node, "sleeper", "RUNNING");

@@ -229,7 +229,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         ("SWARM_ROOT_CA_PASSPHRASE".into(), new_passphrase.into()),
         ("SWARM_ROOT_CA_PASSPHRASE_PREV".into(), passphrase.into()),
     ];
-    node.restart();
+    node.start_and_wait_ready();
     let state = node.ctl_json(&["cluster", "rotate-kek"]);
     assert_eq!(state["protection"], "current", "{state}");
     // The CA still issues certificates.
@@ -250,7 +250,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert_eq!(data_keys(&node, None).current, Some(locked_dek));
     log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
-    node.restart();
+    node.start_and_wait_ready();
     log.extend_from_slice(node.read_log());
     assert!(log.len() > 1000, "trace logging is off");
     let leaks = secrets.find_in(&log);
@@ -297,7 +297,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     let flags = write_unlock_key(&nodes[2], &first_key);
     nodes[2].flags.extend(flags);
     nodes[2].flags.push("--rejoin".to_owned());
-    nodes[2].restart();
+    nodes[2].start_and_wait_ready();
     nodes[2].flags.pop();
     wait_locked_with(&nodes, &second_key);
     wait_converged(&nodes);
@@ -306,7 +306,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     nodes[2].kill();
     nodes[0].ctl(&["cluster", "update", "--autolock=false"]);
     write_unlock_key(&nodes[2], &second_key); // The node's flags already name this file.
-    nodes[2].restart();
+    nodes[2].start_and_wait_ready();
     wait_for("an unencrypted key file", TIMEOUT, || {
         if is_key_file_encrypted(&nodes[2]) {
             Err("locked".to_owned())
@@ -460,7 +460,7 @@ async fn crash_during_unlock_key_rotation() {
         // applies.
         let both = format!("{}\n{}\n", old_key.text().as_str(), new_key.text().as_str());
         std::fs::write(node.dir.path().join("unlock.key"), both).expect("write the unlock key");
-        node.restart();
+        node.start_and_wait_ready();
         wait_locked_with(std::slice::from_ref(node), &new_key);
         old_key = new_key;
     }

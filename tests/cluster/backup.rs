@@ -165,7 +165,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     );
     let unforced_flags = restored.flags.clone();
     restored.flags.push("--force-new-cluster".into());
-    restored.restart();
+    restored.start_and_wait_ready();
     let restored_names = config_names(&restored).await;
     assert!(
         acknowledged_before_backup.is_subset(&restored_names),
@@ -188,7 +188,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     for flags in [restored.flags.clone(), unforced_flags] {
         restored.kill();
         restored.flags = flags;
-        restored.restart();
+        restored.start_and_wait_ready();
         assert!(config_names(&restored).await.contains("afterwards"));
         let status_after_restart = restored.ctl_json(&["cluster", "status"]);
         assert_eq!(
@@ -277,7 +277,7 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
                 info["path"].as_str().expect("path is a string"),
             ));
         }
-        node.restart();
+        node.start_and_wait_ready();
         if backups.is_dir() {
             verify_all(&node, &backups, &reported_backups);
         }
@@ -380,7 +380,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     ] {
         node.flags.extend([flag.to_owned(), value.to_owned()]);
     }
-    node.restart();
+    node.start_and_wait_ready();
     let complete_backups = |node: &Swarmd| -> Vec<String> {
         let listing = node.ctl_json(&["backup", "ls"]);
         let all = listing["backups"].as_array().cloned().unwrap_or_default();
@@ -411,7 +411,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     let entry_count = std::fs::read_dir(&backups)
         .expect("list the directory")
         .count();
-    node.restart();
+    node.start_and_wait_ready();
     let schedule = wait_for("the schedule", TIMEOUT, || {
         let status = node.ctl_json(&["cluster", "status"]);
         let schedule = status["backups"].clone();
@@ -446,7 +446,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         &restored,
         &["--passphrase-file", path_text(&passphrase)],
     );
-    restored.restart();
+    restored.start_and_wait_ready();
     restored.stop();
 
     // Failures appear in both `cluster status` and the log output.
@@ -507,7 +507,7 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
         if asked_for_flag {
             restored.flags.push("--force-new-cluster".into());
         }
-        restored.restart();
+        restored.start_and_wait_ready();
         let status = restored.ctl_json(&["cluster", "status"]);
         assert_eq!(status["members"].as_array().expect("members").len(), 1);
         assert!(
@@ -560,7 +560,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         &restored,
         &[],
     );
-    restored.restart();
+    restored.start_and_wait_ready();
     assert_eq!(
         config_names(&restored).await,
         BTreeSet::from(["before".to_owned()])
@@ -595,7 +595,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     assert!(config_names(&third).await.contains("before"));
     for _ in 0..2 {
         third.kill();
-        third.restart();
+        third.start_and_wait_ready();
         // `before` and the 40 later configs.
         assert_eq!(config_names(&third).await.len(), 41);
     }
@@ -665,7 +665,7 @@ async fn deleted_object_is_recovered_from_checkpoint() {
     let backup = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
     restore(&backup, &restored, &[]);
-    restored.restart();
+    restored.start_and_wait_ready();
     let restored_names = config_names(&restored).await;
     // `1-0` is the first config that was created after the removal.
     assert!(restored_names.contains("deleted") && !restored_names.contains("1-0"));
@@ -695,7 +695,7 @@ async fn backup_without_raft_log_requires_flag() {
     let backup = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
     restore(&backup, &restored, &[]);
-    restored.restart();
+    restored.start_and_wait_ready();
     assert_eq!(
         config_names(&restored).await,
         BTreeSet::from(["kept".to_owned()])

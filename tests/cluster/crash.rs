@@ -86,7 +86,7 @@ async fn acknowledged_creates_survive_a_kill() {
             caller.await.unwrap();
         }
         assert_store_consistent(&node, &format!("round {round}"));
-        node.restart();
+        node.start_and_wait_ready();
         let response = node
             .control()
             .await

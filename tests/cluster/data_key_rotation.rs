@@ -92,7 +92,7 @@ async fn data_key_rotates_on_request() {
         .await
         .expect("request a rotation");
     node.kill();
-    node.restart();
+    node.start_and_wait_ready();
     wait_rotated(&node, &rotated_headers).await;
     assert_configs_intact(&node).await;
     let (status, _) = node.stop();

@@ -144,7 +144,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
     let Some((mut full, disk)) = prepare_on_small_disk() else {
         return;
     };
-    full.restart();
+    full.start_and_wait_ready();
     let other = start_joiner(&full, "manager", NO_EXECUTOR);
     let mut nodes = [full, other];
     wait_converged(&nodes);
@@ -154,7 +154,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
     full.spawn();
     full.wait_line("waiting for disk space");
     set_flags(other, &[]);
-    other.restart_manager();
+    other.start_and_wait_for_socket();
 
     let reason = "is waiting for disk space";
     for (node, command) in [
@@ -176,7 +176,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
 
     disk.remove_filler();
     set_flags(other, &[]);
-    other.restart_manager();
+    other.start_and_wait_for_socket();
     wait_converged(&nodes);
     drop(nodes);
     drop(disk);
@@ -192,7 +192,7 @@ fn worker_waits_for_disk_space_at_startup() {
     worker
         .flags
         .extend(["--join-addr", &addr, "--join-token", &token].map(str::to_owned));
-    worker.restart();
+    worker.start_and_wait_ready();
     worker.kill();
 
     disk.fill_leaving(0);

@@ -367,7 +367,7 @@ fn past_events_survive_a_crash() {
         id.as_str().unwrap()
     ));
     manager.kill();
-    manager.restart();
+    manager.start_and_wait_ready();
 
     let client = Client::new(&manager);
     // `since` is a Unix time, so 1 selects all recorded events.
@@ -412,7 +412,7 @@ fn event_stream_continues_across_a_manager_restart() {
             name
         );
         manager.kill();
-        manager.restart();
+        manager.start_and_wait_ready();
     }
 }
 

@@ -31,7 +31,7 @@ async fn manager_reissues_its_own_certificate() {
     node.set_clock(0);
     let passphrase = ("SWARM_ROOT_CA_PASSPHRASE".to_owned(), "secret".to_owned());
     node.env.push(passphrase.clone());
-    node.restart();
+    node.start_and_wait_ready();
     let id = id_of(&node);
     create_config(&node, "kept").await;
     let flags = write_unlock_key(&node, &enable_autolock(std::slice::from_ref(&node)));
@@ -53,7 +53,7 @@ async fn manager_reissues_its_own_certificate() {
     node.env.push(passphrase);
     let output = renew_certs(&node, &flags);
     assert!(output.status.success(), "{output:?}");
-    node.restart();
+    node.start_and_wait_ready();
     assert_eq!((id_of(&node), config_count(&node).await), (id.clone(), 1));
     node.stop();
 
@@ -64,7 +64,7 @@ async fn manager_reissues_its_own_certificate() {
         "{error}"
     );
     assert!(renew_certs(&node, &flags).status.success());
-    node.restart();
+    node.start_and_wait_ready();
     assert_eq!((id_of(&node), config_count(&node).await), (id.clone(), 1));
     node.stop();
 
@@ -80,7 +80,7 @@ async fn manager_reissues_its_own_certificate() {
     let error = node.start_expecting_failure();
     assert!(error.contains("swarm-db renew-certs"), "{error}");
     assert!(renew_certs(&node, &flags).status.success());
-    node.restart();
+    node.start_and_wait_ready();
     assert_eq!((id_of(&node), config_count(&node).await), (id, 1));
 }
 
@@ -115,7 +115,7 @@ fn start_worker(manager: &Swarmd, token: &str, offset_secs: i64) -> Swarmd {
     let mut node = Swarmd::prepare(&[NO_EXECUTOR, &join].concat());
     node.enable_test_clock();
     node.set_clock(offset_secs);
-    node.restart();
+    node.start_and_wait_ready();
     node
 }
 

@@ -164,7 +164,7 @@ async fn killed_members_lose_nothing() {
         let killed_at = Instant::now();
         nodes[victim].kill();
         write_gaps.push(wait_next_write(&writers[survivor], started, killed_at).await);
-        nodes[victim].restart_manager();
+        nodes[victim].start_and_wait_for_socket();
         wait_for(
             "the restarted manager is reachable",
             TIMEOUT,
@@ -265,7 +265,7 @@ fn quorum_loss_error_lists_missing_members() {
             .contains("must come back")
     );
     for node in &mut nodes {
-        node.restart_manager();
+        node.start_and_wait_for_socket();
     }
     wait_reachable_voters("the group has converged again", &survivor, 3);
 }
@@ -295,7 +295,7 @@ async fn last_survivor_forces_new_cluster() {
     survivor.kill();
     survivor.flags.push("--force-new-cluster".to_string());
     let started = Instant::now();
-    survivor.restart();
+    survivor.start_and_wait_ready();
     let mut control = survivor.control().await;
     try_create_config(&mut control, "after")
         .await
@@ -322,10 +322,10 @@ async fn last_survivor_forces_new_cluster() {
     let joiner = start_joiner(&survivor, "manager", NO_EXECUTOR);
     wait_reachable_voters("two managers", &joiner, 2);
     survivor.kill();
-    survivor.restart();
+    survivor.start_and_wait_ready();
     wait_reachable_voters("still two managers", &survivor, 2);
     // One of the killed managers returns. The recovery removed it, so it rejoins as a new member.
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     wait_reachable_voters("three managers", &survivor, 3);
     assert_eq!(config_names(&nodes[0]).await.len(), 21);
 }

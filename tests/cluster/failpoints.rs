@@ -166,7 +166,7 @@ impl CrashTarget {
         );
         assert_store_consistent(&self.node, &context);
         self.node.env.clear();
-        self.node.restart();
+        self.node.start_and_wait_ready();
         let stored_names = config_names(&self.node).await;
         let acknowledged = self.acknowledged.lock().unwrap();
         let lost = acknowledged.difference(&stored_names).next();
@@ -232,7 +232,7 @@ async fn crash_during_snapshot_install_recovers() {
             joiner.read_log()
         );
         joiner.env.clear();
-        joiner.restart();
+        joiner.start_and_wait_ready();
         wait_compacted(&joiner, point);
         let expected = acknowledged.lock().unwrap().clone();
         assert_eq!(config_names(&joiner).await, expected, "{point}");

@@ -105,7 +105,7 @@ async fn recovery_at_a_new_address_survives_kills() {
         rearm(&survivor, "force-new-cluster");
     }
     let started = Instant::now();
-    survivor.restart();
+    survivor.start_and_wait_ready();
     wait_converged(std::slice::from_ref(&survivor));
     assert_within(started.elapsed(), Duration::from_secs(10));
     assert_eq!(object_counts(&survivor).await, [2, 3, 1]);
@@ -118,10 +118,10 @@ async fn recovery_at_a_new_address_survives_kills() {
     assert!(dry_run(&survivor, &[]).contains("already used"));
     survivor.flags.push(FORCE.to_owned());
     for _ in 0..2 {
-        survivor.restart();
+        survivor.start_and_wait_ready();
         survivor.kill();
     }
-    survivor.restart();
+    survivor.start_and_wait_ready();
     assert_eq!(object_counts(&survivor).await, [3, 3, 1]);
     let joiner = start_joiner(&survivor, "manager", NO_EXECUTOR);
     wait_converged(&[survivor, joiner]);
@@ -167,12 +167,12 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
     copy.flags
         .extend([FORCE.to_owned(), "--discard-uncommitted".to_owned()]);
     for (node, expected_configs) in [(&mut survivor, 2), (&mut copy, 1)] {
-        node.restart();
+        node.start_and_wait_ready();
         wait_converged(std::slice::from_ref(node));
         assert_eq!(config_count(node).await, expected_configs);
         create_config(node, "after").await;
         node.kill();
-        node.restart();
+        node.start_and_wait_ready();
         assert_eq!(config_count(node).await, expected_configs + 1);
         node.kill();
     }
@@ -205,7 +205,7 @@ fn demotion_that_breaks_quorum_needs_force() {
         Some(3)
     );
     nodes[0].ctl(&["node", "demote", "--force", &ids[2]]);
-    nodes[3].restart_manager();
+    nodes[3].start_and_wait_for_socket();
     // `remove(0)` shifts the restarted node from index 3 to 2.
     let (first, restarted) = (nodes.remove(0), nodes.remove(2));
     wait_converged(&[first, restarted]);
@@ -218,7 +218,7 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     node.enable_test_clock();
     // The certificate is valid for 90 days from this time.
     node.set_clock(0);
-    node.restart();
+    node.start_and_wait_ready();
     create_config(&node, "kept").await;
     node.stop();
     let file = node.state_dir().join("certificates/swarm-node.crt");
@@ -233,7 +233,7 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     assert_eq!(certificate(), before);
     rearm(&node, "force-new-cluster");
     node.set_clock(100 * DAY_SECS);
-    node.restart();
+    node.start_and_wait_ready();
     assert_eq!(config_count(&node).await, 1);
     wait_for("the certificate is renewed", TIMEOUT, || {
         if certificate() == before {
@@ -244,7 +244,7 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     });
     node.stop();
     node.flags.retain(|flag| flag != FORCE);
-    node.restart();
+    node.start_and_wait_ready();
     assert_eq!(config_count(&node).await, 1);
 }
 
@@ -258,9 +258,9 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
         node.flags.push(FORCE.to_owned());
     }
     // Two managers each force a new cluster while out of contact. Both then report a split brain.
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     nodes[0].freeze();
-    nodes[1].restart_manager();
+    nodes[1].start_and_wait_for_socket();
     create_config(&nodes[1], "elsewhere").await;
     nodes[0].thaw();
     for node in &mut nodes[..2] {
@@ -290,7 +290,7 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
         .chain(NO_EXECUTOR)
         .map(|flag| flag.to_string());
     nodes[1].flags = flags.collect();
-    nodes[1].restart_manager();
+    nodes[1].start_and_wait_for_socket();
     wait_converged(&nodes[..2]);
     wait_applied(&nodes[..2]);
     // The rejoined manager has "kept" and "after", and has lost "elsewhere".
@@ -307,7 +307,7 @@ async fn former_members_without_newer_entries_rejoin_automatically() {
     let before = raft_ids(&nodes[0]);
     kill_together(&mut nodes);
     nodes[0].flags.push(FORCE.to_owned());
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     wait_converged(&nodes[..1]);
     create_config(&nodes[0], "after").await;
     for node in &mut nodes[1..] {

@@ -53,7 +53,7 @@ async fn recovery_is_atomic() {
             assert_store_consistent(&copy, &context);
             copy.env.clear();
             rearm(&copy, "force-new-cluster");
-            copy.restart();
+            copy.start_and_wait_ready();
             wait_converged(std::slice::from_ref(&copy));
             assert_eq!(
                 (id_of(&copy), config_count(&copy).await),

@@ -75,7 +75,7 @@ async fn check_stalled_leader(point: &str, component: &str) {
         // Configure the failpoint, but let threads pass it until `hold` below.
         node.hold_at(point);
         node.release();
-        node.restart();
+        node.start_and_wait_ready();
         nodes.push(node);
     }
     wait_converged(&nodes);

@@ -47,7 +47,7 @@ async fn failed_join_names_its_stage_and_can_be_repeated() {
     }
     group.network().heal();
     for node in &mut nodes {
-        node.restart();
+        node.start_and_wait_ready();
     }
 }
 
@@ -91,7 +91,7 @@ async fn learner_joins_again_after_a_forced_recovery() {
     let first = &mut group.nodes[0];
     first.kill();
     first.flags.push("--force-new-cluster".to_owned());
-    first.restart_manager();
+    first.start_and_wait_for_socket();
     node.spawn();
     node.wait_line("join completed");
     group.nodes.push(node);
@@ -103,7 +103,7 @@ async fn rejoin_killed_after_admission_completes_on_restart() {
     let mut nodes = start_managers(2);
     kill_together(&mut nodes);
     nodes[0].flags.push("--force-new-cluster".to_owned());
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     let address = nodes[0].remote();
     let flags = ["--rejoin", "--join-addr", &address];
     nodes[1].flags.extend(flags.map(str::to_owned));
@@ -166,7 +166,7 @@ fn interrupted_rejoin_never_returns_to_the_old_group() {
     let mut recovered = nodes.remove(0);
     recovered.port = free_port();
     recovered.flags.push("--force-new-cluster".to_owned());
-    recovered.restart_manager();
+    recovered.start_and_wait_for_socket();
 
     let mut node = nodes.remove(0);
     node.flags
@@ -177,7 +177,7 @@ fn interrupted_rejoin_never_returns_to_the_old_group() {
     node.wait_exit();
     recovered.kill();
 
-    nodes.iter_mut().for_each(Swarmd::restart_manager);
+    nodes.iter_mut().for_each(Swarmd::start_and_wait_for_socket);
     // Drop the failpoint and `--rejoin`, and point the node at the old group.
     node.env.clear();
     node.flags.truncate(NO_EXECUTOR.len());
@@ -188,7 +188,7 @@ fn interrupted_rejoin_never_returns_to_the_old_group() {
     node.kill();
     drop(nodes);
 
-    recovered.restart_manager();
-    node.restart_manager();
+    recovered.start_and_wait_for_socket();
+    node.start_and_wait_for_socket();
     wait_converged(&[recovered, node]);
 }

@@ -153,7 +153,7 @@ async fn rolling_restart_fails_no_write() {
         let (status, elapsed) = tokio::task::block_in_place(|| node.stop());
         assert!(status.success(), "{status}");
         assert_within(elapsed, Duration::from_secs(10));
-        tokio::task::block_in_place(|| node.restart_manager());
+        tokio::task::block_in_place(|| node.start_and_wait_for_socket());
         group.wait_converged().await;
         for writer in other_writers {
             let (written, failures) = writer.finish().await;

@@ -99,16 +99,16 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
         log.write_all_at(b"corrupt", offset).unwrap();
     }
 
-    leader.restart();
+    leader.start_and_wait_ready();
     let mut joiner = prepare_joiner(&leader);
     joiner.spawn();
     let mut nodes = [leader, joiner];
     wait_converged(&nodes);
-    wait_for_status(&nodes[0], "no data was lost");
+    wait_for_status(&nodes[0], "that entry was already applied");
     assert_eq!(status(&nodes[1])["objectCounts"]["config"], 10);
 
     nodes[0].kill();
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[0]).await, 10);
 }

@@ -70,7 +70,7 @@ fn leaving_worker_stops_its_tasks_and_erases_its_state() {
     let text = failure_stderr(&leave(&worker, &[]));
     assert!(text.contains("start it first"), "{text}");
     // The directory is reusable.
-    worker.restart();
+    worker.start_and_wait_ready();
 }
 
 #[test]
@@ -123,7 +123,7 @@ async fn state_of_a_survivor_is_recoverable_after_a_forced_leave() {
         recovered.state_dir(),
     )
     .unwrap();
-    recovered.restart();
+    recovered.start_and_wait_ready();
     wait_for("the recovered config", TIMEOUT, || {
         crate::harness::stdout(recovered.ctl_output(&["config", "inspect", "kept"]))
     });

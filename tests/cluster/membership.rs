@@ -111,7 +111,7 @@ fn node_objects_converge_with_raft_membership() {
         let action = match (action_choice, is_member) {
             (0, _) => {
                 nodes[index].kill();
-                nodes[index].restart();
+                nodes[index].start_and_wait_ready();
                 "killed"
             }
             // With two members, discarding the raft data of one would lose quorum.
@@ -119,7 +119,7 @@ fn node_objects_converge_with_raft_membership() {
                 nodes[index].stop();
                 rearm(&nodes[index], "rejoin");
                 nodes[index].flags.push("--rejoin".to_owned());
-                nodes[index].restart_manager();
+                nodes[index].start_and_wait_for_socket();
                 nodes[index].flags.pop();
                 "rejoined"
             }
@@ -220,7 +220,7 @@ async fn rolled_back_disk_causes_no_disruption() {
         assert!(status.expect("cp runs").success());
     };
     copy(&nodes[2].state_dir(), &disk_copy);
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[0].ctl(&["node", "promote", "--wait", &id]);

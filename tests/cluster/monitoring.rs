@@ -41,7 +41,7 @@ fn prepare_joiner(first: &Swarmd) -> Swarmd {
 
 fn start(flags: &[&str]) -> Swarmd {
     let mut node = prepare(flags);
-    node.restart();
+    node.start_and_wait_ready();
     node
 }
 
@@ -113,7 +113,7 @@ fn wait_no_findings(node: &Swarmd) {
 fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     let mut nodes = vec![start(NO_EXECUTOR)];
     nodes.push(prepare_joiner(&nodes[0]));
-    nodes[1].restart();
+    nodes[1].start_and_wait_ready();
     wait_converged(&nodes);
     nodes.iter().for_each(wait_no_findings);
     // The three default networks are `ingress`, `bridge` and `host`.
@@ -185,7 +185,7 @@ fn doctor_reports_low_disk_of_another_manager() {
         return;
     };
     second.flags.push("--hostname=small".to_owned());
-    second.restart();
+    second.start_and_wait_ready();
     let nodes = [first, second];
     wait_converged(&nodes);
     // Less than 1 GiB of free space is a warning, and less than 256 MiB is critical.
@@ -364,7 +364,7 @@ fn restart_is_quiet_and_keeps_the_heartbeat_period() {
     ctl(&node, "cluster update --dispatcher-heartbeat 30s");
     ctl(&node, "cluster update --task-history-limit 3");
     node.stop();
-    node.restart();
+    node.start_and_wait_ready();
     // A restart may log at most seven INFO lines. Ignore the agent's lines: on a loaded machine, it
     // may register several times.
     let info = node

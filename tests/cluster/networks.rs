@@ -66,7 +66,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
     wait_json(&manager, "node inspect --raw self", "/VXLANUDPPort", 7789);
 
     manager.kill();
-    manager.restart();
+    manager.start_and_wait_ready();
     wait_addresses_used(&manager, "app", 6);
     assert_eq!(state(&manager), (endpoint, networks));
 
@@ -74,7 +74,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
     manager.ctl(&words("service rm web"));
     manager.ctl(&words("network rm app ingress"));
     manager.kill();
-    manager.restart();
+    manager.start_and_wait_ready();
     // Only the predefined `bridge` and `host` networks remain.
     assert_eq!(manager.ctl(&words("network ls -q")).lines().count(), 2);
 }
@@ -163,7 +163,7 @@ async fn ipam_status_is_reported_in_engine_format() {
 fn v0_1_state_directory_gets_working_ingress() {
     let mut manager = crate::old_versions::unpack("state");
     manager.flags = vec!["--executor=sim".into()];
-    manager.restart();
+    manager.start_and_wait_ready();
     manager.ctl(&words(
         "service create --name api -p 8080:80 --update-monitor=1ms x",
     ));

@@ -189,7 +189,7 @@ fn a_worker_outlives_the_manager_it_joined_through() {
     });
     worker.kill();
     managers[2].kill();
-    worker.restart();
+    worker.start_and_wait_ready();
 }
 
 /// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on the
@@ -236,8 +236,8 @@ fn frozen_leader_marks_no_node_down() {
             let third = 3 - old_leader - leader; // The three indexes add up to 3.
             managers[third].stop();
             managers[leader].stop();
-            managers[third].restart_manager();
-            managers[leader].restart_manager();
+            managers[third].start_and_wait_for_socket();
+            managers[leader].start_and_wait_for_socket();
             wait_converged(&managers);
         }
         assert_eq!(leader_of(&managers), old_leader);
@@ -365,13 +365,13 @@ async fn short_outage_replaces_no_task() {
     manager
         .flags
         .extend(["--advertise-remote-api".to_owned(), proxy_addr.clone()]);
-    tokio::task::block_in_place(|| manager.restart());
+    tokio::task::block_in_place(|| manager.start_and_wait_ready());
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
     let token = manager.token("worker");
     let mut worker = Swarmd::prepare(&["--join-addr", &proxy_addr, "--join-token", &token]);
     let worker_addr = worker.remote().parse().expect("the address is valid");
     network.add(&worker.state_dir(), worker_addr);
-    tokio::task::block_in_place(|| worker.restart());
+    tokio::task::block_in_place(|| worker.start_and_wait_ready());
     create_sleep_service(&manager, "3");
     let tasks_before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     let id = id_of(&worker);

@@ -31,7 +31,7 @@ fn swarm_db(command: &str, paths: &[&Path]) {
 
 /// Starts the manager and checks that it serves the old objects and accepts a write.
 async fn assert_serves_fixture(node: &mut Swarmd) {
-    node.restart();
+    node.start_and_wait_ready();
     let service = &node.ctl_json(&["service", "ls"])[0];
     assert_eq!(service["id"], "j4aplob2tvylexlntodt8w83v");
     assert_eq!(service["image"], "nginx:1.27");

@@ -27,7 +27,7 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
     assert!(status.success(), "{status}");
     assert_within(elapsed, Duration::from_secs(10));
     assert!(!node.socket().exists(), "the socket is left behind");
-    node.restart();
+    node.start_and_wait_ready();
     wait_for("the tasks are running again", TIMEOUT, || {
         let service = node.ctl_json(&["service", "ls"]);
         if service[0]["running"] == 2 {

@@ -102,7 +102,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
             break;
         }
         nodes[leader].stop();
-        nodes[leader].restart_manager();
+        nodes[leader].start_and_wait_for_socket();
         wait_for("all three are up", TIMEOUT, || {
             let voter_counts = nodes.iter().map(|node| reachable_voters(&status(node)));
             match voter_counts.min() {
@@ -113,7 +113,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
     }
     assert_eq!(status(&nodes[2])["isLeader"], true);
     create_config(&nodes[2], "meanwhile").await;
-    returning_member.restart_manager();
+    returning_member.start_and_wait_for_socket();
     nodes.push(returning_member);
     wait_converged(&nodes);
     wait_for("the returning member has caught up", TIMEOUT, || {

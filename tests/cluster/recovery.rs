@@ -48,7 +48,7 @@ pub fn set_join_flags(node: &mut Swarmd, manager: &Swarmd, role: &str) {
 pub fn join(manager: &Swarmd, role: &str) -> Swarmd {
     let mut node = Swarmd::prepare(&[]);
     set_join_flags(&mut node, manager, role);
-    node.restart();
+    node.start_and_wait_ready();
     node
 }
 
@@ -107,7 +107,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     create_config(&nodes[0], "acknowledged").await;
     nodes[..2].iter().for_each(Swarmd::freeze);
     set_flags(&mut nodes[2], &[FORCE]);
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     create_config(&nodes[2], "minority").await;
     // Removing a node in the forced group must not affect the original group.
     nodes[2].ctl(&["node", "rm", "--force", &id_of(&nodes[1])]);
@@ -120,7 +120,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     // Each member restarts without a quorum, while it can reach the forced manager.
     kill_together(&mut nodes[..2]);
     for node in &mut nodes[..2] {
-        node.restart_manager();
+        node.start_and_wait_for_socket();
         assert!(!wait_status(node, "split brain").contains(FORCE));
         assert!(quarantined_copies(node).is_empty());
     }
@@ -129,7 +129,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     nodes[2].kill();
     let majority = nodes[0].remote();
     set_flags(&mut nodes[2], &["--rejoin", "--join-addr", &majority]);
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acknowledged");
     for node in &nodes {
@@ -153,7 +153,7 @@ async fn used_force_flag_is_still_ignored_after_demotion() {
     let mut first = Swarmd::start(NO_EXECUTOR);
     first.kill();
     set_flags(&mut first, &[FORCE]);
-    first.restart();
+    first.start_and_wait_ready();
     let id = id_of(&first);
     let mut nodes = [join(&first, "manager"), join(&first, "manager"), first];
     wait_converged(&nodes);
@@ -167,7 +167,10 @@ async fn used_force_flag_is_still_ignored_after_demotion() {
     create_config(&nodes[0], "acknowledged").await;
     kill_together(&mut nodes);
 
-    nodes.iter_mut().rev().for_each(Swarmd::restart_manager);
+    nodes
+        .iter_mut()
+        .rev()
+        .for_each(Swarmd::start_and_wait_for_socket);
     wait_converged(&nodes);
     wait_config(&nodes[2], "acknowledged");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
@@ -175,12 +178,12 @@ async fn used_force_flag_is_still_ignored_after_demotion() {
     // A manual start without the flag does not rearm it.
     kill_together(&mut nodes);
     set_flags(&mut nodes[2], &[]);
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     nodes[2].kill();
     set_flags(&mut nodes[2], &[FORCE]);
     assert_contains(&nodes[2].start_expecting_failure(), "swarm-db rearm");
     rearm(&nodes[2], "force-new-cluster");
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes[2..]);
 }
 
@@ -192,10 +195,10 @@ async fn running_member_rejoins_a_recovered_group_that_has_all_its_entries() {
     kill_together(&mut nodes);
     // The second manager is lost for good. The third, which missed the write, becomes `nodes[1]`.
     nodes.remove(1);
-    nodes[1].restart_manager();
+    nodes[1].start_and_wait_for_socket();
     set_flags(&mut nodes[0], &[FORCE]);
     nodes[0].port = free_port();
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     wait_converged(&nodes);
     wait_config(&nodes[1], "acknowledged");
 }
@@ -214,7 +217,7 @@ async fn majority_with_an_outdated_member_list_elects_a_leader() {
     nodes[0].kill();
     nodes[2].kill();
     wait_status(&nodes[3], "no quorum");
-    nodes[1].restart_manager();
+    nodes[1].start_and_wait_for_socket();
     wait_config(&nodes[1], "acknowledged");
 }
 
@@ -230,7 +233,7 @@ async fn one_known_address_is_enough_after_all_managers_move() {
     for node in &mut nodes[1..] {
         set_flags(node, &["--join-addr", &first]);
     }
-    nodes.iter_mut().for_each(Swarmd::restart_manager);
+    nodes.iter_mut().for_each(Swarmd::start_and_wait_for_socket);
     for node in &nodes {
         wait_status(&nodes[1], &node.remote());
     }
@@ -268,7 +271,7 @@ fn removed_node_with_an_outdated_token_creates_no_cluster() {
             .status
             .success()
     );
-    removed_node.restart();
+    removed_node.start_and_wait_ready();
 }
 
 #[test]
@@ -290,7 +293,7 @@ fn removed_manager_reports_its_removal_and_joins_with_a_token() {
     }
 
     set_join_flags(&mut removed_node, &nodes[0], "worker");
-    removed_node.restart();
+    removed_node.start_and_wait_ready();
     assert_ne!(id_of(&removed_node), id);
     assert_eq!(raft_ids(&nodes[0]).len(), 2);
     assert!(
@@ -318,7 +321,7 @@ async fn forcing_a_restored_backup_is_refused_while_the_majority_runs() {
     assert_contains(&log, "--rejoin");
 
     set_flags(&mut nodes[2], &["--rejoin"]);
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acknowledged");
 }
@@ -338,10 +341,10 @@ fn manager_added_after_the_backup_rejoins_with_a_token() {
             .success()
     );
     set_flags(&mut first, &[FORCE]);
-    first.restart();
+    first.start_and_wait_ready();
 
     late_manager.flags.push("--rejoin".to_owned());
-    late_manager.restart();
+    late_manager.start_and_wait_ready();
     assert_ne!(id_of(&late_manager), id);
     assert!(
         quarantined_copies(&late_manager)[0]
@@ -357,7 +360,7 @@ async fn recovery_is_refused_until_rearmed_if_a_peer_has_a_longer_raft_log() {
     nodes[2].kill();
     create_config(&nodes[0], "acknowledged").await;
     kill_together(&mut nodes);
-    nodes[1].restart_manager();
+    nodes[1].start_and_wait_for_socket();
     set_flags(&mut nodes[2], &[FORCE]);
     let log = nodes[2].start_expecting_failure();
     assert_contains(&log, "has entries that this one lacks");
@@ -380,7 +383,7 @@ async fn recovery_is_refused_until_rearmed_if_a_peer_has_a_longer_raft_log() {
         "already used or refused",
     );
     rearm(&nodes[2], "force-new-cluster");
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes[2..]);
 }
 
@@ -403,7 +406,7 @@ async fn contradictory_identities_never_erase_data() {
     // An Engine's leftover raft log directory is reported, but does not prevent the start.
     std::fs::create_dir(node.state_dir().join("raft/wal-v3-encrypted")).unwrap();
     set_flags(&mut node, &[]);
-    node.restart();
+    node.start_and_wait_ready();
     assert_contains(&node.log_lines.join("\n"), "wal-v3-encrypted");
     assert_eq!(config_count(&node).await, 1);
     node.kill();
@@ -420,7 +423,7 @@ async fn contradictory_identities_never_erase_data() {
         assert_contains(&worker.start_expecting_failure(), "is a worker");
     }
     set_join_flags(&mut worker, &other, "worker");
-    worker.restart();
+    worker.start_and_wait_ready();
     assert!(
         quarantined_copies(&worker)[0]
             .join("raft/db/ACTIVE")
@@ -437,7 +440,7 @@ fn raft_directory_may_be_a_mount_point() {
         return;
     };
     set_join_flags(&mut node, &first, "manager");
-    node.restart();
+    node.start_and_wait_ready();
     let mut nodes = [first, node];
     wait_converged(&nodes);
     let id = id_of(&nodes[1]);
@@ -479,7 +482,7 @@ fn locked_peers_are_not_mistaken_for_lost_ones() {
     set_flags(&mut nodes[0], &[FORCE, &key_flag, &key_file]);
     assert_contains(&nodes[0].start_expecting_failure(), "is locked, not lost");
     set_flags(&mut nodes[0], &[&key_flag, &key_file]);
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     nodes[1].ctl(&unlock);
     wait_status(&nodes[0], "2 of 3 reachable");
 }
@@ -560,7 +563,7 @@ fn backup_commands_name_the_missing_keys() {
     let mut node = Swarmd::prepare(NO_EXECUTOR);
     node.env
         .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "secret".into()));
-    node.restart();
+    node.start_and_wait_ready();
     let backup = back_up(&node);
     let verified = node.ctl_output(&["backup", "verify", backup.to_str().unwrap()]);
     let restored = swarm_db("restore", &[&backup, &node.dir.path().join("first")]);
@@ -671,7 +674,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
         return;
     };
     set_join_flags(&mut node, &nodes[0], "manager");
-    node.restart();
+    node.start_and_wait_ready();
     nodes.push(node);
     wait_converged(&nodes);
     // Shrinking the disk first makes it quick to fill.
@@ -715,8 +718,8 @@ fn deleted_objects_free_their_space() {
     });
 }
 
-#[test]
-fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
+/// Starts two managers that hold three large configs in an SST file.
+fn start_two_managers_with_sst_files() -> Vec<Swarmd> {
     let mut nodes = start_managers(2);
     for name in ["c1", "c2", "c3"] {
         create_large_config(&nodes[0], name);
@@ -725,13 +728,14 @@ fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
     // A restart moves the configs into an SST file, and leaves them uncached.
     for node in &mut nodes {
         node.kill();
-        node.restart_manager();
+        node.start_and_wait_for_socket();
     }
     wait_converged(&nodes);
-    // Read the term first, so that any later change of leader raises it.
-    let term = status(&nodes[0])["term"].as_u64().unwrap();
-    let leader = &nodes[leader_of(&nodes)];
-    let files = std::fs::read_dir(leader.state_dir().join("raft/db/1")).unwrap();
+    nodes
+}
+
+fn corrupt_sst_file(node: &Swarmd) {
+    let files = std::fs::read_dir(node.state_dir().join("raft/db/1")).unwrap();
     let table = files
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
@@ -739,6 +743,42 @@ fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
     let table = std::fs::File::options().write(true).open(table.unwrap());
     // This offset is in the middle of the three configs.
     table.unwrap().write_all_at(b"corrupt", 600_000).unwrap();
+}
+
+#[test]
+fn intact_data_is_not_given_up_for_a_corrupt_copy() {
+    let mut nodes = start_two_managers_with_sst_files();
+    let intact_id = id_of(&nodes[0]);
+    kill_together(&mut nodes);
+    corrupt_sst_file(&nodes[1]);
+
+    set_flags(&mut nodes[1], &[FORCE]);
+    let dry_run = nodes[1].command().arg("--dry-run").output().unwrap();
+    assert_contains(&output_text(&dry_run), "is corrupt at offset");
+    assert_contains(&nodes[1].start_expecting_failure(), "is corrupt at offset");
+
+    set_flags(&mut nodes[1], &[]);
+    for node in &mut nodes {
+        node.start_and_wait_for_socket();
+    }
+    // The demotion is rejected if the corruption is already known, and deferred otherwise.
+    wait_for("the corrupt manager does not count", 2 * TIMEOUT, || {
+        let demotion = output_text(&nodes[0].ctl_output(&["node", "demote", &intact_id]));
+        let text = demotion + &output_text(&nodes[0].ctl_output(&["cluster", "status"]));
+        text.contains("not counting 1 with a full disk or corrupt data")
+            .then_some(())
+            .ok_or(text)
+    });
+    assert_eq!(raft_ids(&nodes[0]).len(), 2);
+}
+
+#[test]
+fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
+    let nodes = start_two_managers_with_sst_files();
+    // Read the term first, so that any later change of leader raises it.
+    let term = status(&nodes[0])["term"].as_u64().unwrap();
+    let leader = &nodes[leader_of(&nodes)];
+    corrupt_sst_file(leader);
 
     // If leadership has moved in the meantime, the new leader serves this read and the corruption
     // goes unnoticed.

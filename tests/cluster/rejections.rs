@@ -125,6 +125,6 @@ fn worker_with_valid_token_joins_and_runs_tasks() {
     // A killed worker restarts and reattaches to its running tasks.
     let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     worker.kill();
-    worker.restart();
+    worker.start_and_wait_ready();
     assert_eq!(manager.ctl(&["service", "ps", "web", "--quiet"]), before);
 }

@@ -43,7 +43,7 @@ async fn copy_of_a_running_manager_is_refused() {
     create_config(&nodes[0], "kept").await;
     nodes[2].stop();
     let mut copy = clone_node(&nodes[2]);
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     let before = raft_ids(&nodes[0]);
     let text = start_error(&copy, &[]);
@@ -57,7 +57,7 @@ async fn copy_of_a_running_manager_is_refused() {
     wait_acknowledged(&nodes);
 
     nodes[2].kill();
-    copy.restart_manager();
+    copy.start_and_wait_for_socket();
     nodes[2] = copy;
     nodes[2].wait_line("joined the raft group");
     wait_converged(&nodes);
@@ -77,14 +77,14 @@ async fn outdated_copy_catches_up_under_a_new_leader() {
     let before = raft_ids(&nodes[0]);
     kill_together(&mut nodes);
     let (old_state_of_second, copy) = (clone_node(&nodes[1]), clone_node(&nodes[2]));
-    nodes.iter_mut().for_each(Swarmd::restart_manager);
+    nodes.iter_mut().for_each(Swarmd::start_and_wait_for_socket);
     wait_converged(&nodes);
     create_config(&nodes[2], "kept").await;
     wait_acknowledged(&nodes);
     kill_together(&mut nodes);
 
     nodes[2] = copy;
-    nodes.iter_mut().for_each(Swarmd::restart_manager);
+    nodes.iter_mut().for_each(Swarmd::start_and_wait_for_socket);
     wait_status(&nodes[0], &nodes[2].remote());
     wait_converged(&nodes);
     wait_acknowledged(&nodes);
@@ -92,7 +92,9 @@ async fn outdated_copy_catches_up_under_a_new_leader() {
 
     kill_together(&mut nodes);
     roll_back(&nodes[1], &old_state_of_second);
-    nodes[1..].iter_mut().for_each(Swarmd::restart_manager);
+    nodes[1..]
+        .iter_mut()
+        .for_each(Swarmd::start_and_wait_for_socket);
     wait_config(&nodes[2], "kept");
 }
 
@@ -129,7 +131,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
     assert!(!text.contains("panicked"), "{text}");
 
     nodes[2].flags.push("--rejoin".to_owned());
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     let after = raft_ids(&nodes[0]);
     assert_eq!(
@@ -170,7 +172,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
         if with_flag {
             nodes[2].flags.push("--rejoin".to_owned());
         }
-        nodes[2].restart_manager();
+        nodes[2].start_and_wait_for_socket();
         wait_converged(&nodes);
         let after = &raft_ids(&nodes[0])[&id];
         assert_eq!(
@@ -188,7 +190,7 @@ async fn rolled_back_disk_is_reported() {
     let mut nodes = start_managers(3);
     nodes[2].stop();
     let earlier = clone_node(&nodes[2]);
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     create_config(&nodes[0], "later").await;
     wait_acknowledged(&nodes);
@@ -210,7 +212,7 @@ async fn rolled_back_disk_is_reported() {
     assert!(nodes[2].is_running());
     nodes[2].kill();
     nodes[2].flags.push("--rejoin".to_owned());
-    nodes[2].restart_manager();
+    nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
 }
@@ -220,7 +222,7 @@ async fn manager_rolled_back_to_a_group_of_one_stops_leading() {
     let mut nodes = start_managers(1);
     nodes[0].stop();
     let state_as_sole_manager = clone_node(&nodes[0]);
-    nodes[0].restart();
+    nodes[0].start_and_wait_ready();
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
     let flags = [
         &["--join-addr", &address, "--join-token", &token],
@@ -239,7 +241,7 @@ async fn manager_rolled_back_to_a_group_of_one_stops_leading() {
     nodes[0].kill();
     let flags = ["--rejoin", "--join-addr", &nodes[1].remote()].map(str::to_owned);
     nodes[0].flags.extend(flags);
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     wait_config(&nodes[0], "kept");
 }
 
@@ -254,7 +256,7 @@ async fn member_without_raft_data_joins_again() {
         nodes[index].kill();
         std::fs::remove_dir_all(nodes[index].state_dir().join("raft"))
             .expect("remove the raft data");
-        nodes[index].restart_manager();
+        nodes[index].start_and_wait_for_socket();
         wait_converged(&nodes);
         assert_ne!(raft_ids(&nodes[1])[&id], before);
         assert_eq!(config_count(&nodes[index]).await, 1);
@@ -273,7 +275,7 @@ async fn refused_rejoin_changes_nothing() {
     let text = start_error(&empty, &["--rejoin"]);
     assert!(text.contains("--join-token"), "{text}");
     // A worker.
-    sole_manager.restart();
+    sole_manager.start_and_wait_ready();
     let (address, token) = (sole_manager.remote(), sole_manager.token("worker"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
     flags.extend_from_slice(NO_EXECUTOR);
@@ -316,7 +318,7 @@ async fn rejoin_survives_kills() {
             tokio::time::sleep(Duration::from_millis(delay)).await;
             nodes[2].kill();
         }
-        nodes[2].restart_manager();
+        nodes[2].start_and_wait_for_socket();
         wait_converged(&nodes);
         assert_eq!(config_count(&nodes[2]).await, 1);
         // The limit is `quarantine::COPIES_MAX`.
@@ -325,7 +327,7 @@ async fn rejoin_survives_kills() {
         nodes[2].flags.retain(|arg| arg != "--rejoin");
         let before = raft_ids(&nodes[0]);
         nodes[2].kill();
-        nodes[2].restart_manager();
+        nodes[2].start_and_wait_for_socket();
         wait_converged(&nodes);
         assert_eq!(raft_ids(&nodes[0]), before);
     }
@@ -359,7 +361,7 @@ async fn lose_write_to_a_rollback() -> (Vec<Swarmd>, Swarmd, String) {
     // The other two continue without that write, and compact the entries that replace it.
     let holder = nodes.remove(0);
     roll_back(&nodes[0], &earlier);
-    nodes.iter_mut().for_each(Swarmd::restart_manager);
+    nodes.iter_mut().for_each(Swarmd::start_and_wait_for_socket);
     for number in 0..50 {
         create_config(&nodes[0], &format!("c{number}")).await;
     }
@@ -379,7 +381,7 @@ fn assert_quarantined(node: &mut Swarmd, config: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
     let (nodes, mut holder, config) = lose_write_to_a_rollback().await;
-    holder.restart_manager();
+    holder.start_and_wait_for_socket();
     wait_status(&holder, "holds committed entries that the leader lacks");
     nodes[0].ctl(&["node", "demote", "--wait", &id_of(&holder)]);
     assert_quarantined(&mut holder, &config);
@@ -399,7 +401,7 @@ async fn last_copy_of_a_write_survives_an_automatic_rejoin() {
     wait_applied(&nodes);
     kill_together(&mut nodes);
     nodes[0].flags.push("--force-new-cluster".to_owned());
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     holder.spawn();
     assert_quarantined(&mut holder, &config);
 }

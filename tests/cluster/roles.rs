@@ -143,7 +143,7 @@ async fn managers_join_and_forward_calls() {
     second.kill();
     wait_manager_status(&first, &id, "UNREACHABLE");
     wait_manager_status(&third, &id, "UNREACHABLE");
-    second.restart();
+    second.start_and_wait_ready();
     wait_manager_status(&first, &id, "REACHABLE");
     assert_eq!(id_of(&second), id);
 }
@@ -222,7 +222,7 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
         "{text}"
     );
     second.ctl(&["node", "demote", "--wait", &third_id]);
-    third.restart();
+    third.start_and_wait_ready();
     wait_node_ready(&second, &third_id);
     wait_raft_data_gone(&third);
     wait_managers(&second, 2);
@@ -268,7 +268,7 @@ fn manager_is_found_at_new_address() {
     let (term, before) = term_and_ids();
     second.kill();
     second.port = crate::harness::free_port();
-    second.restart_manager();
+    second.start_and_wait_for_socket();
     for node in [&first, &third, &second] {
         wait_managers(node, 3);
         wait_address(node, &second);
@@ -278,13 +278,13 @@ fn manager_is_found_at_new_address() {
     let (term_now, after) = term_and_ids();
     assert!(term_now != term || after == before, "{after:?}");
     third.kill();
-    third.restart_manager();
+    third.start_and_wait_for_socket();
     wait_address(&third, &second);
     // A single manager updates its own address.
     let mut sole_manager = Swarmd::start(NO_EXECUTOR);
     sole_manager.kill();
     sole_manager.port = crate::harness::free_port();
-    sole_manager.restart_manager();
+    sole_manager.start_and_wait_for_socket();
     wait_address(&sole_manager, &sole_manager);
 }
 
@@ -300,7 +300,7 @@ fn worker_fails_over_to_another_manager() {
     // A new worker can join through a surviving manager.
     let new_worker = start_joiner(&third, "worker", NO_EXECUTOR);
     wait_node_ready(&second, &id_of(&new_worker));
-    first.restart_manager();
+    first.start_and_wait_for_socket();
     wait_managers(&third, 3);
 }
 
@@ -378,7 +378,7 @@ async fn lagging_members_receive_a_snapshot() {
     // The second manager is down while the raft log is compacted past its last entry.
     second.kill();
     create_configs(&third, 60, 140).await;
-    second.restart();
+    second.start_and_wait_ready();
     wait_configs(&second, 140);
     wait_managers(&second, 3);
     // The restarted member is a voter, so the cluster tolerates one failure.

@@ -60,7 +60,7 @@ fn root_rotation_survives_failures() {
     offline_worker.kill();
     managers[other].ctl(&["ca", "rotate", "--detach"]);
     managers[leader].kill();
-    managers[leader].restart();
+    managers[leader].start_and_wait_ready();
     wait_pending_nodes(&managers[other], 1);
     let ca_status = managers[other].ctl(&["ca", "show"]);
     let offline_id = id_of(&offline_worker);
@@ -111,7 +111,7 @@ fn root_rotation_survives_failures() {
     // All nodes reconnect under the new root, and a new node joins.
     for manager in &mut managers {
         manager.kill();
-        manager.restart();
+        manager.start_and_wait_ready();
     }
     wait_converged(&managers);
     let _joiner = join_worker(&managers[other]);

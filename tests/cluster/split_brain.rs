@@ -31,7 +31,7 @@ async fn split_cluster() -> (Vec<Swarmd>, Swarmd) {
     create_config(&majority[0], "acknowledged").await;
     kill_together(&mut majority);
     set_flags(&mut forced_manager, &[FORCE]);
-    forced_manager.restart_manager();
+    forced_manager.start_and_wait_for_socket();
     (majority, forced_manager)
 }
 
@@ -41,7 +41,7 @@ fn recovered_manager() -> Swarmd {
     node.kill();
     set_flags(&mut node, &[FORCE]);
     configure_wait_for_init(&mut node);
-    node.restart();
+    node.start_and_wait_ready();
     node
 }
 
@@ -61,13 +61,13 @@ async fn other_epoch_cannot_demote_through_a_certificate_renewal() {
     node.wait_line("the manager is on another side of a forced recovery");
     node.set_clock(0);
 
-    majority[1].restart_manager();
+    majority[1].start_and_wait_for_socket();
     wait_config(&majority[0], "acknowledged");
     assert!(quarantined_copies(&majority[0]).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rejoin_changes_sides_only_when_asked_in_that_start() {
+async fn rejoin_changes_sides_only_with_a_join_addr_and_an_armed_flag() {
     let (mut majority, mut forced_manager) = split_cluster().await;
     let mut node = majority.remove(0);
     set_flags(&mut node, &["--rejoin"]);
@@ -81,12 +81,12 @@ async fn rejoin_changes_sides_only_when_asked_in_that_start() {
         &["--rejoin", "--join-addr", &forced_manager.remote()],
     );
     assert_contains(&node.start_expecting_failure(), "cannot connect");
-    forced_manager.restart();
+    forced_manager.start_and_wait_ready();
     assert_contains(&node.start_expecting_failure(), "already used or refused");
     assert!(quarantined_copies(&node).is_empty());
 
     rearm(&node, "rejoin");
-    node.restart_manager();
+    node.start_and_wait_for_socket();
     wait_converged(&[forced_manager, node]);
 }
 
@@ -98,12 +98,12 @@ fn used_force_flag_is_still_ignored_after_leaving() {
     node.kill();
     set_join_flags(node, other, "manager");
     node.flags.push(FORCE.to_owned());
-    node.restart();
+    node.start_and_wait_ready();
     wait_converged(&nodes);
     let epoch = status(&nodes[0])["epoch"].clone();
 
     kill_together(&mut nodes);
-    nodes[0].restart_manager();
+    nodes[0].start_and_wait_for_socket();
     assert_eq!(status(&nodes[0])["epoch"], epoch);
 }
 
@@ -113,7 +113,7 @@ fn crash_during_a_forced_init_does_not_rearm_the_flag() {
     let mut nodes = [join(&first, "manager"), first];
     wait_converged(&nodes);
     let [peer, node] = &mut nodes;
-    // The forced start waits for the frozen peer to respond, which leaves time for the kill.
+    // The forced init below waits for the frozen peer to respond, which leaves time for the kill.
     peer.freeze();
     let body = r#"{"ListenAddr":"0.0.0.0:2377","ForceNewCluster":true}"#;
     let head = "POST /swarm/init HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json";
@@ -143,7 +143,7 @@ fn crash_during_a_forced_start_uses_up_the_flag() {
     node.release();
     assert_contains(&node.start_expecting_failure(), "already used or refused");
     rearm(&node, "force-new-cluster");
-    node.restart_manager();
+    node.start_and_wait_for_socket();
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn manager_that_missed_a_root_rotation_cannot_force_while_its_cluster_runs() {
         has_rotated.then_some(()).ok_or_else(String::new)
     });
 
-    outdated_manager.restart_manager();
+    outdated_manager.start_and_wait_for_socket();
     assert!(!wait_status(&outdated_manager, "TLS fails").contains(FORCE));
     outdated_manager.kill();
     set_flags(&mut outdated_manager, &[FORCE]);
@@ -174,9 +174,9 @@ fn manager_that_missed_a_root_rotation_cannot_force_while_its_cluster_runs() {
     // Another cluster that has taken over a member's address is no obstacle.
     kill_together(&mut nodes);
     std::fs::remove_dir_all(nodes[0].state_dir()).unwrap();
-    nodes[0].restart();
+    nodes[0].start_and_wait_ready();
     rearm(&outdated_manager, "force-new-cluster");
-    outdated_manager.restart_manager();
+    outdated_manager.start_and_wait_for_socket();
     wait_converged(&[outdated_manager]);
 }
 
@@ -191,7 +191,7 @@ async fn forced_start_is_refused_if_a_peer_runs_an_old_version_or_tls_fails() {
     nodes[1]
         .env
         .push(("SWARM_TEST_RELEASE".into(), "0.1.0:1".into()));
-    nodes[1].restart_manager();
+    nodes[1].start_and_wait_for_socket();
     set_flags(&mut nodes[0], &[FORCE]);
     assert_contains(&nodes[0].start_expecting_failure(), "runs version 0.1");
 
@@ -203,11 +203,11 @@ async fn forced_start_is_refused_if_a_peer_runs_an_old_version_or_tls_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disk_from_the_time_as_sole_manager_is_refused() {
+async fn disk_copied_before_other_managers_joined_is_refused() {
     let mut first = Swarmd::start(NO_EXECUTOR);
     first.kill();
     let earlier = clone_node(&first);
-    first.restart();
+    first.start_and_wait_ready();
     let mut nodes = [join(&first, "manager"), join(&first, "manager"), first];
     wait_converged(&nodes);
     nodes[2].kill();
@@ -226,6 +226,6 @@ async fn disk_from_the_time_as_sole_manager_is_refused() {
             .ok_or(log)
     });
     copy.flags.push("--rejoin".to_owned());
-    copy.restart_manager();
+    copy.start_and_wait_for_socket();
     wait_config(&copy, "acknowledged");
 }

@@ -102,7 +102,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
         };
         read_until_all_nodes_log_again();
         managers[leader].kill();
-        managers[leader].restart();
+        managers[leader].start_and_wait_ready();
         read_until_all_nodes_log_again();
     }
 }
@@ -137,7 +137,7 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
         };
         expect_create_event(&names[0]);
         managers[leader].kill();
-        managers[leader].restart();
+        managers[leader].start_and_wait_ready();
         create(&managers[leader], &names[1]);
         expect_create_event(&names[1]);
     }

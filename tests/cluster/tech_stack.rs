@@ -134,7 +134,7 @@ fn secret(name: String) -> CreateSecretRequest {
 async fn no_async_worker_waits_for_the_disk() {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
     node.dir = crate::harness::cleanup::directory_on_disk();
-    node.restart();
+    node.start_and_wait_ready();
     let control = node.control().await;
     let should_stop = Arc::new(AtomicBool::new(false));
     let writers = (0..WRITERS).map(|writer| {

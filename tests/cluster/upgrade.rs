@@ -23,7 +23,7 @@ fn restart_as(group: &mut Group, index: usize, release: &str) {
     node.stop();
     node.env.retain(|(name, _)| name != RELEASE_VARIABLE);
     node.env.push((RELEASE_VARIABLE.into(), release.into()));
-    node.restart_manager();
+    node.start_and_wait_for_socket();
 }
 
 /// One manager's view of the group.

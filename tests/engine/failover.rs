@@ -194,7 +194,7 @@ fn engine_survives_manager_failover() {
         wait_reregistered(&managers[other], &id, version);
         recovery_times.push(lost_at.elapsed());
         assert_eq!(container_states(&engine), before, "round {round}");
-        managers[leader].restart();
+        managers[leader].start_and_wait_ready();
         wait_converged(&managers);
         assert_eq!(container_states(&engine), before, "round {round}");
     }

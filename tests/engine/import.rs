@@ -56,7 +56,7 @@ fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     stdout(command.output().unwrap()).unwrap();
     std::fs::rename(&source, source.with_extension("old")).unwrap();
     engine.restart();
-    swarmd.restart();
+    swarmd.start_and_wait_ready();
     Pair { swarmd, engine }
 }
 
@@ -168,7 +168,7 @@ fn in_place_import_replaces_one_of_three_managers() {
     pair.engine.docker(&["swarm", "leave"]);
     let remove = format!("docker node rm -f {id} >&2 || true; docker node ls -q -f id={id}");
     wait_output(&first, &remove, "");
-    pair.swarmd.restart();
+    pair.swarmd.start_and_wait_ready();
     wait_output(&first, node_query, "2");
     wait_output(&first, count_reachable, "3");
     // With `second` down, this write needs the imported member's acknowledgment. Once `first` is

@@ -104,7 +104,7 @@ fn rendezvous_connects_engines() {
     // Restart without `--gossip=off`.
     manager.kill();
     manager.flags.pop();
-    manager.restart();
+    manager.start_and_wait_ready();
     assert_serves(&client_engine, "tasks.web", "web");
     let vip = resolve(&client_engine, "web");
     assert_ne!(vip, resolve(&client_engine, "tasks.web"));
@@ -175,7 +175,7 @@ fn traffic_survives_leader_kill_and_key_rotations() {
             node.flags
                 .push(format!("--join-token={}", first.token("manager")));
         }
-        node.restart();
+        node.start_and_wait_ready();
         managers.push(node);
     }
     wait_converged(&managers);

@@ -260,7 +260,7 @@ fn mounted_socket_works_after_a_restart() {
     let before = containers(&pair);
     let restart = |pair: &mut Pair| {
         pair.swarmd.kill();
-        pair.swarmd.restart();
+        pair.swarmd.start_and_wait_ready();
         let list = "pid=$(docker inspect -f {{.State.Pid}} $(docker ps -qf name=client))
                     docker -H unix:///proc/$pid/root/api service ls -q | wc -l";
         pair.wait_output(list, "2");

@@ -50,7 +50,7 @@ fn swarmd_joins_engine_managers_only_if_allowed() {
     assert_eq!(manager_count(), "1");
 
     node.flags.push("--allow-engine-managers".into());
-    node.restart();
+    node.start_and_wait_ready();
     assert_eq!(manager_count(), "2");
 }
 
@@ -78,7 +78,7 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
     let restart = |node: &mut Swarmd| {
         node.kill();
         node.release();
-        node.restart();
+        node.start_and_wait_ready();
     };
     let list_nodes = || stdout(engine.docker_output(&["node", "ls"]));
 
@@ -110,7 +110,7 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         rearm(&third, "rejoin");
     }
     third.flags = join_flags;
-    third.restart();
+    third.start_and_wait_ready();
 
     // A manager dies while a fourth voter joins. The quorum of three now depends on the joiner,
     // so the Engine steps down, and the joiner must finish its join without a leader.
@@ -163,7 +163,7 @@ fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
     let lan = Lan::new();
     let mut manager = Swarmd::prepare_on(&lan.add_host(), &["--allow-engine-managers"]);
     manager.hold_at("join::engine_admitted");
-    manager.restart();
+    manager.start_and_wait_ready();
     let engine = Engine::start_on(&lan.add_host());
     let id = engine.join(&manager);
     manager.ctl_output(&["node", "promote", &id]);

@@ -115,7 +115,7 @@ impl Fixture {
         for (id, version) in self.ids.iter().zip(versions) {
             wait_reregistered(&self.managers[follower], id, version);
         }
-        self.managers[leader].restart();
+        self.managers[leader].start_and_wait_ready();
         wait_converged(&self.managers);
         self.assert_undisturbed(step);
         println!("{step}: {:?}", started_at.elapsed());
@@ -213,7 +213,7 @@ fn engines_stay_up_through_every_rotation() {
     // Force new connections that trust only the new root.
     for manager in &mut fixture.managers {
         manager.kill();
-        manager.restart();
+        manager.start_and_wait_ready();
     }
     for id in &fixture.ids {
         wait_ready(&fixture.managers[0], id);

@@ -128,7 +128,7 @@ fn containers_survive_a_manager_crash() {
     let services = manager.ctl(&["service", "ls", "--quiet"]);
 
     manager.kill();
-    manager.restart();
+    manager.start_and_wait_ready();
     assert_eq!(manager.ctl_json(&["cluster", "ls"]), cluster);
     assert_eq!(manager.ctl_json(&["cluster", "tokens"]), tokens);
     assert_eq!(manager.ctl(&["service", "ls", "--quiet"]), services);

@@ -102,7 +102,7 @@ impl Group {
     /// Kills and restarts a manager, and waits until it is back.
     pub async fn kill_and_restart(&mut self, index: usize) {
         self.nodes[index].kill();
-        tokio::task::block_in_place(|| self.nodes[index].restart_manager());
+        tokio::task::block_in_place(|| self.nodes[index].start_and_wait_for_socket());
     }
 
     pub fn network(&self) -> &Network {

@@ -258,15 +258,15 @@ impl Swarmd {
     }
 
     /// Starts a stopped or newly prepared node and waits until it is ready.
-    pub fn restart(&mut self) {
+    pub fn start_and_wait_ready(&mut self) {
         self.spawn();
         self.wait_ready();
     }
 
     /// Starts a stopped manager and waits until its control socket responds. Unlike
-    /// [`Swarmd::restart`], this does not wait for the node's agent to register: that needs a
+    /// [`Swarmd::start_and_wait_ready`], this does not wait for the node's agent to register: that needs a
     /// leader, and the dispatcher limits each node to three registrations in eight seconds.
-    pub fn restart_manager(&mut self) {
+    pub fn start_and_wait_for_socket(&mut self) {
         self.spawn();
         super::wait_for("the manager answers", TIMEOUT, || {
             let output = self.ctl_output(&["cluster", "status"]);

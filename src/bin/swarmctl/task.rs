@@ -69,7 +69,7 @@ struct TaskRow<'a> {
     slot: u64,
     desired_state: String,
     state: String,
-    /// The time of the latest status. `age` is the same time as tables show it.
+    /// The time of the latest status.
     since: String,
     /// Roughly when the node went down. Empty if the node is not down or the task has terminated.
     stale_since: String,
@@ -80,6 +80,7 @@ struct TaskRow<'a> {
     labels: BTreeMap<String, String>,
     message: String,
     error: String,
+    /// `since` as a relative time, for the table.
     #[serde(skip)]
     age: String,
     /// Whether the row is indented below a newer task of its slot. Never set with `--filter`.
@@ -273,7 +274,7 @@ fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
         stale_since: stale_since.map(time::rfc3339_nano).unwrap_or_default(),
         node: names.node(&task.node_id),
         message: status.message.clone(),
-        error: match Failures::before_if_not_started(task) {
+        error: match Failures::of_predecessors_until_running(task) {
             Some(failures) if status.err.is_empty() => failures.to_string(),
             _ => status.err.clone(),
         },

@@ -7,7 +7,7 @@
 //!
 //! A manager has a current and a previous passphrase, which allows a rolling change without
 //! interrupting signing. Each comes from an environment variable or a file. Files are reread when
-//! decryption fails and whenever the leader starts its services.
+//! [`CaPassphrases::open`] fails, and whenever the leader starts its services.
 //!
 //! Passphrases and keys are zeroized on drop and never printed. Every CA key must pass through
 //! [`CaPassphrases::protect`] or `protect_new` before it is stored.
@@ -347,7 +347,7 @@ mod tests {
                 }
             };
             let result = result.unwrap();
-            let should_change = match (current, previous) {
+            let protection_changed = match (current, previous) {
                 ("", "") => false,
                 _ => {
                     with_passphrases(result_passphrase, "")
@@ -358,7 +358,7 @@ mod tests {
                             .unwrap()
                 }
             };
-            assert_eq!(should_change, result.as_slice() != stored, "row {row}");
+            assert_eq!(protection_changed, result.as_slice() != stored, "row {row}");
             if result_passphrase == "garbage" {
                 continue;
             }

@@ -284,14 +284,15 @@ mod tests {
     #[test]
     fn round_trip_with_and_without_kek() {
         for kek in [None, Some(b"kek".as_slice())] {
-            let headers = rotating_deks().to_headers(kek).unwrap();
+            let original = rotating_deks();
+            let headers = original.to_headers(kek).unwrap();
             let names: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
             assert_eq!(
                 names,
                 [CURRENT_HEADER, PENDING_HEADER, NEEDS_ROTATION_HEADER]
             );
             let deks = DekHeaders::from_headers(&headers, kek).unwrap();
-            assert_eq!(DekHeaders::from_headers(&headers, kek).unwrap(), deks);
+            assert_eq!(deks, original);
             assert!(deks.rotation_due());
         }
         assert_eq!(DekHeaders::default().to_headers(None).unwrap(), []);

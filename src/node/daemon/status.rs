@@ -127,7 +127,8 @@ impl StatusTask<'_> {
         }
     }
 
-    /// Makes one pairing attempt, then kills tasks that mount an earlier process's API socket.
+    /// Makes one pairing attempt. Then kills the tasks that still mount the Docker socket of a
+    /// previous `swarmd` run, because they can no longer connect to it.
     async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
         // Do not hold the `RunningManager`: its open database would block a manager restart.
         let manager = self

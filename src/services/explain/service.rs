@@ -158,7 +158,7 @@ impl TaskScan {
             self.running_slots.insert(SlotKey::of(task, service));
             return;
         }
-        let earlier_failures = Failures::before_if_not_started(task);
+        let earlier_failures = Failures::of_predecessors_until_running(task);
         let key = GroupKey {
             stage,
             observed_state: task::observed_state(task),

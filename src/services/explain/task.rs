@@ -92,7 +92,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         Stage::Stopping => explain_stopping(task, node, &mut explanation),
         Stage::Ended => explain_ended(context, task, &mut explanation)?,
     }
-    if let Some(failures) = Failures::before_if_not_started(task) {
+    if let Some(failures) = Failures::of_predecessors_until_running(task) {
         explanation.summary += &format!("; {failures}");
         let help = format!("swarmctl service logs {}", task.service_id);
         explanation.help.push(help);

@@ -1,7 +1,8 @@
 //! Prometheus metrics derived from [`Facts`]. Those that SwarmKit also exports have the same names.
 //!
 //! These metrics are built for each scrape, so no series outlives its object. Counters and
-//! histograms of events live in the default registry, beside the code that they measure.
+//! histograms of events live in the default registry, beside the code that they measure. The
+//! dispatcher's counters are the exception: they are copied here for each scrape.
 
 use prometheus::{Gauge, GaugeVec, IntCounter, Opts, Registry, Result};
 

@@ -117,7 +117,7 @@ impl NodeInfo {
         self.active
     }
 
-    /// Returns whether the node's usage equals the sum over these tasks.
+    /// Returns whether the node's reserved CPU, memory and task counts are the sums over `usages`.
     pub fn is_sum_of(&self, usages: &[&TaskUsage]) -> bool {
         let sum = |of: fn(&TaskUsage) -> i64| -> i128 {
             usages.iter().map(|usage| i128::from(of(usage))).sum()

@@ -152,7 +152,7 @@ impl Batch {
                     Some(rest) => {
                         self.new_part(tx, tx_start).propose(store);
                         tx = rest;
-                        // `split_off` gave the new part the next object version.
+                        // Later writes to `rest` use the next object version; see `split_off`.
                         tx_start.object_version = tx_start.object_version.map(|old| old + 1);
                         Ok(value)
                     }

@@ -181,7 +181,7 @@ pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<keys::Id>
     id.map(|id| Ok(id_of(&id)?.into())).transpose()
 }
 
-/// Decodes the ID suffix of a key.
+/// Decodes an object ID: the end of a key, or the value of a unique index entry.
 pub fn id_of(bytes: &[u8]) -> Result<&str, StoreError> {
     std::str::from_utf8(bytes)
         .map_err(|_| StoreError::corrupt(format!("key has an invalid ID: {bytes:02x?}; {ADVICE}")))

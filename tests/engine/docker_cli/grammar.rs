@@ -23,7 +23,7 @@ impl Client {
         let mut manager = Swarmd::prepare(&["--executor", "none"]);
         let listen = format!("--listen-docker-api={}", api_socket(&manager).display());
         manager.flags.push(listen);
-        manager.restart();
+        manager.start_and_wait_ready();
         wait_output(&manager, "docker node ls --format {{.Status}}", "Ready");
         let write = |name, text| std::fs::write(manager.dir.path().join(name), text).unwrap();
         write("env", "# comment\n\nFROM_FILE=a b\nUNSET\n");

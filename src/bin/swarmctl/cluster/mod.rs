@@ -237,7 +237,7 @@ fn status_text(status: &StatusResponse) -> String {
     }
     if !status.log_repair.is_empty() {
         let text = format!(
-            "{}; no data was lost, but check the disk",
+            "{}; that entry was already applied, but check the disk",
             status.log_repair
         );
         fields.push(("Repaired", text));

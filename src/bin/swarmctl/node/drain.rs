@@ -244,7 +244,7 @@ fn blockers(remaining: &[Task], replacements: &[Task]) -> Vec<String> {
         let err = task.status().err.as_str();
         let reason = match (is_on_node, err) {
             (true, _) => "still on the node".to_string(),
-            (false, "") => match Failures::before_if_not_started(task) {
+            (false, "") => match Failures::of_predecessors_until_running(task) {
                 Some(failures) => failures.to_string(),
                 None => format!("{} elsewhere", task.status().state().as_str_name()),
             },

@@ -39,7 +39,7 @@ pub struct Args {
     raw: bool,
 }
 
-/// Parses a line count into SwarmKit's encoding: `-n - 1` for the last n lines, 0 for all.
+/// Parses a line count into SwarmKit's encoding: `-(N + 1)` for the last N lines, 0 for all.
 fn parse_tail(text: &str) -> Result<i64, &'static str> {
     match text.parse::<u32>() {
         Ok(lines) => Ok(-1 - i64::from(lines)),

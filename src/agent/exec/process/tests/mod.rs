@@ -377,17 +377,17 @@ async fn killing_shim_kills_task() {
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
     let workspace = host.executor().shared.roots.workspace("t").unwrap();
-    let shim = workspace.control.read_shim().unwrap().unwrap();
-    let shim_handle = shim.shim.open().unwrap().unwrap();
+    let shim_record = workspace.control.read_shim().unwrap().unwrap();
+    let shim_handle = shim_record.shim.open().unwrap().unwrap();
     shim_handle.signal(Signal::KILL).unwrap();
     let error = controller.wait().await.unwrap_err().to_string();
     assert!(error.contains("shim was killed"), "{error}");
-    let program = shim.program.unwrap();
+    let program = shim_record.program.unwrap();
     eventually("the program dies", || program.open().unwrap().is_none()).await;
     controller.remove().await.unwrap();
 }
 
-/// The agent and the shim were both killed, and the main process is already gone.
+/// The agent and the shim were both killed, and the task's program is already gone.
 #[tokio::test]
 async fn orphans_of_killed_shim_are_cleaned_up() {
     let host = Host::new();
@@ -402,10 +402,10 @@ async fn orphans_of_killed_shim_are_cleaned_up() {
     let pid = host.log_lines(LogStream::Stdout)[0].parse().unwrap();
     let orphan = record::ProcessId::of(pid).unwrap();
     let workspace = host.executor().shared.roots.workspace("t").unwrap();
-    let shim = workspace.control.read_shim().unwrap().unwrap();
-    let shim_handle = shim.shim.open().unwrap().unwrap();
+    let shim_record = workspace.control.read_shim().unwrap().unwrap();
+    let shim_handle = shim_record.shim.open().unwrap().unwrap();
     shim_handle.signal(Signal::KILL).unwrap();
-    let program = shim.program.unwrap();
+    let program = shim_record.program.unwrap();
     eventually("the program dies", || program.open().unwrap().is_none()).await;
     assert!(orphan.open().unwrap().is_some());
 
