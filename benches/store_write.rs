@@ -296,6 +296,7 @@ fn start_manager(
         backups: Default::default(),
         force_new_cluster: false,
         discard_uncommitted: false,
+        accept_corruption: false,
         rejoin: false,
         claimed_flag: None,
         keys: Default::default(),

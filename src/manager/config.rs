@@ -54,6 +54,8 @@ pub struct ManagerConfig {
     pub force_new_cluster: bool,
     /// Whether a forced recovery drops entries beyond the known commit index.
     pub discard_uncommitted: bool,
+    /// Whether a forced recovery proceeds although a table file is corrupt.
+    pub accept_corruption: bool,
     /// Whether to quarantine the raft data and join under a new raft ID. A one-shot flag.
     pub rejoin: bool,
     /// The one-shot flag that this process has disarmed on disk, so that no later start acts on it.

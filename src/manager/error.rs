@@ -54,7 +54,10 @@ pub enum ManagerError {
     },
     #[error(transparent)]
     Force(#[from] ForceError),
-    #[error("cannot force a new cluster (raft data unchanged): {0}")]
+    #[error(
+        "cannot force a new cluster (raft data unchanged): {0}. If there is no other copy, add \
+         --accept-corruption"
+    )]
     CorruptSurvivor(DbError),
     /// This member was removed from its raft group. A removal needs a quorum, so the group holds
     /// every entry that the member committed, unless a disk was rolled back.

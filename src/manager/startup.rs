@@ -583,13 +583,16 @@ async fn force_new_cluster(
         tracing::warn!("original cluster is still running; starting the backup as a separate copy");
     }
     let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
+    let accept_corruption = config.accept_corruption;
     let mut data = blocking(move || -> Result<OpenData, ManagerError> {
         fail::fail_point!("manager::force");
-        // The other survivors will give up their data for this copy.
-        data.store
-            .db()
-            .verify_tables()
-            .map_err(ManagerError::CorruptSurvivor)?;
+        tracing::info!("verifying the database");
+        let detached = match data.store.db().verify_tables() {
+            Ok(()) => detached,
+            // The other survivors must not give up their data for this copy.
+            Err(_) if accept_corruption => true,
+            Err(error) => return Err(ManagerError::CorruptSurvivor(error)),
+        };
         let plan = ForcePlan::new(
             &data.log,
             &data.store.membership(),

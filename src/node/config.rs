@@ -58,6 +58,8 @@ pub struct NodeConfig {
     pub force_new_cluster: bool,
     /// With `force_new_cluster`, drops log entries that are not known to be committed.
     pub discard_uncommitted: bool,
+    /// Whether a forced recovery proceeds although a table file is corrupt.
+    pub accept_corruption: bool,
     /// Moves the raft data aside and fetches a new copy from the other managers.
     pub rejoin: bool,
     /// The one-shot flag that this process has claimed. It acts in this start although the state

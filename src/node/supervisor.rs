@@ -207,6 +207,7 @@ impl Supervisor {
             backups: config.backups.clone(),
             force_new_cluster: config.force_new_cluster && is_node_start,
             discard_uncommitted: config.discard_uncommitted,
+            accept_corruption: config.accept_corruption,
             rejoin: config.rejoin && is_node_start,
             claimed_flag: config.claimed_flag,
             autolock: config.keys.autolock,

@@ -98,6 +98,7 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             backups: Default::default(),
             force_new_cluster: false,
             discard_uncommitted: false,
+            accept_corruption: false,
             rejoin: false,
             claimed_flag: None,
             keys: Default::default(),

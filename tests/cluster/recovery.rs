@@ -773,6 +773,20 @@ fn intact_data_is_not_given_up_for_a_corrupt_copy() {
 }
 
 #[test]
+fn corrupt_survivor_can_be_forced_but_attracts_no_member() {
+    let mut nodes = start_two_managers_with_sst_files();
+    kill_together(&mut nodes);
+    corrupt_sst_file(&nodes[1]);
+    set_flags(&mut nodes[1], &[FORCE, "--accept-corruption"]);
+    nodes[1].start_and_wait_for_socket();
+    wait_status(&nodes[1], "database is corrupt");
+
+    nodes[0].start_and_wait_for_socket();
+    wait_status(&nodes[0], "split brain");
+    assert!(!nodes[0].state_dir().join("quarantine").exists());
+}
+
+#[test]
 fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
     let nodes = start_two_managers_with_sst_files();
     // Read the term first, so that any later change of leader raises it.

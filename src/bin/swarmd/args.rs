@@ -242,6 +242,10 @@ pub struct NodeFlags {
     /// With --force-new-cluster, drop log entries that are not known to be committed
     #[arg(long, requires = "force_new_cluster")]
     pub discard_uncommitted: bool,
+    /// With --force-new-cluster, proceed although the database has corrupt blocks. Other managers
+    /// then keep their data instead of rejoining
+    #[arg(long, requires = "force_new_cluster")]
+    pub accept_corruption: bool,
     /// Quarantine the local raft data and fetch a new copy from the other managers. Applies once,
     /// even if the flag stays set
     #[arg(long, conflicts_with_all = ["force_new_cluster", "accept_log_loss"])]

@@ -8,6 +8,9 @@ use swarm_manager::storage::safety::OneShotFlag;
 
 pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
     let preview = recovery::preview(&flags.state_dir, flags.discard_uncommitted, &keys.read()?)?;
+    if let Some(error) = preview.corruption.filter(|_| !flags.accept_corruption) {
+        return Err(error.into());
+    }
     println!("Dry run: nothing is changed.\n");
     if preview.already_used {
         let rearm = OneShotFlag::ForceNewCluster.rearm_command(&flags.state_dir);

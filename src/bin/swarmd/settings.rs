@@ -103,6 +103,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         backups: BackupOptions::default(),
         force_new_cluster: flags.force_new_cluster,
         discard_uncommitted: flags.discard_uncommitted,
+        accept_corruption: flags.accept_corruption,
         rejoin: flags.rejoin,
         claimed_flag: None,
         keys: NodeKeys::default(),

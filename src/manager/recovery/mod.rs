@@ -21,6 +21,8 @@ use crate::storage::{Store, Table};
 /// The result of `--force-new-cluster --dry-run`.
 #[derive(Debug)]
 pub struct Preview {
+    /// The error with which the recovery would fail without `--accept-corruption`.
+    pub corruption: Option<ManagerError>,
     /// The planned change to the raft log.
     pub plan: ForcePlan,
     /// Whether `--force-new-cluster` has already been used and would not act again.
@@ -49,7 +51,7 @@ pub fn preview(
     let stores = ReadOnlyStores::open(&dir, &ring, &RaftStoreOptions::default())?;
     let (log, db) = (stores.log?, stores.db?);
     let applied = stores.status?.index;
-    db.verify_tables().map_err(ManagerError::CorruptSurvivor)?;
+    let corruption = db.verify_tables().err().map(ManagerError::CorruptSurvivor);
     let store = Store::open(db)?;
     let plan = ForcePlan::new(&log, &store.membership(), applied, discard_uncommitted)?;
     let hostname = |member: &RaftMember| -> Option<String> {
@@ -61,6 +63,7 @@ pub fn preview(
         .iter()
         .filter(|member| member.node_id != plan.identity.node_id);
     Ok(Preview {
+        corruption,
         members_to_remove: others
             .map(|member| (member.clone(), hostname(member)))
             .collect(),

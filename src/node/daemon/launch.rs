@@ -35,6 +35,7 @@ impl Launch {
         let config = &mut self.config;
         config.force_new_cluster = false;
         config.discard_uncommitted = false;
+        config.accept_corruption = false;
         config.rejoin = false;
         config.claimed_flag = None;
         config.accept_log_loss = false;

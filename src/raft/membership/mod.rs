@@ -288,8 +288,9 @@ impl fmt::Display for QuorumShortage {
 
 /// Checks that a reachable quorum remains without `raft_id`.
 ///
-/// A removed voter gives up its data. If it is healthy, faulty voters therefore do not count: it may
-/// hold the last intact copy. If it is down or faulty itself, they do, so that it can be replaced.
+/// A removed voter gives up its data, which may be the last intact copy. Faulty voters therefore do
+/// not count. The exception lets a voter that is itself down or faulty be replaced, provided that a
+/// healthy one remains.
 pub fn check_removal(
     voters: impl IntoIterator<Item = Voter>,
     raft_id: u64,
@@ -297,10 +298,11 @@ pub fn check_removal(
     let (removed, remaining): (Vec<_>, Vec<_>) = voters
         .into_iter()
         .partition(|voter| voter.raft_id == raft_id);
-    let removes_healthy = removed.iter().any(|voter| voter.reachable && !voter.faulty);
+    let is_healthy = |voter: &Voter| voter.reachable && !voter.faulty;
+    let counts_faulty = !removed.iter().any(is_healthy) && remaining.iter().any(is_healthy);
     let reachable = remaining.iter().filter(|voter| voter.reachable);
     let (faulty, counted): (Vec<&Voter>, Vec<_>) =
-        reachable.partition(|voter| voter.faulty && removes_healthy);
+        reachable.partition(|voter| voter.faulty && !counts_faulty);
     let needed = quorum(remaining.len());
     if counted.len() >= needed {
         return Ok(());
@@ -393,6 +395,7 @@ mod tests {
         };
         let shortage = check_removal([voter(1, true), faulty(2)], 1).unwrap_err();
         assert_eq!((shortage.reachable, shortage.faulty), (0, 1));
+        assert!(check_removal([voter(1, false), faulty(2), faulty(3)], 1).is_err());
         // A voter that is faulty or down can still be replaced.
         assert_eq!(
             check_removal([voter(1, true), faulty(2), faulty(3)], 3),

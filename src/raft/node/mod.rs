@@ -343,7 +343,7 @@ impl<L: LogStore> Node<L> {
     /// Returns whether a member has a storage fault, as far as this one knows.
     fn is_faulty(&self, raft_id: u64) -> bool {
         if raft_id == self.raw.raft.id {
-            return self.rollback.error().is_some() || self.disk_error().is_some();
+            return self.storage_error().is_some();
         }
         let peer = self.outbox.capabilities(raft_id);
         peer.is_some_and(|peer| !peer.fault.is_empty())
@@ -1010,6 +1010,12 @@ impl<L: LogStore> Node<L> {
         no_space.or_else(&*self.corruption_check)
     }
 
+    fn storage_error(&self) -> Option<String> {
+        let errors = [self.rollback.error(), self.disk_error()];
+        let errors = errors.into_iter().flatten();
+        errors.reduce(|rollback, disk| format!("{rollback}; {disk}"))
+    }
+
     fn publish_disk_space(&self) {
         self.publish_status();
         self.shared.inbox.restrict(self.disk_space.restriction());
@@ -1022,7 +1028,6 @@ impl<L: LogStore> Node<L> {
 
     fn publish_status(&self) {
         let raft = &self.raw.raft;
-        let disk_error = self.disk_error();
         let status = Status {
             raft_id: raft.id,
             term: raft.term,
@@ -1041,11 +1046,8 @@ impl<L: LogStore> Node<L> {
                 .members()
                 .map(|member| self.member_view(member))
                 .collect(),
-            wedged: disk_error.is_none() && self.watchdog.is_wedged(),
-            storage_error: [self.rollback.error(), disk_error]
-                .into_iter()
-                .flatten()
-                .reduce(|rollback, disk| format!("{rollback}; {disk}")),
+            wedged: self.watchdog.is_wedged() && self.disk_error().is_none(),
+            storage_error: self.storage_error(),
             term_starts: self.rollback.term_starts(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };

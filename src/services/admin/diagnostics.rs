@@ -68,7 +68,7 @@ fn deferred_demotions(store: &Store, members: &[Member], now: Timestamp) -> Vec<
             return None;
         }
         let cause = match check_removal(members, member.raft_id) {
-            Err(shortage) => format!("{shortage}; repair or demote the others"),
+            Err(shortage) => format!("{shortage}; start or repair the others, add a manager"),
             // The leader's check is stricter: it counts only the voters that have caught up.
             Ok(()) if now.seconds - node.meta().updated_at?.seconds > DEMOTION_SECS_MAX => {
                 "a remaining manager is still catching up; wait".into()

@@ -7,9 +7,9 @@
 //! certificate from before its demotion.
 //!
 //! Unless an operator forces it, a member is removed only if a quorum of the remaining members is
-//! reachable. The leader transfers leadership before its own removal. A role is written only if it
-//! is still desired. Blocked changes are retried with backoff up to [`RETRY_DELAY_MAX`].
-//! Certificates are issued elsewhere.
+//! reachable, healthy and caught up. The leader transfers leadership before its own removal. A role
+//! is written only if it is still desired. Blocked changes are retried with backoff up to
+//! [`RETRY_DELAY_MAX`]. Certificates are issued elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -229,9 +229,9 @@ async fn remove_member(
     raft_id: u64,
 ) -> bool {
     let id = format!("{raft_id:x}");
-    if !group.is_removal_forced(raft_id)
-        && let Err(shortage) = check_removal(members, raft_id)
-    {
+    let is_forced = group.is_removal_forced(raft_id);
+    let shortage = check_removal(members, raft_id).err();
+    if let Some(shortage) = shortage.filter(|_| !is_forced) {
         warn!(
             raft_id = id,
             reachable = shortage.reachable,
@@ -240,7 +240,9 @@ async fn remove_member(
         );
         return false;
     }
-    if raft_id == group.raft_id() {
+    // The next leader would not know that the removal is forced, so one that fails the check is
+    // made without a transfer.
+    if raft_id == group.raft_id() && shortage.is_none() {
         // Spawned because the transfer ends the leadership term, which cancels this future.
         let transfer = tokio::spawn(group.transfer_leadership());
         match transfer.await {
@@ -260,15 +262,15 @@ async fn remove_member(
             }
         }
     }
-    // This manager is about to hold the only copy of the state. If that copy is corrupt, verifying
-    // it makes this manager report a fault, and the removal is then rejected.
     let other_voters = members
         .iter()
         .filter(|member| !member.learner && member.raft_id != group.raft_id());
-    if other_voters.map(|voter| voter.raft_id).eq([raft_id]) {
+    if !is_forced && other_voters.map(|voter| voter.raft_id).eq([raft_id]) {
+        // This manager is about to hold the only copy of the state.
         let store = store.clone();
         if let Err(error) = blocking(move || store.db().verify_tables()).await {
-            tracing::warn!(%error, "cannot verify the database before removing the other manager");
+            warn!(raft_id = id, %error, "demotion deferred: this manager's data may not be intact");
+            return false;
         }
     }
     match tokio::time::timeout(REMOVAL_TIMEOUT, group.remove(raft_id)).await {

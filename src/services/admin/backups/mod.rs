@@ -28,6 +28,7 @@ use crate::storage::backup::{
     self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
     SourceInfo, Step,
 };
+use crate::storage::db::DbError;
 use crate::storage::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, Table, files};
 
@@ -197,6 +198,12 @@ impl Backups {
             };
             let result = passphrase
                 .and_then(|passphrase| shared.write(&directory, passphrase, &mut observe));
+            if let Err(BackupFailure::Backup(BackupError::Db(DbError::CorruptTable { .. }))) =
+                result
+            {
+                // The checkpoint shares its files with the live database, which must report this too.
+                let _ = shared.parts.store.db().verify_tables();
+            }
             shared.record_result(&directory, &result);
             drop(backup_lock);
             result
