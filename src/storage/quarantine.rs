@@ -37,12 +37,12 @@ const RAFT_ENTRIES: [&str; 7] = [
     "FORMAT",
 ];
 
-/// The contents of a quarantined copy.
+/// The contents of a quarantined copy. Every kind includes the keys that open its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Raft data whose writes a quorum also holds. It is erased when the node becomes a worker.
     Superseded,
-    /// Raft data that may hold the only copy of a write, with a copy of the keys that open it.
+    /// Raft data that may hold the only copy of a write.
     Raft,
     /// The identity and raft data of a removed node. The agent keeps its task records.
     Removed,
@@ -52,7 +52,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [Kind; 4] = [Kind::Superseded, Kind::Raft, Kind::Removed, Kind::Node];
+    pub(crate) const ALL: [Kind; 4] = [Kind::Superseded, Kind::Raft, Kind::Removed, Kind::Node];
 
     fn prefix(self) -> &'static str {
         match self {
@@ -186,8 +186,7 @@ fn finish_move(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, St
 
 fn move_state(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
     match kind {
-        Kind::Superseded => {}
-        Kind::Raft => {
+        Kind::Superseded | Kind::Raft => {
             let entries = children(&dir.certificates())?;
             for file in entries.iter().filter(|path| path.is_file()) {
                 copy_file(file, &prepare_target(&target.join("certificates"), file)?)?;
@@ -333,6 +332,7 @@ mod tests {
             list(&dir, Kind::Superseded).unwrap(),
             copies[5 - COPIES_MAX..]
         );
+        assert_complete(&copies[4]);
         erase_node(&dir).unwrap();
         assert!(list(&dir, Kind::Superseded).unwrap().is_empty());
         assert_complete(&unique);

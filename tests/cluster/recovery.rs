@@ -719,8 +719,8 @@ fn deleted_objects_free_their_space() {
 }
 
 /// Starts two managers that hold three large configs in an SST file.
-fn start_two_managers_with_sst_files() -> Vec<Swarmd> {
-    let mut nodes = start_managers(2);
+fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
+    let mut nodes = start_managers(count);
     for name in ["c1", "c2", "c3"] {
         create_large_config(&nodes[0], name);
     }
@@ -747,7 +747,7 @@ fn corrupt_sst_file(node: &Swarmd) {
 
 #[test]
 fn intact_data_is_not_given_up_for_a_corrupt_copy() {
-    let mut nodes = start_two_managers_with_sst_files();
+    let mut nodes = start_managers_with_sst_files(2);
     let intact_id = id_of(&nodes[0]);
     kill_together(&mut nodes);
     corrupt_sst_file(&nodes[1]);
@@ -773,8 +773,33 @@ fn intact_data_is_not_given_up_for_a_corrupt_copy() {
 }
 
 #[test]
+fn undetected_corruption_on_all_other_voters_defers_a_demotion() {
+    let mut nodes = start_managers_with_sst_files(3);
+    let intact_id = id_of(&nodes[0]);
+    kill_together(&mut nodes);
+    nodes[1..].iter().for_each(corrupt_sst_file);
+    for node in &mut nodes[1..] {
+        node.start_and_wait_for_socket();
+    }
+    wait_for("the demotion finds corruption", 2 * TIMEOUT, || {
+        nodes[1].ctl_output(&["node", "demote", &intact_id]);
+        let text = output_text(&nodes[1].ctl_output(&["cluster", "status"]));
+        text.contains("database is corrupt")
+            .then_some(())
+            .ok_or(text)
+    });
+
+    // Only the intact manager can serve this read, so it must become leader.
+    nodes[0].start_and_wait_for_socket();
+    wait_for("reads succeed", 2 * TIMEOUT, || {
+        stdout(nodes[0].ctl_output(&["config", "ls"]))
+    });
+    assert_eq!(raft_ids(&nodes[0]).len(), 3);
+}
+
+#[test]
 fn corrupt_survivor_can_be_forced_but_attracts_no_member() {
-    let mut nodes = start_two_managers_with_sst_files();
+    let mut nodes = start_managers_with_sst_files(2);
     kill_together(&mut nodes);
     corrupt_sst_file(&nodes[1]);
     set_flags(&mut nodes[1], &[FORCE, "--accept-corruption"]);
@@ -788,7 +813,7 @@ fn corrupt_survivor_can_be_forced_but_attracts_no_member() {
 
 #[test]
 fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
-    let nodes = start_two_managers_with_sst_files();
+    let nodes = start_managers_with_sst_files(2);
     // Read the term first, so that any later change of leader raises it.
     let term = status(&nodes[0])["term"].as_u64().unwrap();
     let leader = &nodes[leader_of(&nodes)];

@@ -36,7 +36,7 @@ impl QuarantinedKeys {
         if *new == Kek::default() {
             return;
         }
-        for kind in [Kind::Raft, Kind::Removed, Kind::Node] {
+        for kind in Kind::ALL {
             for copy in quarantine::list_in(&self.root, kind).unwrap_or_default() {
                 if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
                     tracing::warn!(%error, "failed to re-encrypt quarantined node key");

@@ -112,7 +112,7 @@ pub(super) struct Node<L: LogStore> {
     compactor: Compactor,
     disk_space: DiskSpace,
     corruption_check: CorruptionCheck,
-    /// The earliest next leader transfer for a disk fault. Rate-limited: all members may be faulty.
+    /// The earliest next leader transfer for a disk fault. A failed transfer delays writes.
     next_fault_transfer: Instant,
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
@@ -308,6 +308,7 @@ impl<L: LogStore> Node<L> {
         if can_transfer
             && now >= self.next_fault_transfer
             && let Some(error) = self.disk_error()
+            && self.transferee().is_ok_and(|id| !self.is_faulty(id))
         {
             tracing::warn!(error, "disk fault; transferring leadership");
             self.next_fault_transfer = now + TRANSFER_BACKOFF;

@@ -262,13 +262,13 @@ async fn remove_member(
             }
         }
     }
-    let other_voters = members
-        .iter()
-        .filter(|member| !member.learner && member.raft_id != group.raft_id());
-    if !is_forced && other_voters.map(|voter| voter.raft_id).eq([raft_id]) {
-        // This manager is about to hold the only copy of the state.
-        let store = store.clone();
-        if let Err(error) = blocking(move || store.db().verify_tables()).await {
+    let is_voter = |member: &Member| member.raft_id == raft_id && !member.learner;
+    if !is_forced && raft_id != group.raft_id() && members.iter().any(is_voter) {
+        // The removed voter will erase its data, and the others may have corruption that no read
+        // has found. Prove that one intact copy remains. The flush moves the rows that depend on
+        // the WAL or the raft log into table files.
+        let db = store.db();
+        if let Err(error) = blocking(move || db.flush().and_then(|()| db.verify_tables())).await {
             warn!(raft_id = id, %error, "demotion deferred: this manager's data may not be intact");
             return false;
         }

@@ -367,8 +367,8 @@ impl Db {
     pub(crate) fn corruption(&self) -> Option<String> {
         let reason = self.corruption.get()?;
         Some(format!(
-            "database is corrupt ({reason}); start it with --rejoin, or restore a backup if it is \
-             the only manager"
+            "database is corrupt ({reason}); demote this manager and promote it again, or restore \
+             a backup if no other manager is healthy"
         ))
     }
 
@@ -544,8 +544,8 @@ impl Db {
         Err(DbError::CorruptTable { path, offset })
     }
 
-    /// Reads all SST files to find corruption that no other read has met yet. Call it before this
-    /// database becomes the only copy of the cluster's state.
+    /// Reads all SST files to find corruption that no other read has met yet. Call it before another
+    /// copy of the cluster's state is given up for this one.
     pub(crate) fn verify_tables(&self) -> Result<(), DbError> {
         let files = self.table_files()?;
         files.iter().try_for_each(|file| self.verify_table(file))
