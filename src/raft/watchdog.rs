@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-/// The minimum interval between leadership transfers caused by a local fault. The next leader may
-/// have the same fault and transfer leadership back.
+/// The minimum interval between leadership transfers caused by a local fault. Each one delays
+/// writes, and the next leader may have the same fault.
 pub const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Consecutive polls that may find the raft thread in the same iteration. Polls are counted rather

@@ -112,8 +112,9 @@ pub(super) struct Node<L: LogStore> {
     compactor: Compactor,
     disk_space: DiskSpace,
     corruption_check: CorruptionCheck,
-    /// The earliest next leader transfer for a disk fault. A failed transfer delays writes.
-    next_fault_transfer: Instant,
+    /// The term and time of the last leader transfer for a disk fault. A failed transfer delays
+    /// writes, so it is not repeated in the same term until [`TRANSFER_BACKOFF`] has passed.
+    last_fault_transfer: Option<(u64, Instant)>,
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
     pending: Option<PendingReady>,
@@ -162,7 +163,7 @@ impl<L: LogStore> Node<L> {
             watchdog: ApplyWatchdog::new(config.wedge_timeout, applied.index, now),
             slow_disk_log: LogRateLimiter::default(),
             corruption_check: config.corruption.clone(),
-            next_fault_transfer: now,
+            last_fault_transfer: None,
             pending: None,
             synced_commit: log.log().hard_state().commit,
             drain_deadline: None,
@@ -305,13 +306,17 @@ impl<L: LogStore> Node<L> {
             );
             self.transfer.request(None, now);
         }
+        let term = self.raw.raft.term;
+        let is_backing_off = self
+            .last_fault_transfer
+            .is_some_and(|(last_term, time)| last_term == term && now < time + TRANSFER_BACKOFF);
         if can_transfer
-            && now >= self.next_fault_transfer
+            && !is_backing_off
             && let Some(error) = self.disk_error()
             && self.transferee().is_ok_and(|id| !self.is_faulty(id))
         {
             tracing::warn!(error, "disk fault; transferring leadership");
-            self.next_fault_transfer = now + TRANSFER_BACKOFF;
+            self.last_fault_transfer = Some((term, now));
             self.transfer.request(None, now);
         }
         self.publish_status();
