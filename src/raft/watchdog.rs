@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-/// The minimum interval between leadership transfers caused by a local fault. Each one delays
-/// writes, and the next leader may have the same fault.
+/// The delay before a local fault causes another leadership transfer. The next leader may have the
+/// same fault and transfer leadership back.
 pub const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Consecutive polls that may find the raft thread in the same iteration. Polls are counted rather

@@ -718,7 +718,7 @@ fn deleted_objects_free_their_space() {
     });
 }
 
-/// Starts two managers that hold three large configs in an SST file.
+/// Starts managers that hold three large configs in an SST file.
 fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
     let mut nodes = start_managers(count);
     for name in ["c1", "c2", "c3"] {

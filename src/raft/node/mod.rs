@@ -112,8 +112,7 @@ pub(super) struct Node<L: LogStore> {
     compactor: Compactor,
     disk_space: DiskSpace,
     corruption_check: CorruptionCheck,
-    /// The term and time of the last leader transfer for a disk fault. A failed transfer delays
-    /// writes, so it is not repeated in the same term until [`TRANSFER_BACKOFF`] has passed.
+    /// The term and time of the last leader transfer for a disk fault.
     last_fault_transfer: Option<(u64, Instant)>,
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
@@ -306,21 +305,29 @@ impl<L: LogStore> Node<L> {
             );
             self.transfer.request(None, now);
         }
-        let term = self.raw.raft.term;
-        let is_backing_off = self
-            .last_fault_transfer
-            .is_some_and(|(last_term, time)| last_term == term && now < time + TRANSFER_BACKOFF);
         if can_transfer
-            && !is_backing_off
             && let Some(error) = self.disk_error()
-            && self.transferee().is_ok_and(|id| !self.is_faulty(id))
+            && self.is_fault_transfer_due(now)
         {
             tracing::warn!(error, "disk fault; transferring leadership");
-            self.last_fault_transfer = Some((term, now));
+            self.last_fault_transfer = Some((self.raw.raft.term, now));
             self.transfer.request(None, now);
         }
         self.publish_status();
         Ok(())
+    }
+
+    /// Returns whether a leader with a disk fault should transfer leadership now. It backs off,
+    /// because a transfer may fail and all voters may be faulty. If leadership has come back since
+    /// its last transfer, it does not wait with one to a healthy voter.
+    fn is_fault_transfer_due(&self, now: Instant) -> bool {
+        let Ok(transferee) = self.transferee() else {
+            return false;
+        };
+        self.last_fault_transfer.is_none_or(|(term, time)| {
+            now >= time + TRANSFER_BACKOFF
+                || (term != self.raw.raft.term && !self.is_faulty(transferee))
+        })
     }
 
     fn is_leader(&self) -> bool {

@@ -33,6 +33,7 @@ use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     Cache, CompactOptions, DB, IteratorMode, PrefixRange, ReadOptions, WriteBatch, WriteOptions,
 };
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -534,8 +535,13 @@ impl Db {
     /// compaction has deleted meanwhile passes.
     pub(super) fn verify_table(&self, file: &TableFile) -> Result<(), DbError> {
         let path = file.path.display().to_string();
-        let report = files::if_exists(table_file::verify(&file.path))
-            .map_err(|error| DbError::Files(format!("cannot read {path}: {error}")))?;
+        let report = files::if_exists(table_file::verify(&file.path)).map_err(|error| {
+            let reason = format!("cannot read {path}: {error}");
+            if Errno::from_io_error(&error) == Some(Errno::IO) {
+                self.record_corruption(&reason);
+            }
+            DbError::Files(reason)
+        })?;
         let Some(region) = report.and_then(|mut report| report.corruptions.pop()) else {
             return Ok(());
         };
@@ -544,8 +550,8 @@ impl Db {
         Err(DbError::CorruptTable { path, offset })
     }
 
-    /// Reads all SST files to find corruption that no other read has met yet. Call it before another
-    /// copy of the cluster's state is given up for this one.
+    /// Reads all SST files to find corruption that no other read has met yet. Call it before
+    /// another copy of the cluster's state is given up for this one.
     pub(crate) fn verify_tables(&self) -> Result<(), DbError> {
         let files = self.table_files()?;
         files.iter().try_for_each(|file| self.verify_table(file))
