@@ -41,7 +41,7 @@ pub struct LocalLog {
     pub raft_id: u64,
     /// The last entry, committed or not.
     pub last: LogPosition,
-    /// Whether this is the only member of its group.
+    /// Whether the log lists no other member. A learner's log may not list the learner yet.
     pub sole_member: bool,
     /// Whether the data was restored from a backup and has not been started since.
     pub restored: bool,

@@ -494,7 +494,10 @@ impl Cluster {
             epoch: data.epoch.id,
             raft_id: data.raft_id,
             last: data.last(),
-            sole_member: data.members_at_log_end().len() == 1,
+            sole_member: data
+                .members_at_log_end()
+                .members()
+                .all(|member| member.raft_id == data.raft_id),
             ..LocalLog::default()
         };
         start_mode::choose(&StartFacts {
