@@ -11,6 +11,7 @@ mod backup;
 mod cli;
 mod cli_services;
 mod clocks;
+mod corruption;
 mod crash;
 mod data_key_rotation;
 mod disk_full;

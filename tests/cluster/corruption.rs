@@ -1,0 +1,130 @@
+//! Corrupt database files. An intact copy of the cluster's state is never given up for one.
+
+use std::os::unix::fs::FileExt as _;
+
+use crate::harness::members::{
+    id_of, kill_together, leader_of, raft_ids, start_managers, status, wait_applied, wait_converged,
+};
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
+use crate::recovery::{FORCE, create_large_config, set_flags, wait_status};
+
+/// Starts managers that hold three large configs in an SST file.
+fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
+    let mut nodes = start_managers(count);
+    for name in ["c1", "c2", "c3"] {
+        create_large_config(&nodes[0], name);
+    }
+    wait_applied(&nodes);
+    // A restart moves the configs into an SST file, and leaves them uncached.
+    for node in &mut nodes {
+        node.kill();
+        node.start_and_wait_for_socket();
+    }
+    wait_converged(&nodes);
+    nodes
+}
+
+fn corrupt_sst_file(node: &Swarmd) {
+    let files = std::fs::read_dir(node.state_dir().join("raft/db/1")).unwrap();
+    let table = files
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
+        .max_by_key(|path| path.metadata().map_or(0, |file| file.len()));
+    let table = std::fs::File::options().write(true).open(table.unwrap());
+    // This offset is in the middle of the three configs.
+    table.unwrap().write_all_at(b"corrupt", 600_000).unwrap();
+}
+
+#[test]
+fn intact_data_is_not_given_up_for_a_corrupt_copy() {
+    let mut nodes = start_managers_with_sst_files(2);
+    let intact_id = id_of(&nodes[0]);
+    kill_together(&mut nodes);
+    corrupt_sst_file(&nodes[1]);
+
+    set_flags(&mut nodes[1], &[FORCE]);
+    let dry_run = nodes[1].command().arg("--dry-run").output().unwrap();
+    assert_contains(&output_text(&dry_run), "is corrupt at offset");
+    assert_contains(&nodes[1].start_expecting_failure(), "is corrupt at offset");
+
+    set_flags(&mut nodes[1], &[]);
+    for node in &mut nodes {
+        node.start_and_wait_for_socket();
+    }
+    // The demotion is rejected if the corruption is already known, and deferred otherwise.
+    wait_for("the corrupt manager does not count", 2 * TIMEOUT, || {
+        let demotion = output_text(&nodes[0].ctl_output(&["node", "demote", &intact_id]));
+        let text = demotion + &output_text(&nodes[0].ctl_output(&["cluster", "status"]));
+        text.contains("not counting 1 with a full disk or corrupt data")
+            .then_some(())
+            .ok_or(text)
+    });
+    assert_eq!(raft_ids(&nodes[0]).len(), 2);
+}
+
+#[test]
+fn undetected_corruption_on_all_other_voters_defers_a_demotion() {
+    let mut nodes = start_managers_with_sst_files(3);
+    let intact_id = id_of(&nodes[0]);
+    kill_together(&mut nodes);
+    nodes[1..].iter().for_each(corrupt_sst_file);
+    for node in &mut nodes[1..] {
+        node.start_and_wait_for_socket();
+    }
+    wait_for("the demotion finds corruption", 2 * TIMEOUT, || {
+        nodes[1].ctl_output(&["node", "demote", &intact_id]);
+        let text = output_text(&nodes[1].ctl_output(&["cluster", "status"]));
+        text.contains("database is corrupt")
+            .then_some(())
+            .ok_or(text)
+    });
+
+    // Only the intact manager can serve this read, so it must become leader.
+    nodes[0].start_and_wait_for_socket();
+    wait_for("reads succeed", 2 * TIMEOUT, || {
+        stdout(nodes[0].ctl_output(&["config", "ls"]))
+    });
+    assert_eq!(raft_ids(&nodes[0]).len(), 3);
+}
+
+#[test]
+fn corrupt_survivor_can_be_forced_but_attracts_no_member() {
+    let mut nodes = start_managers_with_sst_files(2);
+    kill_together(&mut nodes);
+    corrupt_sst_file(&nodes[1]);
+    set_flags(&mut nodes[1], &[FORCE, "--accept-corruption"]);
+    nodes[1].start_and_wait_for_socket();
+    wait_status(&nodes[1], "database is corrupt");
+
+    nodes[0].start_and_wait_for_socket();
+    wait_status(&nodes[0], "split brain");
+    assert!(!nodes[0].state_dir().join("quarantine").exists());
+}
+
+#[test]
+fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
+    let nodes = start_managers_with_sst_files(2);
+    // Read the term first, so that any later change of leader raises it.
+    let term = status(&nodes[0])["term"].as_u64().unwrap();
+    let leader = &nodes[leader_of(&nodes)];
+    corrupt_sst_file(leader);
+
+    // If leadership has moved in the meantime, the new leader serves this read and the corruption
+    // goes unnoticed.
+    if output_text(&leader.ctl_output(&["config", "ls"])).contains("corrupt") {
+        for node in &nodes {
+            wait_status(node, "database is corrupt");
+        }
+    }
+    wait_for("another election is held", 2 * TIMEOUT, || {
+        let status = status(leader);
+        (status["term"].as_u64() > Some(term))
+            .then_some(())
+            .ok_or(status.to_string())
+    });
+    // A leadership transfer that times out is repeated only after a minute.
+    wait_for("reads succeed", 2 * TIMEOUT, || {
+        stdout(leader.ctl_output(&["config", "ls"]))
+    });
+}
