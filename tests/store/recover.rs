@@ -1,7 +1,7 @@
 //! `swarm-db recover`.
 
 use crate::member::{Member, create_node_key, read_files};
-use crate::tools::{path_text, stderr, stdout, swarm_db};
+use crate::tools::{assert_contains, path_text, stderr, stdout, swarm_db};
 use std::path::Path;
 use swarm_manager::api::raftpb::ConfState;
 use swarm_manager::api::types::RaftMember;
@@ -55,6 +55,7 @@ fn create_survivor(dir: &Path, raft_id: u64, last_index: u64, cluster: &str) {
         .log
         .update_watermark()
         .expect("update the watermark");
+    member.stores.db.flush().expect("flush the database");
 }
 
 #[test]
@@ -110,4 +111,26 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
         assert!(stderr(&output).contains(reason), "{}", stderr(&output));
     }
     assert!(read_files(temp.path()) == before, "--plan modified a file");
+}
+
+#[test]
+fn plan_prefers_a_survivor_with_an_intact_database() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let (intact, corrupt) = (temp.path().join("intact"), temp.path().join("corrupt"));
+    create_survivor(&intact, 1, 12, "one");
+    create_survivor(&corrupt, 2, 52, "one");
+    let tables = read_files(&corrupt).into_iter();
+    let tables = tables.filter(|(path, _)| path_text(path).ends_with(".sst"));
+    let largest = tables.max_by_key(|(_, content)| content.len());
+    let (path, mut content) = largest.expect("find a table file");
+    content[10] ^= 1;
+    std::fs::write(corrupt.join(path), content).expect("write the table file");
+    let (intact, corrupt) = (path_text(&intact), path_text(&corrupt));
+
+    let text = stdout(&swarm_db(&["recover", "--plan", corrupt, intact]));
+    assert_contains(&text, &format!("start from {intact}:"));
+    assert_contains(&text, "is corrupt at offset");
+    assert_contains(&text, "This loses 40 entries");
+    let text = stdout(&swarm_db(&["recover", "--plan", corrupt]));
+    assert_contains(&text, "--force-new-cluster --accept-corruption");
 }

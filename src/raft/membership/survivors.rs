@@ -1,7 +1,8 @@
 //! Offline comparison of the managers that survive a loss of quorum.
 //!
 //! The best survivor has the most up-to-date log, as in an election: it holds every committed
-//! entry that any survivor holds.
+//! entry that any survivor holds. It is recommended unless its database is corrupt and another
+//! survivor's is intact.
 
 use serde::Serialize;
 
@@ -12,7 +13,7 @@ use crate::storage::inspect::{Inspection, Part};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RecoveryPlan {
     pub survivors: Vec<Survivor>,
-    /// The index in `survivors` of the best one.
+    /// The index in `survivors` of the recommended one.
     pub start_from: usize,
     /// The number of voters in the best survivor's configuration.
     pub voters: usize,
@@ -35,6 +36,8 @@ pub struct Survivor {
     pub commit: u64,
     /// The number of the best survivor's entries that a recovery from this one would lose.
     pub loses: u64,
+    /// The corruption found in the database's table files, if any.
+    pub corruption: Option<String>,
 }
 
 /// The reason why directories cannot be compared.
@@ -116,15 +119,21 @@ impl RecoveryPlan {
                 last_term: log.last_term,
                 commit: log.commit,
                 loses: 0,
+                corruption: survivor
+                    .verify_tables()
+                    .err()
+                    .map(|error| error.to_string()),
             });
         }
         // `max_by_key` returns the last maximum, so reverse to prefer the first survivor in a tie.
         let positions = (0..summaries.len()).rev();
-        let most_recent =
-            positions.max_by_key(|at| (summaries[*at].last_term, summaries[*at].last));
-        let start_from = most_recent.ok_or(PlanError::Empty)?;
-        let best = &survivors[start_from];
-        let last = summaries[start_from].last;
+        let log_end = |at: &usize| (summaries[*at].last_term, summaries[*at].last);
+        let most_recent = positions.clone().max_by_key(log_end);
+        let most_recent = most_recent.ok_or(PlanError::Empty)?;
+        let intact = positions.filter(|at| summaries[*at].corruption.is_none());
+        let start_from = intact.max_by_key(log_end).unwrap_or(most_recent);
+        let best = &survivors[most_recent];
+        let last = summaries[most_recent].last;
         for (survivor, inspection) in summaries.iter_mut().zip(survivors) {
             survivor.loses =
                 last.saturating_sub(last_common_index(best, inspection, last.min(survivor.last)));

@@ -160,6 +160,11 @@ impl Inspection {
         self.require_database().map(drop)
     }
 
+    /// Checks the block checksums of the database's table files, as a forced recovery does.
+    pub(crate) fn verify_tables(&self) -> Result<(), StoreError> {
+        Ok(self.require_database()?.verify_tables()?)
+    }
+
     fn require_database(&self) -> Result<&Arc<Db>, StoreError> {
         let db = self.stores.db.as_ref();
         db.map_err(|error| StoreError::corrupt(error.to_string()))

@@ -88,6 +88,11 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> 
         ]
     });
     writeln!(out, "{}", table(&COLUMNS, rows))?;
+    for survivor in &plan.survivors {
+        if let Some(corruption) = &survivor.corruption {
+            writeln!(out, "{}: {corruption}.", survivor.state_dir)?;
+        }
+    }
     let (present, voters, needed) = (plan.present, plan.voters, plan.needed);
     if plan.has_quorum() {
         writeln!(
@@ -97,18 +102,32 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> 
         )?;
         return Ok(());
     }
-    let dir = &plan.survivors[plan.start_from].state_dir;
+    let chosen = &plan.survivors[plan.start_from];
+    let dir = &chosen.state_dir;
     let command = if is_docker_directory(Path::new(dir)) {
         format!("swarm-db import-docker {dir} /var/lib/swarmd --takeover")
     } else {
-        format!("swarmd --state-dir {dir} --force-new-cluster (and its usual flags)")
+        let accept = chosen
+            .corruption
+            .as_ref()
+            .map_or("", |_| " --accept-corruption");
+        format!("swarmd --state-dir {dir} --force-new-cluster{accept} (and its usual flags)")
     };
     writeln!(
         out,
         "{present} of {voters} managers are available and quorum is {needed}. If the others are \
          permanently lost, start from {dir}:\n  {command}"
     )?;
-    for other in plan.survivors.iter().filter(|other| other.loses > 0) {
+    if chosen.loses > 0 {
+        writeln!(
+            out,
+            "This loses {} entries that only a survivor with a corrupt database holds. `swarm-db \
+             log` lists them; keep that directory until they are repeated.",
+            chosen.loses
+        )?;
+    }
+    let others = plan.survivors.iter();
+    for other in others.filter(|other| other.loses > chosen.loses) {
         writeln!(
             out,
             "Choosing {} instead would lose {} entries.",
