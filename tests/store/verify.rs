@@ -163,7 +163,9 @@ fn corrupt_applied_entry_is_reported_as_repairable_by_a_start() {
             "{}",
             stderr(&output)
         );
-        assert_contains(&stdout(&output), advice);
+        let text = stdout(&output);
+        assert_contains(&text, advice);
+        assert_eq!(text.contains("--rejoin"), offset == 0, "{text}");
     }
 }
 

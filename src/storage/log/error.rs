@@ -93,6 +93,12 @@ impl LogError {
         }
     }
 
+    /// Describes the error without its remedy, which is wrong for an entry that is already applied.
+    pub(crate) fn cause(&self) -> String {
+        let advice = format!("; {ADVICE_CORRUPT}");
+        self.to_string().trim_end_matches(&advice).to_owned()
+    }
+
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
             LogError::NoSpace { .. } => FailureKind::NoSpace,

@@ -241,7 +241,7 @@ fn verify_log(
                     bytes += entry.data.len() as u64;
                     progress(Part::LogEntries, bytes);
                 }
-                Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
+                Err(error) => report.add_fault(Part::LogEntries, &dir, None, error.cause()),
             }
             ControlFlow::Continue(())
         }),
