@@ -1,6 +1,8 @@
 //! `swarmd leave`: makes the local node leave its cluster. The cluster still lists the node.
 
+use std::convert::Infallible;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
@@ -10,6 +12,8 @@ use swarm_manager::cli::connect;
 use swarm_manager::node::leave::socket_path;
 use swarm_manager::node::locked;
 use swarm_manager::storage::state_dir::StateDir;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
     let socket = socket_path(state_dir);
@@ -22,9 +26,12 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
         ),
         Err(_) => return leave_offline(state_dir),
     };
-    let response = NodeClient::new(channel)
-        .leave(LeaveNodeRequest { force })
-        .await
+    let mut client = NodeClient::new(channel);
+    let response = tokio::select! {
+        response = client.leave(LeaveNodeRequest { force }) => response,
+        never = report_progress() => match never {},
+    };
+    let response = response
         .map_err(|status| anyhow::anyhow!("{}", status.message()))?
         .into_inner();
     println!(
@@ -43,6 +50,16 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
         println!("{count} tasks may still be running on this host.");
     }
     Ok(())
+}
+
+async fn report_progress() -> Infallible {
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        eprintln!(
+            "Waiting for the node to leave: a manager is first demoted (see `swarmctl cluster \
+             status`), then the tasks are removed."
+        );
+    }
 }
 
 /// Erases the state of a stopped node. If the node has raft data or is locked, its state may be the
