@@ -5,7 +5,7 @@
 //! the member restart if the store must be reopened. Any other failure is fatal, because a member
 //! that skipped an entry would diverge from its peers.
 
-use super::config::Retention;
+use super::config::{Retention, Verify};
 use super::convert;
 use super::error::Fatal;
 use super::inbox::{ApplyProgress, Inbox};
@@ -112,6 +112,8 @@ pub enum ApplyTask {
     },
     FinishInstall,
     Sync,
+    /// Sync and call [`Verify`]. Replies with the applied index if the state is intact.
+    Verify(Sender<Result<u64, String>>),
     /// Sync and stop.
     Stop,
 }
@@ -175,6 +177,7 @@ impl ApplyQueue {
     /// Creates a queue and its applier, which reports its progress to `inbox`.
     pub fn new<M: StateMachine>(
         machine: M,
+        verify: Arc<Verify>,
         inbox: Arc<Inbox>,
         applied: u64,
     ) -> (ApplyQueue, Applier<M>) {
@@ -191,6 +194,7 @@ impl ApplyQueue {
             queue,
             Applier {
                 machine,
+                verify,
                 channel,
                 inbox,
                 applied,
@@ -282,6 +286,7 @@ pub enum ApplyStep {
 /// The consumer of the apply queue.
 pub struct Applier<M> {
     machine: M,
+    verify: Arc<Verify>,
     channel: Arc<TaskChannel>,
     inbox: Arc<Inbox>,
     applied: u64,
@@ -371,8 +376,11 @@ impl<M: StateMachine> Applier<M> {
                 self.report_applied(0);
             }
             ApplyTask::FinishInstall => self.machine.finish_install()?,
-            ApplyTask::Sync | ApplyTask::Stop => {
+            ApplyTask::Sync | ApplyTask::Stop | ApplyTask::Verify(_) => {
                 self.machine.sync()?;
+                if let ApplyTask::Verify(reply) = task {
+                    let _ = reply.send((self.verify)().map(|()| self.applied));
+                }
                 self.inbox.report(|progress| progress.synced = self.applied);
             }
         }

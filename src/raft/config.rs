@@ -20,6 +20,9 @@ const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 /// A callback that describes the corruption found in the state machine so far, if any.
 pub type CorruptionCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+/// A blocking callback that proves that the state machine's files hold an intact copy of everything
+/// applied so far, or returns the reason why it cannot.
+pub type Verify = dyn Fn() -> Result<(), String> + Send + Sync;
 
 /// Settings of one member.
 #[derive(Clone)]
@@ -52,6 +55,9 @@ pub struct Config {
     /// Polled at each tick. A corrupt member reports the fault and, if it leads, transfers
     /// leadership.
     pub corruption: CorruptionCheck,
+    /// Called before another copy of the state is given up for this member's: before it removes a
+    /// member, and before it drops its own corrupt log.
+    pub verify: Arc<Verify>,
 }
 
 impl Config {
@@ -70,6 +76,7 @@ impl Config {
             learner_timeout: learner_timeout(),
             incoming: None,
             corruption: Arc::new(|| None),
+            verify: Arc::new(|| Ok(())),
             on_fatal: Arc::new(|_| std::process::abort()),
         }
     }

@@ -1,6 +1,6 @@
 //! The interface to a running member.
 
-use super::config::Config;
+use super::config::{Config, Verify};
 use super::convert::ChangeKind;
 use super::error::RaftError;
 use super::inbox::{ApplyProgress, Inbox, Request};
@@ -11,6 +11,7 @@ use super::storage::{HistoryPart, TermStarts};
 use super::watchdog::StallDetector;
 use crate::api::admin::CapabilitiesResponse;
 use crate::api::types::RaftMember;
+use crate::runtime::blocking;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dek_rotation::{LogKeys, RotationError};
 use crate::storage::store::proposal::HistoryError;
@@ -20,8 +21,8 @@ use parking_lot::Mutex;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -121,6 +122,8 @@ pub(super) struct Shared {
     tick: Duration,
     pub election_timeout: Duration,
     pub inbox: Arc<Inbox>,
+    /// Weak because the callback holds the store, which holds a handle. The applier owns it.
+    verify: Weak<Verify>,
     leadership: watch::Sender<Leadership>,
     /// The raft term of the announced leadership, or 0. A lock-free copy for the write path.
     leader_term: AtomicU64,
@@ -129,7 +132,7 @@ pub(super) struct Shared {
     last: AtomicU64,
     pub status: Mutex<Status>,
     pub members: ArcSwap<Members>,
-    /// Members whose removal skips the quorum check.
+    /// Members whose removal skips the checks of [`Handle::remove_member`].
     pub forced_removals: Mutex<BTreeSet<u64>>,
     pub stall_detector: Mutex<StallDetector>,
     /// `None` while the member runs.
@@ -143,6 +146,7 @@ impl Shared {
             tick: config.tick,
             election_timeout: config.election_timeout(),
             inbox: Arc::new(Inbox::new(progress)),
+            verify: Arc::downgrade(&config.verify),
             leadership: watch::Sender::new(Leadership::Follower { leader: None }),
             leader_term: AtomicU64::new(0),
             commit: AtomicU64::new(0),
@@ -281,9 +285,26 @@ impl Handle {
         self.change(ChangeKind::Update, member).await
     }
 
-    /// Removes a member, and returns once the change is committed. Fails with
-    /// [`RaftError::CannotRemoveMember`] if no healthy, caught-up quorum would remain.
+    /// Removes a member, and returns once the change is committed.
+    ///
+    /// The removed member gives up its data, so unless the removal is forced, it fails with:
+    ///
+    /// * [`RaftError::Unverified`] if this member cannot prove that its own copy is intact;
+    /// * [`RaftError::CannotRemoveMember`] if no healthy, caught-up quorum would remain;
+    /// * [`RaftError::LostLeadership`] after a leadership transfer, if the member is this one. Only
+    ///   the next leader can verify a copy that stays.
     pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
+        if !self.is_removal_forced(raft_id) {
+            self.configuration().validate(ChangeKind::Remove, raft_id)?;
+            if raft_id == self.raft_id() {
+                self.transfer_leadership().await?;
+                return Err(RaftError::LostLeadership);
+            }
+            let verify = self.shared.verify.upgrade();
+            let verify = verify.ok_or(RaftError::NoRaftMember)?;
+            let verified = blocking(move || verify()).await;
+            verified.map_err(RaftError::Unverified)?;
+        }
         let member = RaftMember {
             raft_id,
             ..RaftMember::default()
@@ -312,8 +333,8 @@ impl Handle {
         result.unwrap_or(Err(RaftError::NoClusterLeader))
     }
 
-    /// Sets whether removing member `raft_id` skips the quorum check, until this node stops
-    /// leading. The last voter can never be removed.
+    /// Sets whether removing member `raft_id` skips the checks of [`Handle::remove_member`], until
+    /// this node stops leading. The last voter can never be removed.
     pub(crate) fn set_force_removal(&self, raft_id: u64, force: bool) {
         let members = self.configuration();
         let mut forced_removals = self.shared.forced_removals.lock();
@@ -325,7 +346,7 @@ impl Handle {
         forced_removals.retain(|raft_id| members.member(*raft_id).is_some());
     }
 
-    /// Returns whether removing member `raft_id` skips the quorum check.
+    /// Returns whether the removal of member `raft_id` is forced.
     pub(crate) fn is_removal_forced(&self, raft_id: u64) -> bool {
         self.shared.forced_removals.lock().contains(&raft_id)
     }

@@ -7,7 +7,7 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
-use crate::recovery::{FORCE, create_large_config, set_flags, wait_status};
+use crate::recovery::{FORCE, create_large_config, set_flags, set_join_flags, wait_status};
 
 /// Starts managers that hold three large configs in an SST file.
 fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
@@ -86,6 +86,58 @@ fn undetected_corruption_on_all_other_voters_defers_a_demotion() {
         stdout(nodes[0].ctl_output(&["config", "ls"]))
     });
     assert_eq!(raft_ids(&nodes[0]).len(), 3);
+}
+
+#[test]
+fn demoted_leader_stays_if_its_successor_is_corrupt() {
+    let nodes = start_managers_with_sst_files(2);
+    let leader_index = leader_of(&nodes);
+    let (intact, corrupt) = (&nodes[leader_index], &nodes[1 - leader_index]);
+    corrupt_sst_file(corrupt);
+    intact.ctl_output(&["node", "demote", &id_of(intact)]);
+
+    // The successor finds the corruption, and returns leadership without waiting for a backoff.
+    wait_status(intact, "not counting 1 with a full disk or corrupt data");
+    wait_for("reads succeed", 2 * TIMEOUT, || {
+        stdout(intact.ctl_output(&["config", "ls"]))
+    });
+    assert_eq!(raft_ids(intact).len(), 2);
+}
+
+#[test]
+fn corrupt_manager_does_not_demote_a_former_member() {
+    let mut nodes = start_managers_with_sst_files(2);
+    let former_id = id_of(&nodes[0]);
+    kill_together(&mut nodes);
+    set_flags(&mut nodes[1], &[FORCE]);
+    nodes[1].start_and_wait_ready();
+    corrupt_sst_file(&nodes[1]);
+
+    nodes[1].ctl(&["node", "demote", &former_id]);
+    nodes[1].wait_line("demotion deferred");
+    wait_status(&nodes[1], "database is corrupt");
+}
+
+#[test]
+fn corrupt_log_is_kept_while_the_database_is_corrupt_too() {
+    let mut nodes = start_managers_with_sst_files(1);
+    nodes[0].kill();
+    corrupt_sst_file(&nodes[0]);
+    let log = nodes[0]
+        .state_dir()
+        .join("raft/log/0000000000000001.raftlog");
+    let log = std::fs::File::options().write(true).open(log).unwrap();
+    // This offset is in the entry of the first config.
+    log.write_all_at(b"corrupt", 200_000).unwrap();
+    nodes[0].start_and_wait_ready();
+
+    // The joiner makes the leader read its log.
+    let mut joiner = Swarmd::prepare(&[]);
+    set_join_flags(&mut joiner, &nodes[0], "manager");
+    joiner.spawn();
+    nodes[0].wait_line("raft log repair deferred");
+    assert_eq!(status(&nodes[0])["firstIndex"], 1);
+    wait_status(&nodes[0], "database is corrupt");
 }
 
 #[test]

@@ -3,16 +3,25 @@
 //!
 //! An entry may be dropped only once its effect is durable in the state machine. A compaction
 //! therefore has two steps: request a sync from the applier, then truncate the log.
+//!
+//! A *repair* drops all applied entries because one of them is unreadable; lagging peers then get a
+//! snapshot. The disk may have corrupted the state machine too, so the applier first verifies it.
+//! Until that succeeds, the log is compacted only if it exceeds its size limit.
 
+use crate::raft::apply::ApplyTask;
 use crate::raft::config::Retention;
 use crate::raft::inbox::ApplyProgress;
+use crate::raft::metrics::LOG_REPAIRS;
 use crate::raft::storage::{DiskError, LogStore, LogView};
+use crossbeam_channel::Receiver;
 use std::time::{Duration, Instant};
 
 /// The interval between size checks and between watermark updates.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between purges of log files.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
+/// The minimum time between two verifications for a repair.
+const REPAIR_BACKOFF: Duration = Duration::from_secs(2);
 /// The retention of a log that exceeds its size limit. The counts are small because an entry can
 /// hold 1.5 MiB.
 const OVERSIZED_RETENTION: Retention = Retention {
@@ -44,10 +53,18 @@ impl PeerLimits {
 enum Cause {
     Interval,
     Size,
-    /// An applied entry is unreadable. Nothing is kept; lagging peers get a snapshot.
-    Corruption,
     /// A peer cannot process an applied entry. Nothing is kept, so the peer gets a snapshot.
     UnsupportedEntry,
+}
+
+/// A repair that waits for a successful verification of the state machine.
+struct Repair {
+    /// The error from reading the entry.
+    reason: String,
+    /// The receiver for the verification in flight; see [`ApplyTask::Verify`].
+    verification: Option<Receiver<Result<u64, String>>>,
+    /// The error of the last verification, kept so that it is logged only once.
+    last_error: String,
 }
 
 /// The compaction schedule.
@@ -60,7 +77,9 @@ pub(super) struct Compactor {
     requested: Option<Cause>,
     /// The compaction that waits for the applier to sync.
     syncing: Option<Cause>,
+    repair: Option<Repair>,
     last_repair: Option<String>,
+    next_repair: Instant,
     next_poll: Instant,
     next_purge: Instant,
 }
@@ -83,7 +102,9 @@ impl Compactor {
             },
             requested: None,
             syncing: None,
+            repair: None,
             last_repair: None,
+            next_repair: now,
             next_poll: now,
             next_purge: now + PURGE_INTERVAL,
         }
@@ -92,32 +113,64 @@ impl Compactor {
     /// Restarts the compaction interval after a snapshot at `index` replaced the log.
     pub fn on_log_reset(&mut self, index: u64, retention: Retention) {
         self.started_at_index = index.saturating_add(retention.slow_follower_entries);
-        (self.requested, self.syncing) = (None, None);
+        (self.requested, self.syncing, self.repair) = (None, None, None);
     }
 
     pub fn awaits_applier(&self) -> bool {
-        self.syncing.is_some()
+        self.syncing.is_some() || self.repair.is_some()
     }
 
-    /// Describes the last corruption found since the member started.
+    /// Describes the last corruption that was repaired since the member started.
     pub fn last_repair(&self) -> Option<&str> {
         self.last_repair.as_deref()
     }
 
-    /// Schedules dropping all applied entries, because one of them is corrupt. Returns false if
-    /// such a repair is already pending.
-    pub fn request_repair(&mut self, reason: String, applied: u64) -> bool {
-        if [self.requested, self.syncing].contains(&Some(Cause::Corruption)) {
-            return false;
+    /// Schedules a repair, unless one is pending. `reason` is the error from reading the entry.
+    pub fn request_repair(&mut self, reason: String) {
+        self.repair.get_or_insert_with(|| {
+            tracing::error!(reason, "corrupt applied entry; repairing the raft log");
+            Repair {
+                reason,
+                verification: None,
+                last_error: String::new(),
+            }
+        });
+    }
+
+    /// Advances a pending repair. The caller must send the returned task to the applier.
+    pub fn poll_repair<L: LogStore>(
+        &mut self,
+        log: &mut LogView<L>,
+        now: Instant,
+    ) -> Result<Option<ApplyTask>, DiskError> {
+        let Some(repair) = self.repair.as_mut().filter(|_| now >= self.next_repair) else {
+            return Ok(None);
+        };
+        let Some(verification) = &repair.verification else {
+            let (reply, verification) = crossbeam_channel::bounded(1);
+            repair.verification = Some(verification);
+            return Ok(Some(ApplyTask::Verify(reply)));
+        };
+        let Ok(result) = verification.try_recv() else {
+            return Ok(None);
+        };
+        repair.verification = None;
+        self.next_repair = now + REPAIR_BACKOFF;
+        match result {
+            Ok(applied) => {
+                self.last_repair = self.repair.take().map(|repair| repair.reason);
+                if let Some(counter) = &*LOG_REPAIRS {
+                    counter.inc();
+                }
+                self.drop_through(log, applied, now)?;
+            }
+            Err(error) if error != repair.last_error => {
+                tracing::error!(error, "raft log repair deferred");
+                repair.last_error = error;
+            }
+            Err(_) => {}
         }
-        tracing::error!(
-            reason,
-            applied,
-            "corrupt applied entry; compacting the raft log"
-        );
-        self.requested = Some(Cause::Corruption);
-        self.last_repair = Some(reason);
-        true
+        Ok(None)
     }
 
     /// Schedules dropping all applied entries, because a peer cannot process one of them. Does
@@ -155,13 +208,14 @@ impl Compactor {
 
     /// Starts a compaction if one is due. On true, the caller must have the applier sync.
     pub fn start(&mut self, progress: &ApplyProgress) -> bool {
-        if self.syncing.is_some() {
+        let is_oversized = self.log_bytes > self.log_bytes_max;
+        if self.syncing.is_some() || (self.repair.is_some() && !is_oversized) {
             return false;
         }
         let new_entries = progress.applied.saturating_sub(self.started_at_index);
         let interval = progress.retention.interval;
         let is_due = interval != 0 && new_entries >= interval;
-        let scheduled = if self.log_bytes > self.log_bytes_max {
+        let scheduled = if is_oversized {
             (is_due || new_entries >= OVERSIZED_RETENTION.interval).then_some(Cause::Size)
         } else {
             is_due.then_some(Cause::Interval)
@@ -181,9 +235,17 @@ impl Compactor {
         limits: PeerLimits,
         now: Instant,
     ) -> Result<(), DiskError> {
-        if let Some(index) = self.take_target(progress, limits)
-            && index >= log.log().first_index()
-        {
+        self.take_target(progress, limits)
+            .map_or(Ok(()), |index| self.drop_through(log, index, now))
+    }
+
+    fn drop_through<L: LogStore>(
+        &mut self,
+        log: &mut LogView<L>,
+        index: u64,
+        now: Instant,
+    ) -> Result<(), DiskError> {
+        if index >= log.log().first_index() {
             postpone_if_full(log.compact(index))?;
             tracing::debug!(index, "compacted raft log");
             self.purge(log, now)?;
@@ -197,7 +259,7 @@ impl Compactor {
             .syncing
             .take_if(|_| progress.synced >= self.started_at_index)?
         {
-            Cause::Corruption | Cause::UnsupportedEntry => return Some(progress.synced),
+            Cause::UnsupportedEntry => return Some(progress.synced),
             Cause::Size => progress
                 .retention
                 .slow_follower_entries
@@ -291,6 +353,15 @@ mod tests {
             compactor.take_target(&progress, PeerLimits::NONE),
             Some(950)
         );
+    }
+
+    #[test]
+    fn pending_repair_holds_the_log_up_to_its_size_limit() {
+        let mut compactor = compactor(0);
+        compactor.request_repair("entry 2 is corrupt".into());
+        assert!(!compactor.start(&at(100)));
+        compactor.log_bytes = LOG_BYTES_MAX + 1;
+        assert!(compactor.start(&at(100)));
     }
 
     #[test]

@@ -31,7 +31,7 @@ use super::logging::{self, LogRateLimiter};
 use super::membership::conf_change::{Change, ChangeError, ConfChanges};
 use super::membership::learners::{self, LEARNER_INFLIGHT_MAX, Learners};
 use super::membership::{Members, Voter};
-use super::metrics::{LEADER_CHANGES, LOG_REPAIRS, LOG_WRITE_LATENCY};
+use super::metrics::{LEADER_CHANGES, LOG_WRITE_LATENCY};
 use super::storage::{DISK_FULL_RETRY_INTERVAL, DiskError, LogStore, LogView};
 use super::transport::Outbox;
 use super::watchdog::{ApplyWatchdog, TRANSFER_BACKOFF};
@@ -143,7 +143,8 @@ impl<L: LogStore> Node<L> {
             ..ApplyProgress::default()
         };
         let shared = Arc::new(Shared::new(config, progress, members.clone()));
-        let (apply, applier) = ApplyQueue::new(machine, shared.inbox.clone(), applied.index);
+        let (verify, inbox) = (config.verify.clone(), shared.inbox.clone());
+        let (apply, applier) = ApplyQueue::new(machine, verify, inbox, applied.index);
         let truncated = log.log().first_index() - 1;
         let mut node = Node {
             outbox,
@@ -956,11 +957,11 @@ impl<L: LogStore> Node<L> {
     // Disk
 
     fn compact(&mut self, progress: &ApplyProgress, now: Instant) -> Result<(), Fatal> {
-        if let Some(reason) = self.raw.store().take_corruption()
-            && self.compactor.request_repair(reason, progress.applied)
-            && let Some(counter) = &*LOG_REPAIRS
-        {
-            counter.inc();
+        if let Some(reason) = self.raw.store().take_corruption() {
+            self.compactor.request_repair(reason);
+        }
+        if let Some(task) = self.compactor.poll_repair(self.raw.mut_store(), now)? {
+            self.apply.send(task)?;
         }
         if self.compactor.awaits_applier() {
             let limits = self.peer_limits();

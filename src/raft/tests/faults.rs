@@ -268,6 +268,38 @@ fn unreadable_unapplied_entry_is_fatal() {
 }
 
 #[test]
+fn log_is_repaired_only_after_the_state_machine_is_verified() {
+    let (hard_state, entries) = initial_log(&[raft_member(1)]);
+    let (log, machine) = (MemLog::new(hard_state, entries), Default::default());
+    let node = TestMember::start(log, machine);
+    let index = node.write(node.wait_until_leader(), b"x");
+    node.stop();
+
+    // A restart empties the entry cache. The first verification fails, and the second passes.
+    let first_indexes = Watched::new(Vec::new());
+    let (log, recorded) = (node.log.clone(), first_indexes.clone());
+    let verify = move || {
+        recorded.with(|first_indexes| {
+            first_indexes.push(log.0.with(|log| log.truncated.index + 1));
+            (first_indexes.len() > 1).then_some(()).ok_or("busy".into())
+        })
+    };
+    let adjust = |config: &mut Config| config.verify = Arc::new(verify);
+    let node = TestMember::start_with(1, node.log, node.machine, Box::new(NoPeers), adjust);
+    node.wait_until_leader();
+    node.log
+        .0
+        .with(|log| log.read_error = Some("checksum mismatch".into()));
+    assert!(node.member.changes_between(0, index).is_err());
+
+    node.log.0.wait("the repair", |log| {
+        (log.truncated.index >= index).then_some(())
+    });
+    assert_eq!(first_indexes.with(|indexes| indexes.clone()), [1, 1]);
+    node.stop();
+}
+
+#[test]
 fn inconsistent_state_fails_the_start() {
     let (mut hard_state, entries) = initial_log(&[raft_member(1)]);
     // A commit index beyond the end of the log.

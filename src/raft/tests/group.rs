@@ -8,6 +8,7 @@ use super::*;
 use crate::api::raftpb;
 use crate::raft::config::Retention;
 use crate::raft::convert;
+use crate::raft::error::RaftError;
 use crate::raft::transport::handshake::Capabilities;
 
 /// Carries messages between members, as bytes, and can cut members off.
@@ -319,6 +320,34 @@ fn leadership_is_not_transferred_to_a_faulty_member() {
         assert_eq!(new_leader.member.raft_id(), healthy);
         group.stop();
     }
+}
+
+#[test]
+fn only_a_forced_removal_skips_the_verification() {
+    let group = Group::with(3, |_, config| {
+        config.election_ticks = ENDLESS_ELECTION_TICKS;
+        config.verify = Arc::new(|| Err("bad block".into()));
+    });
+    let leader = &group.elect_first().0.member;
+    let result = block_on(leader.remove_member(2));
+    assert_eq!(result, Err(RaftError::Unverified("bad block".into())));
+    assert_eq!(leader.configuration().len(), 3);
+
+    group.network.isolated.lock().insert(2);
+    leader.set_force_removal(2, true);
+    block_on(leader.remove_member(2)).unwrap();
+    assert_eq!(leader.configuration().len(), 2);
+    group.stop();
+}
+
+#[test]
+fn leader_leaves_its_own_removal_to_its_successor() {
+    let group = Group::with_election_ticks(3, ENDLESS_ELECTION_TICKS);
+    let leader = &group.elect_first().0.member;
+    assert!(block_on(leader.remove_member(1)).is_err());
+    let (successor, _) = group.wait_for_leader(Some(1));
+    assert_eq!(successor.member.configuration().len(), 3);
+    group.stop();
 }
 
 /// A linear congruential generator of reproducible random numbers.

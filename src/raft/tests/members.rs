@@ -84,6 +84,7 @@ fn removal_requires_a_remaining_quorum() {
     assert!(leader.configuration().is_removed(others[0]));
 
     // The leader removes itself, and the last member takes over.
+    leader.set_force_removal(leader_id, true);
     block_on(leader.remove_member(leader_id)).unwrap();
     let exit_status = block_on(leader.ended());
     assert_eq!(exit_status, Err(RaftError::MemberRemoved));

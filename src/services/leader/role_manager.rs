@@ -7,9 +7,9 @@
 //! certificate from before its demotion.
 //!
 //! Unless an operator forces it, a member is removed only if a quorum of the remaining members is
-//! reachable, healthy and caught up. The leader transfers leadership before its own removal. A role
-//! is written only if it is still desired. Blocked changes are retried with backoff up to
-//! [`RETRY_DELAY_MAX`]. Certificates are issued elsewhere.
+//! reachable, healthy and caught up, and the leader's database is intact. The leader transfers
+//! leadership before its own removal. A role is written only if it is still desired. Blocked changes
+//! are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates are issued elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
 use crate::runtime::{Backoff, blocking};
-use crate::services::members::{Member, check_removal};
+use crate::services::members::{self, Member};
 use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Maximum delay between retries of a blocked change.
@@ -33,8 +33,6 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Initial retry delay. It is short because a removal is often blocked only briefly, until the
 /// leader learns which members are reachable after a join or a failure.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
-/// Timeout for committing a removal.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum nodes per pass, so that new changes are picked up promptly.
 const NODES_PER_PASS_MAX: usize = 64;
 
@@ -46,7 +44,7 @@ pub trait GroupControl: Send + Sync + 'static {
     fn members(&self) -> Option<Vec<Member>>;
     /// Returns whether an operator has forced the member's removal regardless of quorum.
     fn is_removal_forced(&self, raft_id: u64) -> bool;
-    /// Removes a member. Completes when the change is applied locally.
+    /// Removes a member; see [`crate::raft::Handle::remove_member`].
     fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>>;
     /// Transfers leadership. Completes when another leader is known.
     fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>>;
@@ -143,13 +141,15 @@ impl Reconciler for RoleReconciler {
         let mut retry = Vec::new();
         for id in pass.nodes {
             let node = store.view(|view| view.get::<Node>(&id))?;
+            let node = node.as_deref();
             // A deleted node's raft member is removed, as in a demotion.
-            match node.as_deref().map_or(Some(NodeRole::Worker), desired_role) {
-                Some(NodeRole::Worker) if !remove_members(&store, &pass.group, &id).await => {
-                    retry.push(id)
-                }
-                Some(role) if node.is_some() => set_role(&store, &id, role).await?,
-                _ => {}
+            let Some(role) = node.map_or(Some(NodeRole::Worker), desired_role) else {
+                continue;
+            };
+            if role == NodeRole::Worker && !prepare_demotion(&store, &pass.group, &id, node).await {
+                retry.push(id);
+            } else if node.is_some() {
+                set_role(&store, &id, role).await?;
             }
         }
         Ok(retry)
@@ -205,15 +205,28 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
     Ok(())
 }
 
-/// Removes a node's raft members and returns whether all are gone. After a disk loss, a node may be
-/// a member under both an old and a new raft ID.
-async fn remove_members(store: &Store, group: &Arc<dyn GroupControl>, node_id: &str) -> bool {
+/// Removes a node's raft members, and returns whether it may now become a worker and erase its raft
+/// data. After a disk loss, a node may be a member under both an old and a new raft ID.
+async fn prepare_demotion(
+    store: &Store,
+    group: &Arc<dyn GroupControl>,
+    node_id: &str,
+    node: Option<&Node>,
+) -> bool {
     let Some(members) = group.members() else {
         return false;
     };
+    if node.and_then(pending_role).is_some() && members::of_node(&members, node_id).is_none() {
+        // No removal will verify the database. Yet a manager that is not a member, as after a
+        // forced recovery, may hold the last intact copy.
+        let db = store.db();
+        let verified = blocking(move || db.flush_and_verify()).await;
+        return verified
+            .inspect_err(|error| warn!(node_id, %error, "demotion deferred"))
+            .is_ok();
+    }
     for member in &members {
-        if member.node_id == node_id && !remove_member(store, group, &members, member.raft_id).await
-        {
+        if member.node_id == node_id && !remove_member(group, &members, member.raft_id).await {
             return false;
         }
     }
@@ -222,15 +235,10 @@ async fn remove_members(store: &Store, group: &Arc<dyn GroupControl>, node_id: &
 
 /// Removes a raft member and returns whether it is gone. If the member is this manager, tries to
 /// transfer leadership instead, so that the next leader removes it.
-async fn remove_member(
-    store: &Store,
-    group: &Arc<dyn GroupControl>,
-    members: &[Member],
-    raft_id: u64,
-) -> bool {
+async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
     let id = format!("{raft_id:x}");
     let is_forced = group.is_removal_forced(raft_id);
-    let shortage = check_removal(members, raft_id).err();
+    let shortage = members::check_removal(members, raft_id).err();
     if let Some(shortage) = shortage.filter(|_| !is_forced) {
         warn!(
             raft_id = id,
@@ -250,11 +258,15 @@ async fn remove_member(
                 info!("transferred leadership; the next leader will remove this manager");
                 return false;
             }
-            Ok(Err(error)) => {
+            Ok(Err(error)) if is_forced => {
                 warn!(
                     %error,
                     "failed to transfer leadership; removing this manager while it leads"
                 );
+            }
+            Ok(Err(error)) => {
+                warn!(%error, "demotion deferred: failed to transfer leadership");
+                return false;
             }
             Err(error) => {
                 error!(%error, "leadership transfer task failed");
@@ -262,29 +274,14 @@ async fn remove_member(
             }
         }
     }
-    let is_voter = |member: &Member| member.raft_id == raft_id && !member.learner;
-    if !is_forced && raft_id != group.raft_id() && members.iter().any(is_voter) {
-        // The removed voter will erase its data, and the others may have corruption that no read
-        // has found. Prove that one intact copy remains. The flush moves the rows that depend on
-        // the WAL or the raft log into table files.
-        let db = store.db();
-        if let Err(error) = blocking(move || db.flush().and_then(|()| db.verify_tables())).await {
-            warn!(raft_id = id, %error, "demotion deferred: this manager's data may not be intact");
-            return false;
-        }
-    }
-    match tokio::time::timeout(REMOVAL_TIMEOUT, group.remove(raft_id)).await {
-        Ok(Ok(())) => {
+    match group.remove(raft_id).await {
+        Ok(()) => {
             info!(raft_id = id, "removed raft member");
             true
         }
-        Ok(Err(RaftError::IdRemoved | RaftError::IdNotFound)) => true,
-        Ok(Err(error)) => {
-            warn!(raft_id = id, %error, "failed to remove raft member");
-            false
-        }
-        Err(_) => {
-            warn!(raft_id = id, "timed out removing raft member");
+        Err(RaftError::IdRemoved | RaftError::IdNotFound) => true,
+        Err(error) => {
+            warn!(raft_id = id, %error, "demotion deferred");
             false
         }
     }
@@ -310,6 +307,7 @@ mod tests {
         members: Mutex<Vec<Member>>,
         operations: Mutex<Vec<String>>,
         transfer_fails: bool,
+        removal_forced: bool,
     }
 
     impl FakeGroup {
@@ -348,7 +346,7 @@ mod tests {
         }
 
         fn is_removal_forced(&self, _raft_id: u64) -> bool {
-            false
+            self.0.removal_forced
         }
 
         fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>> {
@@ -509,12 +507,21 @@ mod tests {
         let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
         fixture.wait_for_operations(&["transfer"]).await;
         assert_eq!(fixture.role("n1"), MANAGER, "the next leader does the rest");
+    }
 
-        let group = FakeGroup {
+    #[tokio::test(start_paused = true)]
+    async fn leader_removes_itself_only_by_force() {
+        let nodes = [("n1", WORKER, MANAGER), ("n2", MANAGER, MANAGER)];
+        let group = |removal_forced| FakeGroup {
             transfer_fails: true,
+            removal_forced,
             ..FakeGroup::new(&[true, true])
         };
-        let fixture = Fixture::new(group, &nodes).await;
+        let fixture = Fixture::new(group(false), &nodes).await;
+        fixture.wait_for_operations(&["transfer", "transfer"]).await;
+        assert_eq!(fixture.role("n1"), MANAGER);
+
+        let fixture = Fixture::new(group(true), &nodes).await;
         fixture.wait_for_role("n1", WORKER).await;
         assert_eq!(fixture.group.operations(), ["transfer", "remove 1"]);
     }

@@ -535,14 +535,22 @@ impl Db {
     /// compaction has deleted meanwhile passes.
     pub(super) fn verify_table(&self, file: &TableFile) -> Result<(), DbError> {
         let path = file.path.display().to_string();
-        let report = files::if_exists(table_file::verify(&file.path)).map_err(|error| {
-            let reason = format!("cannot read {path}: {error}");
-            if Errno::from_io_error(&error) == Some(Errno::IO) {
-                self.record_corruption(&reason);
+        let mut report = match table_file::verify(&file.path) {
+            Ok(report) => report,
+            Err(error) => {
+                let errno = Errno::from_io_error(&error);
+                let is_this_file = |live: &TableFile| live.path == file.path;
+                if errno == Some(Errno::NOENT) && !self.table_files()?.iter().any(is_this_file) {
+                    return Ok(());
+                }
+                let reason = format!("cannot read {path}: {error}");
+                if FailureKind::of_io(&error) == FailureKind::Corruption {
+                    self.record_corruption(&reason);
+                }
+                return Err(DbError::Files(reason));
             }
-            DbError::Files(reason)
-        })?;
-        let Some(region) = report.and_then(|mut report| report.corruptions.pop()) else {
+        };
+        let Some(region) = report.corruptions.pop() else {
             return Ok(());
         };
         let offset = region.offset;
@@ -550,11 +558,21 @@ impl Db {
         Err(DbError::CorruptTable { path, offset })
     }
 
-    /// Reads all SST files to find corruption that no other read has met yet. Call it before
-    /// another copy of the cluster's state is given up for this one.
+    /// Reads all SST files to find corruption that no other read has met yet.
     pub(crate) fn verify_tables(&self) -> Result<(), DbError> {
         let files = self.table_files()?;
         files.iter().try_for_each(|file| self.verify_table(file))
+    }
+
+    /// Proves that the SST files hold an intact copy of every row, including those that so far
+    /// depend on the WAL or the raft log. Call it before another copy of the cluster's state is
+    /// given up for this one.
+    pub(crate) fn flush_and_verify(&self) -> Result<(), DbError> {
+        if let Some(corruption) = self.corruption() {
+            return Err(DbError::Files(corruption));
+        }
+        self.flush()?;
+        self.verify_tables()
     }
 
     /// Returns the block cache usage in bytes.

@@ -46,9 +46,25 @@ fn assert_unreadable(store: &TestStore, id: &str) {
     }
     let corruption = store.db().corruption().unwrap();
     assert!(corruption.contains(&expected), "{corruption}");
+    assert!(store.db().flush_and_verify().is_err());
     let report = store.check().unwrap();
     let found = report.faults.iter().any(|fault| fault.id == id);
     assert!(found && !report.is_clean(), "{report:?}");
+}
+
+#[tokio::test]
+async fn verification_flushes_rows_and_reports_a_missing_table_file() {
+    let store = TestStore::new();
+    create(&store, service("a", "name-a")).await;
+    let db = store.db();
+    db.flush_and_verify().unwrap();
+    let mut files = db.table_files().unwrap().into_iter();
+    let file = files.find(|file| file.family == ColumnFamily::Obj).unwrap();
+
+    std::fs::remove_file(&file.path).unwrap();
+    assert!(db.flush_and_verify().is_err());
+    let corruption = db.corruption().unwrap();
+    assert!(corruption.contains("No such file"), "{corruption}");
 }
 
 #[tokio::test]
