@@ -3,9 +3,9 @@
 //! raft-engine treats *any* error in the last file as a torn write, so one flipped byte silently
 //! drops everything after it. We sync each batch before writing the next, so only the final batch
 //! can be torn. An error followed by valid data, an error in an older file or a missing file
-//! therefore means that durable data is corrupt. [`scan`] finds the first such error at startup,
-//! but checks the entries' checksum only in each file's last batch. [`verify_all`] checks every
-//! checksum and lists all errors.
+//! therefore means that durable data is corrupt. So does an error in a final batch that was written
+//! in full. [`scan`] finds the first such error at startup, but checks the entries' checksum only
+//! in each file's last batch. [`verify_all`] checks every checksum and lists all errors.
 //!
 //! In raft-engine 0.4 (format versions 1 and 2), a file is a header followed by batches. Sizes are
 //! in bytes, and *items* are entry locations, commands and key-value records:
@@ -195,6 +195,9 @@ fn scan_file(
     } else if queue == Queue::Append && batches.next_readable(offset + 1).is_some() {
         let reason = format!("{reason}, but readable data follows");
         result.report(Corruption { location, reason });
+    } else if queue == Queue::Append && offset > 0 && is_fully_written(&content, offset) {
+        let reason = format!("{reason}, but the batch is complete");
+        result.report(Corruption { location, reason });
     } else if !is_unwritten(&content, offset) {
         // A torn write. In the rewrite queue, readable data may follow, because that queue is not
         // synced per batch. Data lost there is detected later as a missing record or entry.
@@ -357,15 +360,7 @@ struct Batch<'a> {
 impl<'a> Batch<'a> {
     fn parse(content: &'a [u8], offset: usize, signature: u32) -> Result<Batch<'a>, String> {
         let rest = content.get(offset..).unwrap_or_default();
-        let mut header = rest.get(..BATCH_HEADER_BYTES).ok_or("truncated batch")?;
-        let (bytes, compression) = (header.get_uint(7) as usize, header.get_u8());
-        let items_offset = usize::try_from(header.get_u64()).unwrap_or(usize::MAX);
-        let plausible = compression <= 1
-            && items_offset >= BATCH_HEADER_BYTES
-            && items_offset.saturating_add(ITEMS_BYTES_MIN) <= bytes;
-        if !plausible {
-            return Err("invalid batch header".into());
-        }
+        let (bytes, items_offset) = parse_header(rest)?;
         let batch = rest.get(..bytes).ok_or("truncated batch")?;
         let items =
             verify_checksum(&batch[items_offset..], signature).ok_or("batch checksum mismatch")?;
@@ -383,6 +378,19 @@ impl<'a> Batch<'a> {
     fn last_index(&self) -> u64 {
         self.entries.iter().map(|run| *run.end()).max().unwrap_or(0)
     }
+}
+
+/// Returns the size of the batch at the start of `content`, and the offset of its items.
+fn parse_header(content: &[u8]) -> Result<(usize, usize), &'static str> {
+    let mut header = content.get(..BATCH_HEADER_BYTES).ok_or("truncated batch")?;
+    let (bytes, compression) = (header.get_uint(7) as usize, header.get_u8());
+    let items_offset = usize::try_from(header.get_u64()).unwrap_or(usize::MAX);
+    let is_plausible = compression <= 1
+        && items_offset >= BATCH_HEADER_BYTES
+        && items_offset.saturating_add(ITEMS_BYTES_MIN) <= bytes;
+    is_plausible
+        .then_some((bytes, items_offset))
+        .ok_or("invalid batch header")
 }
 
 /// Verifies and strips a trailing checksum.
@@ -518,8 +526,26 @@ fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut Verif
     match last_error {
         // A bad file header is never a torn write.
         Some(error) if !is_last || error.location.offset == 0 => result.add_corruption(error),
+        Some(error) if is_fully_written(content, error.location.offset as usize) => {
+            result.add_corruption(error)
+        }
         error => result.torn_tails.extend(error),
     }
+}
+
+/// Returns whether the unreadable batch at `offset` cannot be a torn write. Log files are not
+/// recycled, so a torn write is cut short or leaves a sector of zeros. etcd's WAL has the same rule.
+fn is_fully_written(content: &[u8], offset: usize) -> bool {
+    const SECTOR_BYTES: usize = 512;
+    let rest = content.get(offset..).unwrap_or_default();
+    let bytes = parse_header(rest).map_or(BATCH_HEADER_BYTES + ITEMS_BYTES_MIN, |(bytes, _)| bytes);
+    // A write that was cut short in preallocated space ends in zeros.
+    let Some(batch) = rest.get(..bytes).filter(|batch| !batch.ends_with(&[0])) else {
+        return false;
+    };
+    let (first, others) = batch.split_at(bytes.min(SECTOR_BYTES - offset % SECTOR_BYTES));
+    let mut sectors = [first].into_iter().chain(others.chunks(SECTOR_BYTES));
+    sectors.all(|sector| sector.iter().any(|byte| *byte != 0))
 }
 
 /// Returns true if only preallocated zeros follow.

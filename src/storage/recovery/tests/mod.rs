@@ -268,6 +268,48 @@ fn torn_last_write_is_dropped() {
     }
 }
 
+/// The last write may have been acknowledged before the watermark or the database recorded it.
+#[test]
+fn corrupt_last_write_is_not_taken_for_torn() {
+    let temp = TempDir::new().unwrap();
+    let mut stores = create_member(temp.path(), 9);
+    let entry = Entry {
+        index: 10,
+        term: stores.log.last().term,
+        data: rand::random_iter().take(4000).collect::<Vec<u8>>().into(),
+        ..Entry::default()
+    };
+    stores.log.append(&[entry], None).unwrap();
+    let log_dir = stores.log.dir().to_owned();
+    let location = scan::locate(&log_dir, 10).unwrap();
+    drop(stores);
+    let intact = fs::read(&location.file).unwrap();
+    let start = location.offset as usize;
+    let is_corrupt_after = |change: &dyn Fn(&mut [u8])| {
+        let mut content = intact.clone();
+        change(&mut content);
+        fs::write(&location.file, content).unwrap();
+        let found = scan::scan(&log_dir, 9).unwrap();
+        assert_ne!(found.corruption.is_some(), found.torn.is_some());
+        let verified = scan::verify_all(&log_dir, |_| {}).unwrap();
+        assert_eq!(verified.corruptions.is_empty(), found.torn.is_some());
+        found.corruption.is_some()
+    };
+    // A write that lacks any one of its sectors is torn.
+    for sector in (start / 512 * 512..intact.len()).step_by(512) {
+        let range = sector.max(start)..(sector + 512).min(intact.len());
+        if intact[range.clone()].iter().any(|byte| *byte != 0) {
+            assert!(!is_corrupt_after(&|content| content[range.clone()].fill(0)));
+        }
+    }
+    // The checksum at the end of the batch is random. A final 0 would look like a short write.
+    if !intact.ends_with(&[0]) {
+        for offset in [start + 2000, intact.len() - 8] {
+            assert!(is_corrupt_after(&|content| content[offset] ^= 1));
+        }
+    }
+}
+
 #[test]
 fn preallocated_space_is_not_reported_as_torn() {
     let temp = TempDir::new().unwrap();
