@@ -133,4 +133,11 @@ fn plan_prefers_a_survivor_with_an_intact_database() {
     assert_contains(&text, "This loses 40 entries");
     let text = stdout(&swarm_db(&["recover", "--plan", corrupt]));
     assert_contains(&text, "--force-new-cluster --accept-corruption");
+
+    // A directory that cannot start at all is reported and skipped.
+    std::fs::remove_file(Path::new(corrupt).join("raft/db/1/CURRENT")).expect("remove CURRENT");
+    let text = stdout(&swarm_db(&["recover", "--plan", corrupt, intact]));
+    assert_contains(&text, &format!("Warning: cannot recover from {corrupt}"));
+    assert_contains(&text, &format!("start from {intact}:"));
+    assert!(!swarm_db(&["recover", "--plan", corrupt]).status.success());
 }

@@ -13,6 +13,8 @@ use crate::storage::inspect::{Inspection, Part};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RecoveryPlan {
     pub survivors: Vec<Survivor>,
+    /// The reason why each directory that is not among the `survivors` cannot be used.
+    pub unusable: Vec<String>,
     /// The index in `survivors` of the recommended one.
     pub start_from: usize,
     /// The number of voters in the best survivor's configuration.
@@ -68,10 +70,13 @@ pub enum PlanError {
 
 impl RecoveryPlan {
     /// Compares the directories of stopped managers, which must be distinct members of one epoch.
-    pub fn of(survivors: &[Inspection]) -> Result<RecoveryPlan, PlanError> {
-        let mut summaries: Vec<Survivor> = Vec::with_capacity(survivors.len());
+    /// Those that could not start are skipped, unless no other remains.
+    pub fn of(directories: &[Inspection]) -> Result<RecoveryPlan, PlanError> {
+        let mut survivors: Vec<&Inspection> = Vec::new();
+        let mut summaries: Vec<Survivor> = Vec::new();
+        let mut skipped = Vec::new();
         let mut first: Option<(String, String)> = None;
-        for survivor in survivors {
+        for survivor in directories {
             let report = survivor.report();
             let dir = report.state_dir;
             let unusable = |reason: String| PlanError::Unusable {
@@ -80,11 +85,15 @@ impl RecoveryPlan {
             };
             let log = match report.log {
                 Part::Read(log) if report.startup.usable => log,
-                _ => return Err(unusable(report.startup.text)),
+                _ => {
+                    skipped.push(unusable(report.startup.text));
+                    continue;
+                }
             };
             let member = log
                 .member
                 .ok_or_else(|| unusable("no manager has used it".to_owned()))?;
+            survivors.push(survivor);
             let (first_dir, cluster) =
                 first.get_or_insert_with(|| (dir.clone(), member.cluster_id.clone()));
             if *cluster != member.cluster_id {
@@ -111,6 +120,8 @@ impl RecoveryPlan {
                     raft_id: member.raft_id,
                 });
             }
+            let corruption = survivor.table_corruption();
+            let corruption = corruption.map_err(|error| unusable(error.to_string()))?;
             summaries.push(Survivor {
                 state_dir: dir,
                 node_id: member.node_id,
@@ -119,22 +130,21 @@ impl RecoveryPlan {
                 last_term: log.last_term,
                 commit: log.commit,
                 loses: 0,
-                corruption: survivor
-                    .verify_tables()
-                    .err()
-                    .map(|error| error.to_string()),
+                corruption,
             });
         }
         // `max_by_key` returns the last maximum, so reverse to prefer the first survivor in a tie.
         let positions = (0..summaries.len()).rev();
         let log_end = |at: &usize| (summaries[*at].last_term, summaries[*at].last);
         let most_recent = positions.clone().max_by_key(log_end);
-        let most_recent = most_recent.ok_or(PlanError::Empty)?;
+        let Some(most_recent) = most_recent else {
+            return Err(skipped.pop().unwrap_or(PlanError::Empty));
+        };
         let intact = positions.filter(|at| summaries[*at].corruption.is_none());
         let start_from = intact.max_by_key(log_end).unwrap_or(most_recent);
-        let best = &survivors[most_recent];
+        let best = survivors[most_recent];
         let last = summaries[most_recent].last;
-        for (survivor, inspection) in summaries.iter_mut().zip(survivors) {
+        for (survivor, inspection) in summaries.iter_mut().zip(&survivors) {
             survivor.loses =
                 last.saturating_sub(last_common_index(best, inspection, last.min(survivor.last)));
         }
@@ -145,15 +155,18 @@ impl RecoveryPlan {
             }
             Part::Unreadable(_) => Vec::new(),
         };
-        let present = summaries
-            .iter()
-            .filter(|survivor| voters.contains(&survivor.raft_id));
+        // A restored backup cannot resume as the member that it was taken from.
+        let present = summaries.iter().zip(&survivors);
+        let present = present.filter(|(summary, survivor)| {
+            voters.contains(&summary.raft_id) && !survivor.is_backup()
+        });
         Ok(RecoveryPlan {
             present: present.count(),
             voters: voters.len(),
             needed: quorum(voters.len()),
             start_from,
             survivors: summaries,
+            unusable: skipped.iter().map(PlanError::to_string).collect(),
         })
     }
 

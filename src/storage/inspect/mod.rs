@@ -160,9 +160,13 @@ impl Inspection {
         self.require_database().map(drop)
     }
 
-    /// Checks the block checksums of the database's table files, as a forced recovery does.
-    pub(crate) fn verify_tables(&self) -> Result<(), StoreError> {
-        Ok(self.require_database()?.verify_tables()?)
+    /// Reads the database's table files as a forced recovery does, and describes any corruption.
+    pub(crate) fn table_corruption(&self) -> Result<Option<String>, StoreError> {
+        let db = self.require_database()?;
+        match db.verify_tables() {
+            Err(error) if db.corruption().is_none() => Err(error.into()),
+            result => Ok(result.err().map(|error| error.to_string())),
+        }
     }
 
     fn require_database(&self) -> Result<&Arc<Db>, StoreError> {

@@ -93,6 +93,13 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> 
             writeln!(out, "{}: {corruption}.", survivor.state_dir)?;
         }
     }
+    for reason in &plan.unusable {
+        writeln!(out, "Warning: {reason}.")?;
+    }
+    if !plan.unusable.is_empty() {
+        let text = "Such a directory may hold later writes. Keep it; `swarm-db log` lists them.";
+        writeln!(out, "{text}")?;
+    }
     let (present, voters, needed) = (plan.present, plan.voters, plan.needed);
     if plan.has_quorum() {
         writeln!(
