@@ -95,6 +95,10 @@ fn remedy(error: &SecurityError) -> &'static str {
         SecurityError::KeyFile(KeyFileError::Mismatch(_)) => {
             ". On a manager, run `swarm-db renew-certs` on the state directory"
         }
+        SecurityError::KeyFile(KeyFileError::Key { .. }) => {
+            ". Restore the file from a copy, or run `swarmd leave --force` and join again with a \
+             token. A sole manager has to restore a backup"
+        }
         _ => "",
     }
 }

@@ -112,7 +112,8 @@ pub enum ValidationError {
     OtherCluster { found: String, expected: String },
     #[error(
         "--accept-log-loss requires a single manager, but there are {} other managers; \
-         {ADVICE_REJOIN}",
+         {ADVICE_REJOIN}. If they are lost for good, run `swarm-db backup --without-log` on this \
+         directory and restore that backup",
         .voters - 1
     )]
     NotSingleVoter { voters: usize },
