@@ -12,6 +12,7 @@ mod probe;
 pub mod recovery;
 mod startup;
 mod terms;
+mod verify;
 mod wiring;
 
 use std::path::PathBuf;

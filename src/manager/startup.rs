@@ -15,6 +15,7 @@ use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::join::{self, ADMITTED_MARKER, Admission, Joiner, RaftIdPolicy};
 use super::probe::{Responses, probe_all};
+use super::verify::verifier;
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
@@ -653,6 +654,7 @@ async fn launch(
     raft_config.heartbeat_ticks = config.heartbeat_ticks as usize;
     raft_config.election_ticks = config.election_ticks as usize;
     raft_config.incoming = Some(incoming.clone());
+    raft_config.verify = verifier(config, store.clone());
 
     let (transport, attach) =
         Transport::new(directory.clone(), config.security.clone(), store.clone());

@@ -297,8 +297,8 @@ impl MembershipView for RaftMembers {
         })
     }
 
-    fn set_force_removal(&self, raft_id: u64, force: bool) {
-        self.0.set_force_removal(raft_id, force);
+    fn set_force_demotion(&self, node_id: &str, force: bool) {
+        self.0.set_force_demotion(node_id, force);
     }
 }
 
@@ -333,26 +333,24 @@ impl Peers for RaftPeers {
 }
 
 impl GroupControl for RaftMembers {
-    fn raft_id(&self) -> u64 {
-        self.0.raft_id()
-    }
-
     fn members(&self) -> Option<Vec<control::Member>> {
         Group::members(&self.0)
     }
 
-    fn is_removal_forced(&self, raft_id: u64) -> bool {
-        self.0.is_removal_forced(raft_id)
+    fn is_demotion_forced(&self, node_id: &str) -> bool {
+        self.0.is_demotion_forced(node_id)
     }
 
-    fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>> {
-        let member = self.0.clone();
-        Box::pin(async move { member.remove_member(raft_id).await })
+    fn clear_force(&self, node_id: &str) {
+        self.0.set_force_demotion(node_id, false);
     }
 
-    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
-        let member = self.0.clone();
-        Box::pin(async move { member.transfer_leadership().await })
+    fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(self.0.verify())
+    }
+
+    fn remove(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(self.0.remove_member(raft_id))
     }
 }
 

@@ -5,7 +5,7 @@
 //! the member restart if the store must be reopened. Any other failure is fatal, because a member
 //! that skipped an entry would diverge from its peers.
 
-use super::config::{Retention, Verify};
+use super::config::{Retention, Verify, VerifyScope};
 use super::convert;
 use super::error::Fatal;
 use super::inbox::{ApplyProgress, Inbox};
@@ -379,7 +379,8 @@ impl<M: StateMachine> Applier<M> {
             ApplyTask::Sync | ApplyTask::Stop | ApplyTask::Verify(_) => {
                 self.machine.sync()?;
                 if let ApplyTask::Verify(reply) = task {
-                    let _ = reply.send((self.verify)().map(|()| self.applied));
+                    let verified = (self.verify)(VerifyScope::StateMachine);
+                    let _ = reply.send(verified.map(|()| self.applied));
                 }
                 self.inbox.report(|progress| progress.synced = self.applied);
             }

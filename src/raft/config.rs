@@ -20,9 +20,18 @@ const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 /// A callback that describes the corruption found in the state machine so far, if any.
 pub type CorruptionCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
-/// A blocking callback that proves that the state machine's files hold an intact copy of everything
-/// applied so far, or returns the reason why it cannot.
-pub type Verify = dyn Fn() -> Result<(), String> + Send + Sync;
+/// A blocking callback that checks that this member's files hold an intact copy of everything
+/// applied so far. Returns the reason if they do not, or cannot be read.
+pub type Verify = dyn Fn(VerifyScope) -> Result<(), String> + Send + Sync;
+
+/// The files that [`Verify`] checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VerifyScope {
+    /// The state machine alone, while the log is known to be corrupt.
+    StateMachine,
+    /// Everything that the member needs to start again.
+    All,
+}
 
 /// Settings of one member.
 #[derive(Clone)]
@@ -55,8 +64,8 @@ pub struct Config {
     /// Polled at each tick. A corrupt member reports the fault and, if it leads, transfers
     /// leadership.
     pub corruption: CorruptionCheck,
-    /// Called before another copy of the state is given up for this member's: before it removes a
-    /// member, and before it drops its own corrupt log.
+    /// Called before another copy of the state is given up for this member's: before the leader
+    /// removes another member, and before this member drops its corrupt log.
     pub verify: Arc<Verify>,
 }
 
@@ -76,7 +85,7 @@ impl Config {
             learner_timeout: learner_timeout(),
             incoming: None,
             corruption: Arc::new(|| None),
-            verify: Arc::new(|| Ok(())),
+            verify: Arc::new(|_| Ok(())),
             on_fatal: Arc::new(|_| std::process::abort()),
         }
     }

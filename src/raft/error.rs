@@ -27,7 +27,7 @@ pub enum RaftError {
     #[error("membership: member not found in cluster list")]
     IdNotFound,
     /// A removal was refused because the removed member may hold the last intact copy.
-    #[error("cannot verify the leader's copy of the cluster state: {0}")]
+    #[error("cannot verify the data of a remaining manager: {0}")]
     Unverified(String),
     /// The member stopped in order to reopen its data, after an unusable snapshot or a full disk.
     #[error("the raft member must be restarted")]

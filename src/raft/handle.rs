@@ -1,12 +1,12 @@
 //! The interface to a running member.
 
-use super::config::{Config, Verify};
+use super::config::{Config, Verify, VerifyScope};
 use super::convert::ChangeKind;
 use super::error::RaftError;
 use super::inbox::{ApplyProgress, Inbox, Request};
-use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError};
 use super::membership::learners::CatchUp;
+use super::membership::{Members, Voter, check_removal};
 use super::storage::{HistoryPart, TermStarts};
 use super::watchdog::StallDetector;
 use crate::api::admin::CapabilitiesResponse;
@@ -17,10 +17,12 @@ use crate::storage::dek_rotation::{LogKeys, RotationError};
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
 use arc_swap::ArcSwap;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -33,6 +35,8 @@ const HISTORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CHANGE_BACKOFF: Duration = Duration::from_millis(50);
 /// The timeout for a configuration change. A live quorum needs less than a second.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout for a peer's verification, which reads its whole database.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The wait for a new leader before a transfer is retried; about one election timeout.
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout for all attempts of a leadership transfer.
@@ -124,6 +128,8 @@ pub(super) struct Shared {
     pub inbox: Arc<Inbox>,
     /// Weak because the callback holds the store, which holds a handle. The applier owns it.
     verify: Weak<Verify>,
+    /// Held during [`Handle::verify`], so that repeated requests do not run concurrently.
+    verify_lock: Arc<tokio::sync::Mutex<()>>,
     leadership: watch::Sender<Leadership>,
     /// The raft term of the announced leadership, or 0. A lock-free copy for the write path.
     leader_term: AtomicU64,
@@ -132,8 +138,8 @@ pub(super) struct Shared {
     last: AtomicU64,
     pub status: Mutex<Status>,
     pub members: ArcSwap<Members>,
-    /// Members whose removal skips the checks of [`Handle::remove_member`].
-    pub forced_removals: Mutex<BTreeSet<u64>>,
+    /// Node IDs; see [`Handle::set_force_demotion`].
+    pub forced_demotions: Mutex<BTreeSet<String>>,
     pub stall_detector: Mutex<StallDetector>,
     /// `None` while the member runs.
     ended: watch::Sender<Option<ExitStatus>>,
@@ -147,13 +153,14 @@ impl Shared {
             election_timeout: config.election_timeout(),
             inbox: Arc::new(Inbox::new(progress)),
             verify: Arc::downgrade(&config.verify),
+            verify_lock: Arc::default(),
             leadership: watch::Sender::new(Leadership::Follower { leader: None }),
             leader_term: AtomicU64::new(0),
             commit: AtomicU64::new(0),
             last: AtomicU64::new(0),
             status: Mutex::default(),
             members: ArcSwap::from_pointee(members),
-            forced_removals: Mutex::default(),
+            forced_demotions: Mutex::default(),
             stall_detector: Mutex::default(),
             ended: watch::Sender::new(None),
         }
@@ -185,6 +192,13 @@ impl Shared {
         self.inbox.close();
         self.announce(Leadership::Follower { leader: None });
         self.ended.send_replace(Some(exit_status));
+    }
+
+    /// Returns whether the member's node is being demoted by force.
+    pub fn is_removal_forced(&self, raft_id: u64) -> bool {
+        let members = self.members.load();
+        let member = members.member(raft_id);
+        member.is_some_and(|member| self.forced_demotions.lock().contains(&member.node_id))
     }
 
     fn leader_term(&self) -> Option<u64> {
@@ -289,27 +303,83 @@ impl Handle {
     ///
     /// The removed member gives up its data, so unless the removal is forced, it fails with:
     ///
-    /// * [`RaftError::Unverified`] if this member cannot prove that its own copy is intact;
+    /// * [`RaftError::Unverified`] unless this member and a quorum of the remaining voters have
+    ///   verified their copies;
     /// * [`RaftError::CannotRemoveMember`] if no healthy, caught-up quorum would remain;
-    /// * [`RaftError::LostLeadership`] after a leadership transfer, if the member is this one. Only
-    ///   the next leader can verify a copy that stays.
+    /// * [`RaftError::LostLeadership`] after a leadership transfer, if the member is this one. The
+    ///   next leader can then remove it.
     pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
-        if !self.is_removal_forced(raft_id) {
+        if !self.shared.is_removal_forced(raft_id) {
             self.configuration().validate(ChangeKind::Remove, raft_id)?;
             if raft_id == self.raft_id() {
                 self.transfer_leadership().await?;
                 return Err(RaftError::LostLeadership);
             }
-            let verify = self.shared.verify.upgrade();
-            let verify = verify.ok_or(RaftError::NoRaftMember)?;
-            let verified = blocking(move || verify()).await;
-            verified.map_err(RaftError::Unverified)?;
+            self.verify().await?;
+            self.verify_peers(raft_id).await?;
         }
         let member = RaftMember {
             raft_id,
             ..RaftMember::default()
         };
         self.change(ChangeKind::Remove, member).await
+    }
+
+    /// Checks that this member's copy of the state is intact; see [`Verify`].
+    pub(crate) async fn verify(&self) -> Result<(), RaftError> {
+        let guard = self.shared.verify_lock.clone().lock_owned().await;
+        let verify = self.shared.verify.upgrade();
+        let verify = verify.ok_or(RaftError::NoRaftMember)?;
+        let verified = blocking(move || {
+            let _guard = guard;
+            verify(VerifyScope::All)
+        });
+        verified.await.map_err(RaftError::Unverified)
+    }
+
+    /// Has the other voters verify their copies, until enough have succeeded for member `removed`
+    /// to leave.
+    async fn verify_peers(&self, removed: u64) -> Result<(), RaftError> {
+        let mut voters = BTreeMap::new();
+        let mut results = FuturesUnordered::new();
+        for view in self.status().members.into_iter().filter(|v| !v.learner) {
+            let raft_id = view.raft_id;
+            let is_peer = raft_id != self.raft_id() && raft_id != removed;
+            // A peer counts as unreachable until its verification ends.
+            let voter = Voter {
+                raft_id,
+                reachable: view.reachable && !is_peer,
+                faulty: view.faulty,
+            };
+            voters.insert(raft_id, voter);
+            if is_peer {
+                results.push(async move { (view, self.verify_peer(raft_id).await) });
+            }
+        }
+        let mut failure = RaftError::CannotRemoveMember;
+        while check_removal(voters.values().copied(), removed).is_err() {
+            let Some((view, result)) = results.next().await else {
+                return Err(failure);
+            };
+            let faulty = result.is_err();
+            voters.entry(view.raft_id).and_modify(|voter| {
+                (voter.reachable, voter.faulty) = (true, faulty);
+            });
+            if let Err(reason) = result {
+                failure = RaftError::Unverified(format!("node {}: {reason}", view.node_id));
+            }
+        }
+        Ok(())
+    }
+
+    async fn verify_peer(&self, raft_id: u64) -> Result<(), String> {
+        let (reply, response) = oneshot::channel();
+        let request = Request::VerifyPeer { raft_id, reply };
+        self.shared.inbox.push_request(request);
+        match tokio::time::timeout(VERIFY_TIMEOUT, response).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) | Err(_) => Err("no response".into()),
+        }
     }
 
     /// Makes a configuration change. After a timeout or lost leadership it may still commit.
@@ -333,22 +403,20 @@ impl Handle {
         result.unwrap_or(Err(RaftError::NoClusterLeader))
     }
 
-    /// Sets whether removing member `raft_id` skips the checks of [`Handle::remove_member`], until
-    /// this node stops leading. The last voter can never be removed.
-    pub(crate) fn set_force_removal(&self, raft_id: u64, force: bool) {
-        let members = self.configuration();
-        let mut forced_removals = self.shared.forced_removals.lock();
+    /// Sets whether removing a node's members skips the checks of [`Handle::remove_member`], until
+    /// this member stops leading. The last voter can never be removed.
+    pub(crate) fn set_force_demotion(&self, node_id: &str, force: bool) {
+        let mut forced_demotions = self.shared.forced_demotions.lock();
         if force {
-            forced_removals.insert(raft_id);
+            forced_demotions.insert(node_id.to_owned());
         } else {
-            forced_removals.remove(&raft_id);
+            forced_demotions.remove(node_id);
         }
-        forced_removals.retain(|raft_id| members.member(*raft_id).is_some());
     }
 
-    /// Returns whether the removal of member `raft_id` is forced.
-    pub(crate) fn is_removal_forced(&self, raft_id: u64) -> bool {
-        self.shared.forced_removals.lock().contains(&raft_id)
+    /// Returns the setting of [`Handle::set_force_demotion`].
+    pub(crate) fn is_demotion_forced(&self, node_id: &str) -> bool {
+        self.shared.forced_demotions.lock().contains(node_id)
     }
 
     /// Transfers leadership to a reachable voter (see `Node::transferee`), and waits for the new

@@ -41,6 +41,9 @@ pub struct Restriction {
     pub allows_deletions: bool,
 }
 
+/// The sender for the result of a peer's verification.
+pub type VerifyReply = tokio::sync::oneshot::Sender<Result<(), String>>;
+
 /// An input other than a proposal or a peer message.
 pub enum Request {
     /// Read a bounded prefix of the entries in `(from, to]`.
@@ -62,6 +65,8 @@ pub enum Request {
     },
     /// Change the raft membership.
     Change(Change),
+    /// Ask a peer to verify its files.
+    VerifyPeer { raft_id: u64, reply: VerifyReply },
     /// Transfer leadership. The reply is sent when the transfer starts.
     Transfer {
         reply: tokio::sync::oneshot::Sender<Result<(), RaftError>>,

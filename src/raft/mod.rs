@@ -42,7 +42,7 @@ mod watchdog;
 
 pub use apply::replay;
 pub use config::Config;
-pub(crate) use config::wedge_timeout;
+pub(crate) use config::{Verify, VerifyScope, wedge_timeout};
 pub(crate) use error::RaftError;
 pub use handle::{Handle, Status};
 pub(crate) use handle::{Leadership, MemberView};

@@ -363,9 +363,8 @@ impl<L: LogStore> LogView<L> {
     fn schedule_repair(&self, index: u64, error: DiskError) -> Result<(), DiskError> {
         match error {
             DiskError::Broken(text) if index <= self.applied => {
-                // The text reads "cause; remedy". The remedy is only for unapplied entries.
-                self.corruption
-                    .replace(text.split("; ").next().map(str::to_owned));
+                let reason = log::without_remedy(&text).to_owned();
+                self.corruption.replace(Some(reason));
                 Ok(())
             }
             error => Err(error),

@@ -63,8 +63,9 @@ pub trait MembershipView: Send + Sync + 'static {
     /// a heartbeat round that concurrent readers share.
     fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>>;
 
-    /// Sets whether a member may be removed even if no quorum would remain.
-    fn set_force_removal(&self, raft_id: u64, force: bool);
+    /// Sets whether a node's demotion skips the quorum check and the verification of the remaining
+    /// managers' data.
+    fn set_force_demotion(&self, node_id: &str, force: bool);
 }
 
 /// Checks that a quorum would remain after removing the member.

@@ -1,6 +1,7 @@
 //! Corrupt database files. An intact copy of the cluster's state is never given up for one.
 
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 
 use crate::harness::members::{
     id_of, kill_together, leader_of, raft_ids, start_managers, status, wait_applied, wait_converged,
@@ -25,15 +26,19 @@ fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
     nodes
 }
 
+fn overwrite(file: &Path, offset: u64) {
+    let file = std::fs::File::options().write(true).open(file).unwrap();
+    file.write_all_at(b"corrupt", offset).unwrap();
+}
+
 fn corrupt_sst_file(node: &Swarmd) {
     let files = std::fs::read_dir(node.state_dir().join("raft/db/1")).unwrap();
     let table = files
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
         .max_by_key(|path| path.metadata().map_or(0, |file| file.len()));
-    let table = std::fs::File::options().write(true).open(table.unwrap());
     // This offset is in the middle of the three configs.
-    table.unwrap().write_all_at(b"corrupt", 600_000).unwrap();
+    overwrite(&table.unwrap(), 600_000);
 }
 
 #[test]
@@ -94,7 +99,7 @@ fn demoted_leader_stays_if_its_successor_is_corrupt() {
     let leader_index = leader_of(&nodes);
     let (intact, corrupt) = (&nodes[leader_index], &nodes[1 - leader_index]);
     corrupt_sst_file(corrupt);
-    intact.ctl_output(&["node", "demote", &id_of(intact)]);
+    intact.ctl(&["node", "demote", &id_of(intact)]);
 
     // The successor finds the corruption, and returns leadership without waiting for a backoff.
     wait_status(intact, "not counting 1 with a full disk or corrupt data");
@@ -104,18 +109,44 @@ fn demoted_leader_stays_if_its_successor_is_corrupt() {
     assert_eq!(raft_ids(intact).len(), 2);
 }
 
+/// Only a restart would read these files.
 #[test]
-fn corrupt_manager_does_not_demote_a_former_member() {
+fn demotion_is_deferred_if_a_remaining_follower_could_not_restart() {
+    let faults: [fn(&Path); 4] = [
+        |dir| std::fs::write(dir.join("certificates/swarm-node.key"), "").unwrap(),
+        |dir| std::fs::remove_file(dir.join("raft/log/0000000000000001.raftlog")).unwrap(),
+        |dir| overwrite(&dir.join("raft/log/0000000000000001.raftlog"), 0),
+        |dir| {
+            let name = std::fs::read_to_string(dir.join("raft/db/1/CURRENT")).unwrap();
+            overwrite(&dir.join("raft/db/1").join(name.trim_end()), 100);
+        },
+    ];
+    for fault in faults {
+        let mut nodes = start_managers(3);
+        let leader = leader_of(&nodes);
+        nodes.rotate_left(leader);
+        fault(&nodes[1].state_dir());
+        nodes[0].ctl(&["node", "demote", &id_of(&nodes[2])]);
+        wait_status(&nodes[0], "not counting 1 with a full disk or corrupt data");
+        assert_eq!(raft_ids(&nodes[0]).len(), 3);
+    }
+}
+
+#[test]
+fn manager_with_a_lost_key_file_demotes_a_former_member_only_by_force() {
     let mut nodes = start_managers_with_sst_files(2);
     let former_id = id_of(&nodes[0]);
     kill_together(&mut nodes);
     set_flags(&mut nodes[1], &[FORCE]);
     nodes[1].start_and_wait_ready();
-    corrupt_sst_file(&nodes[1]);
+    std::fs::remove_file(nodes[1].state_dir().join("certificates/swarm-node.key")).unwrap();
 
     nodes[1].ctl(&["node", "demote", &former_id]);
     nodes[1].wait_line("demotion deferred");
-    wait_status(&nodes[1], "database is corrupt");
+    wait_status(&nodes[1], "swarm-node.key");
+    let node = nodes[1].ctl_json(&["node", "inspect", "--raw", &former_id]);
+    assert_eq!(node["role"], "MANAGER", "{node}");
+    nodes[1].ctl(&["node", "demote", "--force", "--wait", &former_id]);
 }
 
 #[test]
@@ -126,9 +157,8 @@ fn corrupt_log_is_kept_while_the_database_is_corrupt_too() {
     let log = nodes[0]
         .state_dir()
         .join("raft/log/0000000000000001.raftlog");
-    let log = std::fs::File::options().write(true).open(log).unwrap();
     // This offset is in the entry of the first config.
-    log.write_all_at(b"corrupt", 200_000).unwrap();
+    overwrite(&log, 200_000);
     nodes[0].start_and_wait_ready();
 
     // The joiner makes the leader read its log.
@@ -137,7 +167,7 @@ fn corrupt_log_is_kept_while_the_database_is_corrupt_too() {
     joiner.spawn();
     nodes[0].wait_line("raft log repair deferred");
     assert_eq!(status(&nodes[0])["firstIndex"], 1);
-    wait_status(&nodes[0], "database is corrupt");
+    wait_status(&nodes[0], "cannot repair the raft log");
 }
 
 #[test]

@@ -54,6 +54,8 @@ pub enum KeyFileError {
     Key { path: PathBuf, error: KeyError },
     #[error("certificate {path} does not match the node key", path = .0.display())]
     Mismatch(PathBuf),
+    #[error("node key {path} no longer holds the data keys in use", path = .0.display())]
+    DekMismatch(PathBuf),
     #[error("two different unlock keys have version {0} (node key unchanged)")]
     KekConflict(u64),
 }
@@ -454,6 +456,18 @@ impl KeyFile {
             certificate_pem,
             key,
         })
+    }
+
+    /// Checks that the file on disk still holds a readable key and the cached DEKs.
+    pub(crate) fn verify(&self) -> Result<(), KeyFileError> {
+        let state = self.state.lock();
+        let (block, _) = self.read_key(&state.kek)?;
+        let stored = ParsedKeyFile { block }.deks(&state.kek);
+        let stored = stored.map_err(KeyFileError::Headers)?;
+        if (&stored.current, &stored.pending) != (&state.deks.current, &state.deks.pending) {
+            return Err(KeyFileError::DekMismatch(self.key_path()));
+        }
+        Ok(())
     }
 
     /// Writes the key file with new headers. `kek` must be the KEK that encrypts `block`.

@@ -6,7 +6,9 @@
 //!
 //! A *repair* drops all applied entries because one of them is unreadable; lagging peers then get a
 //! snapshot. The disk may have corrupted the state machine too, so the applier first verifies it.
-//! Until that succeeds, the log is compacted only if it exceeds its size limit.
+//!
+//! While a repair is pending or the state machine is known to be corrupt, the log may hold the last
+//! intact copy of a write. It is then compacted only if it exceeds its size limit.
 
 use crate::raft::apply::ApplyTask;
 use crate::raft::config::Retention;
@@ -63,8 +65,8 @@ struct Repair {
     reason: String,
     /// The receiver for the verification in flight; see [`ApplyTask::Verify`].
     verification: Option<Receiver<Result<u64, String>>>,
-    /// The error of the last verification, kept so that it is logged only once.
-    last_error: String,
+    /// The error of the last verification.
+    last_error: Option<String>,
 }
 
 /// The compaction schedule.
@@ -125,6 +127,13 @@ impl Compactor {
         self.last_repair.as_deref()
     }
 
+    /// Describes a repair that has failed so far.
+    pub fn repair_error(&self) -> Option<String> {
+        let repair = self.repair.as_ref()?;
+        let (reason, error) = (&repair.reason, repair.last_error.as_ref()?);
+        Some(format!("cannot repair the raft log ({reason}): {error}"))
+    }
+
     /// Schedules a repair, unless one is pending. `reason` is the error from reading the entry.
     pub fn request_repair(&mut self, reason: String) {
         self.repair.get_or_insert_with(|| {
@@ -132,7 +141,7 @@ impl Compactor {
             Repair {
                 reason,
                 verification: None,
-                last_error: String::new(),
+                last_error: None,
             }
         });
     }
@@ -164,9 +173,9 @@ impl Compactor {
                 }
                 self.drop_through(log, applied, now)?;
             }
-            Err(error) if error != repair.last_error => {
+            Err(error) if repair.last_error.as_ref() != Some(&error) => {
                 tracing::error!(error, "raft log repair deferred");
-                repair.last_error = error;
+                repair.last_error = Some(error);
             }
             Err(_) => {}
         }
@@ -207,9 +216,11 @@ impl Compactor {
     }
 
     /// Starts a compaction if one is due. On true, the caller must have the applier sync.
-    pub fn start(&mut self, progress: &ApplyProgress) -> bool {
+    /// `is_corrupt` tells whether the state machine is known to be corrupt.
+    pub fn start(&mut self, progress: &ApplyProgress, is_corrupt: bool) -> bool {
+        let is_held = is_corrupt || self.repair.is_some();
         let is_oversized = self.log_bytes > self.log_bytes_max;
-        if self.syncing.is_some() || (self.repair.is_some() && !is_oversized) {
+        if self.syncing.is_some() || (is_held && !is_oversized) {
             return false;
         }
         let new_entries = progress.applied.saturating_sub(self.started_at_index);
@@ -317,21 +328,21 @@ mod tests {
     #[test]
     fn compacts_once_per_interval_after_a_sync() {
         let mut compactor = compactor(0);
-        assert!(!compactor.start(&at(8)));
-        assert!(compactor.start(&at(9)));
-        assert!(!compactor.start(&at(20)), "one at a time");
+        assert!(!compactor.start(&at(8), false));
+        assert!(compactor.start(&at(9), false));
+        assert!(!compactor.start(&at(20), false), "one at a time");
         assert_eq!(compactor.take_target(&at(8), PeerLimits::NONE), None);
         assert_eq!(compactor.take_target(&at(20), PeerLimits::NONE), Some(18));
         // The interval counts from index 9, where the last compaction started.
-        assert!(!compactor.start(&at(17)));
-        assert!(compactor.start(&at(18)));
+        assert!(!compactor.start(&at(17), false));
+        assert!(compactor.start(&at(18), false));
     }
 
     #[test]
     fn restart_continues_the_count() {
         // Truncated at 18 with 2 entries kept: the last compaction ran at 20, the next is at 29.
-        assert!(!compactor(18).start(&at(28)));
-        assert!(compactor(18).start(&at(29)));
+        assert!(!compactor(18).start(&at(28), false));
+        assert!(compactor(18).start(&at(29), false));
     }
 
     #[test]
@@ -345,10 +356,10 @@ mod tests {
             ..at(1000)
         };
         let mut compactor = compactor(0);
-        assert!(!compactor.start(&progress));
+        assert!(!compactor.start(&progress, false));
         // An oversized log keeps the 50 entries of `OVERSIZED_RETENTION`, not 500.
         compactor.log_bytes = LOG_BYTES_MAX + 1;
-        assert!(compactor.start(&progress));
+        assert!(compactor.start(&progress, false));
         assert_eq!(
             compactor.take_target(&progress, PeerLimits::NONE),
             Some(950)
@@ -356,12 +367,13 @@ mod tests {
     }
 
     #[test]
-    fn pending_repair_holds_the_log_up_to_its_size_limit() {
+    fn corruption_holds_the_log_up_to_its_size_limit() {
         let mut compactor = compactor(0);
+        assert!(!compactor.start(&at(100), /* is_corrupt */ true));
         compactor.request_repair("entry 2 is corrupt".into());
-        assert!(!compactor.start(&at(100)));
+        assert!(!compactor.start(&at(100), false));
         compactor.log_bytes = LOG_BYTES_MAX + 1;
-        assert!(compactor.start(&at(100)));
+        assert!(compactor.start(&at(100), false));
     }
 
     #[test]
@@ -378,7 +390,7 @@ mod tests {
         ] {
             let mut compactor = compactor(0);
             compactor.log_bytes = bytes;
-            assert!(compactor.start(&at(100)));
+            assert!(compactor.start(&at(100), false));
             assert_eq!(compactor.take_target(&at(100), limits), Some(target));
         }
     }

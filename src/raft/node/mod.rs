@@ -465,6 +465,7 @@ impl<L: LogStore> Node<L> {
                 }
                 Request::ReadIndex { reply } => readers.push(reply),
                 Request::Change(change) => self.begin_conf_change(change, now),
+                Request::VerifyPeer { raft_id, reply } => self.outbox.verify_peer(raft_id, reply),
                 Request::Transfer { reply } => self.begin_transfer(reply, now),
                 Request::TakeLeadership if self.pending.is_none() => {
                     self.raw.transfer_leader(self.raw.raft.id)
@@ -706,11 +707,7 @@ impl<L: LogStore> Node<L> {
         if !self.is_leader() || !self.leader_state.is_announced() {
             return change.fail(RaftError::LostLeadership.into());
         }
-        let force = self
-            .shared
-            .forced_removals
-            .lock()
-            .contains(&change.member.raft_id);
+        let force = self.shared.is_removal_forced(change.member.raft_id);
         let committed = self.raw.raft.raft_log.committed;
         let deadline = now + self.shared.election_timeout;
         if self
@@ -900,7 +897,7 @@ impl<L: LogStore> Node<L> {
                 self.shared.announce(Leadership::Follower {
                     leader: self.leader(),
                 });
-                self.shared.forced_removals.lock().clear();
+                self.shared.forced_demotions.lock().clear();
                 self.reads.fail(&ProposeError::LostLeadership);
                 self.conf_changes.abort(RaftError::LostLeadership.into());
                 if began {
@@ -968,7 +965,8 @@ impl<L: LogStore> Node<L> {
             self.compactor
                 .finish(self.raw.mut_store(), progress, limits, now)?;
         }
-        if self.compactor.start(progress) {
+        let is_corrupt = (self.corruption_check)().is_some();
+        if self.compactor.start(progress, is_corrupt) {
             self.apply.send(ApplyTask::Sync)?;
         }
         Ok(())
@@ -1021,7 +1019,9 @@ impl<L: LogStore> Node<L> {
 
     fn disk_error(&self) -> Option<String> {
         let no_space = self.disk_space.error().map(|error| error.to_string());
-        no_space.or_else(&*self.corruption_check)
+        no_space
+            .or_else(|| self.compactor.repair_error())
+            .or_else(&*self.corruption_check)
     }
 
     fn storage_error(&self) -> Option<String> {

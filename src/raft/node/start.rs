@@ -27,9 +27,8 @@ pub fn start(
     store: Store,
     outbox: Box<dyn Outbox>,
 ) -> Result<Handle, RaftError> {
-    let (monitored, verified) = (store.clone(), store.clone());
-    config.corruption = Arc::new(move || monitored.db().corruption());
-    config.verify = Arc::new(move || verified.db().flush_and_verify().map_err(|e| e.to_string()));
+    let monitored_store = store.clone();
+    config.corruption = Arc::new(move || monitored_store.db().corruption());
     let mut machine = StoreMachine::new(store.clone(), config.incoming.clone());
     let applied = Applied {
         index: store.applied(),

@@ -278,7 +278,7 @@ fn log_is_repaired_only_after_the_state_machine_is_verified() {
     // A restart empties the entry cache. The first verification fails, and the second passes.
     let first_indexes = Watched::new(Vec::new());
     let (log, recorded) = (node.log.clone(), first_indexes.clone());
-    let verify = move || {
+    let verify = move |_| {
         recorded.with(|first_indexes| {
             first_indexes.push(log.0.with(|log| log.truncated.index + 1));
             (first_indexes.len() > 1).then_some(()).ok_or("busy".into())

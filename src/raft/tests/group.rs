@@ -326,7 +326,7 @@ fn leadership_is_not_transferred_to_a_faulty_member() {
 fn only_a_forced_removal_skips_the_verification() {
     let group = Group::with(3, |_, config| {
         config.election_ticks = ENDLESS_ELECTION_TICKS;
-        config.verify = Arc::new(|| Err("bad block".into()));
+        config.verify = Arc::new(|_| Err("bad block".into()));
     });
     let leader = &group.elect_first().0.member;
     let result = block_on(leader.remove_member(2));
@@ -334,7 +334,7 @@ fn only_a_forced_removal_skips_the_verification() {
     assert_eq!(leader.configuration().len(), 3);
 
     group.network.isolated.lock().insert(2);
-    leader.set_force_removal(2, true);
+    leader.set_force_demotion("node2", true);
     block_on(leader.remove_member(2)).unwrap();
     assert_eq!(leader.configuration().len(), 2);
     group.stop();

@@ -83,8 +83,8 @@ fn removal_requires_a_remaining_quorum() {
     wait_for_voters(&group, &remaining_ids);
     assert!(leader.configuration().is_removed(others[0]));
 
-    // The leader removes itself, and the last member takes over.
-    leader.set_force_removal(leader_id, true);
+    // The leader removes itself, which takes force, and the last member takes over.
+    leader.set_force_demotion(&raft_member(leader_id).node_id, true);
     block_on(leader.remove_member(leader_id)).unwrap();
     let exit_status = block_on(leader.ended());
     assert_eq!(exit_status, Err(RaftError::MemberRemoved));
@@ -106,8 +106,7 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
     let (leader, _, _) = group.wait_for_leader(|_| true);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader.raft_id()).collect();
     let saved_data = group.crash(others[0]);
-    leader.set_force_removal(others[1], true);
-    assert!(leader.is_removal_forced(others[1]));
+    leader.set_force_demotion(&raft_member(others[1]).node_id, true);
     block_on(leader.remove_member(others[1])).unwrap();
     assert_eq!(voter_ids(&leader).len(), 2);
     group.restart(others[0], saved_data);
@@ -120,7 +119,7 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
 
     let group = FaultyGroup::new(1, /* seed */ 7);
     let (leader, _, _) = group.wait_for_leader(|_| true);
-    leader.set_force_removal(leader.raft_id(), true);
+    leader.set_force_demotion(&raft_member(leader.raft_id()).node_id, true);
     let result = block_on(leader.remove_member(leader.raft_id()));
     assert_eq!(result, Err(RaftError::CannotRemoveMember));
     group.stop();

@@ -27,11 +27,16 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tonic::Code;
 
 use super::handle::Handle;
+use super::inbox::VerifyReply;
 use super::membership::Members;
+use crate::api::admin::VerifyRequest;
+use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::connect_manager;
 use crate::storage::Store;
 use handshake::{Capabilities, PeerDirectory};
 use peer::Peer;
@@ -256,6 +261,29 @@ impl Outbox for Transport {
     fn is_engine(&self, raft_id: u64) -> bool {
         matches!(self.shared.capabilities.lock().get(&raft_id), Some(None))
     }
+
+    fn verify_peer(&self, raft_id: u64, mut reply: VerifyReply) {
+        let Some(peer) = self.peers.get(&raft_id) else {
+            return;
+        };
+        let (security, addr) = (self.shared.security.clone(), peer.addr().to_owned());
+        let request = self.shared.directory.request(VerifyRequest {});
+        let call = async move {
+            let channel = connect_manager(&security, &addr).await;
+            let mut client = PeerClient::new(channel.map_err(|error| error.to_string())?);
+            match client.verify(request).await {
+                // Docker Engines and version 0.1 cannot verify their data.
+                Err(status) if status.code() != Code::Unimplemented => Err(status.message().into()),
+                _ => Ok(()),
+            }
+        };
+        self.shared.runtime.spawn(async move {
+            tokio::select! {
+                result = call => drop(reply.send(result)),
+                () = reply.closed() => {}
+            }
+        });
+    }
 }
 
 /// The sink for a member's outgoing messages.
@@ -285,6 +313,11 @@ pub trait Outbox: Send + 'static {
     /// Returns a peer's capabilities, if known.
     fn capabilities(&self, _raft_id: u64) -> Option<Arc<Capabilities>> {
         None
+    }
+
+    /// Asks a peer to verify its files. The call is cancelled when the receiver is dropped.
+    fn verify_peer(&self, _raft_id: u64, reply: VerifyReply) {
+        let _ = reply.send(Ok(()));
     }
 }
 

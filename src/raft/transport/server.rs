@@ -24,7 +24,8 @@ use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{self, ChunkAssembler, ChunkError};
 use crate::api::admin::peer_server::{Peer, PeerServer};
 use crate::api::admin::{
-    CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk,
+    CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk, VerifyRequest,
+    VerifyResponse,
 };
 use crate::api::raftpb;
 use crate::api::types::raft_membership_server::RaftMembershipServer;
@@ -528,6 +529,20 @@ impl Peer for PeerService {
         resumable::receive(&raft.receiving, incoming, chunk).await?;
         raft.process(&caller, complete)?;
         Ok(Response::new(SendSnapshotResponse {}))
+    }
+
+    async fn verify(
+        &self,
+        request: Request<VerifyRequest>,
+    ) -> Result<Response<VerifyResponse>, Status> {
+        let raft = self.raft.as_ref();
+        let raft = raft.ok_or_else(|| Status::unavailable(handshake::NOT_SERVING))?;
+        raft.accept(&request)?;
+        match raft.member.verify().await {
+            Ok(()) => Ok(Response::new(VerifyResponse {})),
+            Err(RaftError::Unverified(reason)) => Err(Status::failed_precondition(reason)),
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        }
     }
 
     type MessagesStream = BoxStream<'static, Result<PeerAck, Status>>;

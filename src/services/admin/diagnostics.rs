@@ -71,7 +71,9 @@ fn deferred_demotions(store: &Store, members: &[Member], now: Timestamp) -> Vec<
             Err(shortage) => format!("{shortage}; start or repair the others, add a manager"),
             // The leader's check is stricter: it counts only the voters that have caught up.
             Ok(()) if now.seconds - node.meta().updated_at?.seconds > DEMOTION_SECS_MAX => {
-                "a remaining manager is still catching up; wait".into()
+                "a remaining manager is still catching up, or has not verified its data (see the \
+                 leader's log); wait"
+                    .into()
             }
             Ok(()) => return None,
         };

@@ -64,8 +64,9 @@ pub(crate) use validate::service::check as check_service_spec;
 
 /// Response metadata of reads: the raft log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
-/// Request metadata whose presence skips a safety check: the quorum check of a demotion in
-/// `UpdateNode`, or the Engine version check of a root rotation in `UpdateCluster`.
+/// Request metadata whose presence skips safety checks: the quorum check and the database
+/// verification of a demotion in `UpdateNode`, or the Engine version check of a root rotation in
+/// `UpdateCluster`.
 pub const METADATA_FORCE: &str = "swarm-force";
 /// Request metadata of `ListConfigs` whose presence leaves the data out of the response.
 pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";

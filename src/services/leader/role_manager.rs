@@ -7,9 +7,9 @@
 //! certificate from before its demotion.
 //!
 //! Unless an operator forces it, a member is removed only if a quorum of the remaining members is
-//! reachable, healthy and caught up, and the leader's database is intact. The leader transfers
-//! leadership before its own removal. A role is written only if it is still desired. Blocked changes
-//! are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates are issued elsewhere.
+//! reachable, healthy and caught up, and has verified its data. The leader then also leaves its own
+//! removal to a successor. A role is written only if it is still desired. Blocked
+//! changes are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates are issued elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use super::LeaderService;
 use super::reconcile::{Now, Reconciler, control_loop};
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
-use crate::runtime::{Backoff, blocking};
+use crate::runtime::Backoff;
 use crate::services::members::{self, Member};
 use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
@@ -38,16 +38,16 @@ const NODES_PER_PASS_MAX: usize = 64;
 
 /// The raft operations that the role manager needs.
 pub trait GroupControl: Send + Sync + 'static {
-    /// Returns this manager's raft ID.
-    fn raft_id(&self) -> u64;
     /// Returns the members, or `None` if this node is not a member.
     fn members(&self) -> Option<Vec<Member>>;
-    /// Returns whether an operator has forced the member's removal regardless of quorum.
-    fn is_removal_forced(&self, raft_id: u64) -> bool;
+    /// Returns whether an operator has forced the node's demotion, which skips all checks.
+    fn is_demotion_forced(&self, node_id: &str) -> bool;
+    /// Forgets that the node's demotion was forced.
+    fn clear_force(&self, node_id: &str);
+    /// Checks that this manager's copy of the state is intact.
+    fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>>;
     /// Removes a member; see [`crate::raft::Handle::remove_member`].
-    fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>>;
-    /// Transfers leadership. Completes when another leader is known.
-    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>>;
+    fn remove(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
 }
 
 /// Returns the leader service that promotes and demotes nodes.
@@ -146,11 +146,14 @@ impl Reconciler for RoleReconciler {
             let Some(role) = node.map_or(Some(NodeRole::Worker), desired_role) else {
                 continue;
             };
-            if role == NodeRole::Worker && !prepare_demotion(&store, &pass.group, &id, node).await {
+            if role == NodeRole::Worker && !prepare_demotion(&*pass.group, &id, node).await {
                 retry.push(id);
-            } else if node.is_some() {
+                continue;
+            }
+            if node.is_some() {
                 set_role(&store, &id, role).await?;
             }
+            pass.group.clear_force(&id);
         }
         Ok(retry)
     }
@@ -207,84 +210,43 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
 
 /// Removes a node's raft members, and returns whether it may now become a worker and erase its raft
 /// data. After a disk loss, a node may be a member under both an old and a new raft ID.
-async fn prepare_demotion(
-    store: &Store,
-    group: &Arc<dyn GroupControl>,
-    node_id: &str,
-    node: Option<&Node>,
-) -> bool {
+async fn prepare_demotion(group: &dyn GroupControl, node_id: &str, node: Option<&Node>) -> bool {
     let Some(members) = group.members() else {
         return false;
     };
-    if node.and_then(pending_role).is_some() && members::of_node(&members, node_id).is_none() {
+    let is_forced = group.is_demotion_forced(node_id);
+    let is_member = members::of_node(&members, node_id).is_some();
+    if !is_member && !is_forced && node.and_then(pending_role).is_some() {
         // No removal will verify the database. Yet a manager that is not a member, as after a
         // forced recovery, may hold the last intact copy.
-        let db = store.db();
-        let verified = blocking(move || db.flush_and_verify()).await;
+        let verified = group.verify().await;
         return verified
             .inspect_err(|error| warn!(node_id, %error, "demotion deferred"))
             .is_ok();
     }
-    for member in &members {
-        if member.node_id == node_id && !remove_member(group, &members, member.raft_id).await {
+    for member in members.iter().filter(|member| member.node_id == node_id) {
+        let raft_id = format!("{:x}", member.raft_id);
+        if !is_forced && let Err(shortage) = members::check_removal(&members, member.raft_id) {
+            warn!(
+                raft_id,
+                reachable = shortage.reachable,
+                needed = shortage.needed,
+                "demotion deferred: the remaining managers would have no quorum"
+            );
             return false;
+        }
+        match group.remove(member.raft_id).await {
+            Ok(()) => info!(raft_id, "removed raft member"),
+            Err(RaftError::IdRemoved | RaftError::IdNotFound) => {}
+            // The next leader continues.
+            Err(RaftError::LostLeadership) => return false,
+            Err(error) => {
+                warn!(raft_id, %error, "demotion deferred");
+                return false;
+            }
         }
     }
     true
-}
-
-/// Removes a raft member and returns whether it is gone. If the member is this manager, tries to
-/// transfer leadership instead, so that the next leader removes it.
-async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
-    let id = format!("{raft_id:x}");
-    let is_forced = group.is_removal_forced(raft_id);
-    let shortage = members::check_removal(members, raft_id).err();
-    if let Some(shortage) = shortage.filter(|_| !is_forced) {
-        warn!(
-            raft_id = id,
-            reachable = shortage.reachable,
-            needed = shortage.needed,
-            "demotion deferred: the remaining managers would have no quorum"
-        );
-        return false;
-    }
-    // The next leader would not know that the removal is forced, so one that fails the check is
-    // made without a transfer.
-    if raft_id == group.raft_id() && shortage.is_none() {
-        // Spawned because the transfer ends the leadership term, which cancels this future.
-        let transfer = tokio::spawn(group.transfer_leadership());
-        match transfer.await {
-            Ok(Ok(())) => {
-                info!("transferred leadership; the next leader will remove this manager");
-                return false;
-            }
-            Ok(Err(error)) if is_forced => {
-                warn!(
-                    %error,
-                    "failed to transfer leadership; removing this manager while it leads"
-                );
-            }
-            Ok(Err(error)) => {
-                warn!(%error, "demotion deferred: failed to transfer leadership");
-                return false;
-            }
-            Err(error) => {
-                error!(%error, "leadership transfer task failed");
-                return false;
-            }
-        }
-    }
-    match group.remove(raft_id).await {
-        Ok(()) => {
-            info!(raft_id = id, "removed raft member");
-            true
-        }
-        Err(RaftError::IdRemoved | RaftError::IdNotFound) => true,
-        Err(error) => {
-            warn!(raft_id = id, %error, "demotion deferred");
-            false
-        }
-    }
 }
 
 #[cfg(test)]
@@ -306,8 +268,8 @@ mod tests {
     struct FakeGroup {
         members: Mutex<Vec<Member>>,
         operations: Mutex<Vec<String>>,
-        transfer_fails: bool,
-        removal_forced: bool,
+        is_corrupt: bool,
+        is_forced: Mutex<bool>,
     }
 
     impl FakeGroup {
@@ -334,45 +296,29 @@ mod tests {
         }
     }
 
-    struct SharedGroup(Arc<FakeGroup>);
-
-    impl GroupControl for SharedGroup {
-        fn raft_id(&self) -> u64 {
-            1
-        }
-
+    impl GroupControl for FakeGroup {
         fn members(&self) -> Option<Vec<Member>> {
-            Some(self.0.members.lock().clone())
+            Some(self.members.lock().clone())
         }
 
-        fn is_removal_forced(&self, _raft_id: u64) -> bool {
-            self.0.removal_forced
+        fn is_demotion_forced(&self, _node_id: &str) -> bool {
+            *self.is_forced.lock()
         }
 
-        fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>> {
-            let group = self.0.clone();
-            async move {
-                group.operations.lock().push(format!("remove {raft_id}"));
-                group
-                    .members
-                    .lock()
-                    .retain(|member| member.raft_id != raft_id);
-                Ok(())
-            }
-            .boxed()
+        fn clear_force(&self, _node_id: &str) {
+            *self.is_forced.lock() = false;
         }
 
-        fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
-            let group = self.0.clone();
-            async move {
-                group.operations.lock().push("transfer".to_owned());
-                if group.transfer_fails {
-                    Err(RaftError::NoClusterLeader)
-                } else {
-                    Ok(())
-                }
-            }
-            .boxed()
+        fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+            let error = self.is_corrupt.then(|| RaftError::Unverified("bad".into()));
+            std::future::ready(error.map_or(Ok(()), Err)).boxed()
+        }
+
+        fn remove(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+            self.operations.lock().push(format!("remove {raft_id}"));
+            let mut members = self.members.lock();
+            members.retain(|member| member.raft_id != raft_id);
+            std::future::ready(Ok(())).boxed()
         }
     }
 
@@ -413,7 +359,7 @@ mod tests {
             };
             let (ready, loaded) = tokio::sync::oneshot::channel();
             let group = Arc::new(group);
-            let manager = role_manager(Arc::new(SharedGroup(group.clone())));
+            let manager = role_manager(group.clone());
             tokio::spawn(manager.run(term, Ready(ready)));
             loaded.await.unwrap();
             Fixture {
@@ -501,29 +447,21 @@ mod tests {
         assert_eq!(fixture.group.operations(), ["remove 2"]);
     }
 
-    #[tokio::test]
-    async fn leader_transfers_leadership_before_removal() {
-        let nodes = [("n1", WORKER, MANAGER), ("n2", MANAGER, MANAGER)];
-        let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
-        fixture.wait_for_operations(&["transfer"]).await;
-        assert_eq!(fixture.role("n1"), MANAGER, "the next leader does the rest");
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn leader_removes_itself_only_by_force() {
-        let nodes = [("n1", WORKER, MANAGER), ("n2", MANAGER, MANAGER)];
-        let group = |removal_forced| FakeGroup {
-            transfer_fails: true,
-            removal_forced,
-            ..FakeGroup::new(&[true, true])
+    async fn corrupt_leader_demotes_a_former_member_only_by_force() {
+        let group = FakeGroup {
+            is_corrupt: true,
+            ..FakeGroup::new(&[true])
         };
-        let fixture = Fixture::new(group(false), &nodes).await;
-        fixture.wait_for_operations(&["transfer", "transfer"]).await;
-        assert_eq!(fixture.role("n1"), MANAGER);
+        let nodes = [("n1", MANAGER, MANAGER), ("n2", WORKER, MANAGER)];
+        let fixture = Fixture::new(group, &nodes).await;
+        tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
+        assert_eq!(fixture.role("n2"), MANAGER);
 
-        let fixture = Fixture::new(group(true), &nodes).await;
-        fixture.wait_for_role("n1", WORKER).await;
-        assert_eq!(fixture.group.operations(), ["transfer", "remove 1"]);
+        *fixture.group.is_forced.lock() = true;
+        tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
+        assert_eq!(fixture.role("n2"), WORKER);
+        assert!(!*fixture.group.is_forced.lock());
     }
 
     #[tokio::test]

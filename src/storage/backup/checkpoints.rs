@@ -11,7 +11,7 @@
 //! ```
 //!
 //! `swarm-db` can read or back up a checkpoint while the manager runs. A checkpoint gets its final
-//! name only after it has been opened successfully. Checkpoints are removed when their data key is
+//! name only after it has been verified and opened. Checkpoints are removed when their data key is
 //! rotated and when disk space runs low.
 
 use std::collections::BTreeMap;
@@ -98,6 +98,8 @@ impl Checkpoints {
         state_dir::create_dir(&db_root)?;
         let database = db_root.join(active::FIRST_NUMBER.to_string());
         store.checkpoint(&database)?;
+        // A corrupt checkpoint would displace an intact one. It shares the live database's files.
+        store.db().verify_tables()?;
         let info = read_checkpoint_info(&open_checkpoint(&database, &store.data_keys())?)?;
         let write =
             |name: &str, text: &[u8]| state_dir::write_atomic(&partial.join(name), text, FILE_MODE);

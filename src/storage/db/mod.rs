@@ -374,7 +374,7 @@ impl Db {
     }
 
     /// Records corruption that a read has found, so that the manager reports it and stops leading.
-    pub(super) fn record_corruption(&self, error: &impl fmt::Display) {
+    pub(crate) fn record_corruption(&self, error: &impl fmt::Display) {
         if self.corruption.set(error.to_string()).is_ok() && !self.is_read_only() {
             tracing::error!(%error, "database is corrupt");
         }
@@ -564,9 +564,8 @@ impl Db {
         files.iter().try_for_each(|file| self.verify_table(file))
     }
 
-    /// Proves that the SST files hold an intact copy of every row, including those that so far
-    /// depend on the WAL or the raft log. Call it before another copy of the cluster's state is
-    /// given up for this one.
+    /// Flushes the database, so that no row depends on the WAL or the raft log, and verifies the SST
+    /// files. Also fails on corruption that is already known.
     pub(crate) fn flush_and_verify(&self) -> Result<(), DbError> {
         if let Some(corruption) = self.corruption() {
             return Err(DbError::Files(corruption));

@@ -93,12 +93,6 @@ impl LogError {
         }
     }
 
-    /// Describes the error without its remedy, which is wrong for an entry that is already applied.
-    pub(crate) fn cause(&self) -> String {
-        let advice = format!("; {ADVICE_CORRUPT}");
-        self.to_string().trim_end_matches(&advice).to_owned()
-    }
-
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
             LogError::NoSpace { .. } => FailureKind::NoSpace,
@@ -119,6 +113,11 @@ impl From<WatermarkError> for LogError {
             kind: error.kind(),
         }
     }
+}
+
+/// Strips the remedy for corruption from an error's text. It is wrong for an applied entry.
+pub(crate) fn without_remedy(text: &str) -> &str {
+    text.trim_end_matches(ADVICE_CORRUPT).trim_end_matches("; ")
 }
 
 pub(super) const ADVICE_CORRUPT: &str = "run `swarmd --rejoin` to resync from the other managers \

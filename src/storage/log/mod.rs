@@ -45,7 +45,7 @@ use engine::{open_engine, remove_all_but_newest};
 use records::{HardStateRecord, key};
 
 pub use engine::LogOptions;
-pub(crate) use error::LogError;
+pub(crate) use error::{LogError, without_remedy};
 pub(super) use files::Disk;
 pub(crate) use files::Overlay;
 pub use records::{FORCED_MARKER, Identity, LogPosition};

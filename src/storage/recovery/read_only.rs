@@ -18,7 +18,7 @@ use super::{
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::Db;
 use crate::storage::log::scan;
-use crate::storage::log::{LogPosition, Overlay, RaftLog};
+use crate::storage::log::{LogPosition, Overlay, RaftLog, Watermark};
 use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
 /// The read-only database and log, and the predicted outcome of starting the node.
@@ -32,7 +32,7 @@ pub struct ReadOnlyStores {
 }
 
 impl ReadOnlyStores {
-    /// Opens the raft data of a directory that no node is using.
+    /// Opens the raft data of a directory. If a node is using it, any part may fail spuriously.
     pub fn open(
         dir: &StateDir,
         ring: &DekRing,
@@ -57,8 +57,10 @@ impl ReadOnlyStores {
             }
             None => {
                 let applied = super::applied_position(db.as_ref().ok()).unwrap_or_default();
+                // Read first, because a running node advances it beyond the log that is opened here.
+                let watermark = super::read_watermark(dir);
                 let mut log = open_log(dir, ring, options, &scratch, applied);
-                let status = check_startup(dir, &db, &mut log, options, applied.index);
+                let status = check_startup(dir, &db, &mut log, watermark, options, applied.index);
                 (log, status)
             }
         };
@@ -126,6 +128,7 @@ fn check_startup(
     dir: &StateDir,
     db: &Result<Arc<Db>, OpenError>,
     log: &mut Result<RaftLog<Overlay>, OpenError>,
+    watermark: Result<Watermark, String>,
     options: &RaftStoreOptions,
     applied: u64,
 ) -> Result<LogPosition, OpenError> {
@@ -137,7 +140,6 @@ fn check_startup(
     let log = log.as_mut().map_err(|error| copy_error(error))?;
     let db = db.as_ref().map_err(copy_error)?;
     db.check_batches()?;
-    let watermark = super::read_watermark(dir);
     super::check_owner(dir, db, log, &watermark, options)?;
     let disk = read_disk_state(db, log, watermark, options)?;
     match validate(&disk) {

@@ -46,7 +46,10 @@ fn assert_unreadable(store: &TestStore, id: &str) {
     }
     let corruption = store.db().corruption().unwrap();
     assert!(corruption.contains(&expected), "{corruption}");
-    assert!(store.db().flush_and_verify().is_err());
+    assert!(
+        store.db().flush_and_verify().is_err(),
+        "known corruption fails it"
+    );
     let report = store.check().unwrap();
     let found = report.faults.iter().any(|fault| fault.id == id);
     assert!(found && !report.is_clean(), "{report:?}");

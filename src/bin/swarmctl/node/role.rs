@@ -39,7 +39,7 @@ pub struct RoleArgs {
 pub struct DemoteArgs {
     #[command(flatten)]
     roles: RoleArgs,
-    /// Demote even if this loses the quorum, which blocks all changes until it is restored
+    /// Demote even if this loses the quorum or the last intact copy of the cluster's state
     #[arg(short, long)]
     force: bool,
 }

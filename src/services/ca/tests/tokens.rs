@@ -29,7 +29,7 @@ impl MembershipView for AlwaysLeader {
         Box::pin(async { Ok(ReadFrom::Leader) })
     }
 
-    fn set_force_removal(&self, _raft_id: u64, _force: bool) {}
+    fn set_force_demotion(&self, _node_id: &str, _force: bool) {}
 }
 
 struct Fixture {

@@ -11,7 +11,9 @@ mod pairs;
 pub(super) mod removed;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
@@ -32,6 +34,10 @@ use crate::services::members::{self, Member};
 use crate::storage::{By, ReadTx, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
+
+/// How long `RemoveNode` waits for a demoted node to leave the raft group.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
+const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ControlService {
     pub(super) async fn get_node(
@@ -66,14 +72,12 @@ impl ControlService {
         let desired_role = check_spec(&spec)?;
         let members = self.members.members();
         let allow_engines = self.options.allow_engine_managers;
-        // For a forced demotion, allow the member's removal without a quorum check. This must
-        // precede the write, because the role manager acts as soon as it sees the new role.
-        let forced_raft_id =
-            members::of_node(members.as_deref().unwrap_or_default(), &request.node_id)
-                .filter(|_| force && desired_role == NodeRole::Worker)
-                .map(|member| member.raft_id);
-        if let Some(raft_id) = forced_raft_id {
-            self.members.set_force_removal(raft_id, true);
+        // This must precede the write, because the role manager acts as soon as it sees the new
+        // role.
+        let forced_id =
+            (force && desired_role == NodeRole::Worker).then(|| request.node_id.clone());
+        if let Some(id) = &forced_id {
+            self.members.set_force_demotion(id, true);
         }
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Node>> {
             let mut node = fetch_for_update::<Node>(tx, &request.node_id)?;
@@ -102,8 +106,8 @@ impl ControlService {
             Ok(tx.update(node)?)
         };
         let result = self.update(update).await;
-        if let (Some(raft_id), Err(_)) = (forced_raft_id, &result) {
-            self.members.set_force_removal(raft_id, false);
+        if let (Some(id), Err(_)) = (&forced_id, &result) {
+            self.members.set_force_demotion(id, false);
         }
         let node = Some(Arc::unwrap_or_clone(result?));
         Ok(Response::new(UpdateNodeResponse { node }))
@@ -122,6 +126,11 @@ impl ControlService {
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
+        // Scripts remove a manager right after `docker node demote`, which does not wait.
+        let deadline = Instant::now() + DEMOTION_TIMEOUT;
+        while self.is_leaving_group(&request.node_id) && Instant::now() < deadline {
+            tokio::time::sleep(DEMOTION_POLL_INTERVAL).await;
+        }
         let members = self.members.members();
         let store = self.store.clone();
         self.write(async move {
@@ -140,6 +149,16 @@ impl ControlService {
         })
         .await?;
         Ok(Response::new(RemoveNodeResponse {}))
+    }
+
+    /// Returns whether a node, or the `swarmd` paired with it, is demoted but still a raft member.
+    fn is_leaving_group(&self, id: &str) -> bool {
+        let get = |id: &str| self.store.view(|tx| tx.get::<Node>(id)).ok().flatten();
+        let node = get(id).map(|node| pair::swarmd_id(&node).and_then(get).unwrap_or(node));
+        let members = self.members.members().unwrap_or_default();
+        node.is_some_and(|node| {
+            !is_desired_manager(&node) && members::of_node(&members, &node.id).is_some()
+        })
     }
 }
 
@@ -264,15 +283,12 @@ pub(super) fn remove(
             )));
         }
     }
-    // A demoted node may still be a raft member, and its peers reject it once its certificate is
-    // revoked. Removing the node therefore also takes its vote away.
-    let members = members.unwrap_or_default();
-    if let Some(member) = members::of_node(members, id)
-        && let Err(shortage) = members::check_removal(members, member.raft_id)
-    {
+    // A demoted node may still be a raft member. Its peers reject it once its certificate is
+    // revoked, but they may need its vote to remove it, or its copy of the state.
+    if members::of_node(members.unwrap_or_default(), id).is_some() {
         return Err(ControlError::FailedPrecondition(format!(
-            "node {id} is still a member of the raft cluster, which needs it for its quorum \
-             ({shortage})"
+            "node {id} is still a member of the raft cluster, because its demotion is deferred; \
+             see `swarmctl cluster status`"
         )));
     }
     if !removal.force && node.status().state() == node_status::State::Ready {

@@ -48,8 +48,8 @@ pub(super) struct FakeMembership {
     pub members: Mutex<Option<Vec<Member>>>,
     /// The result of each `prepare_read` call.
     pub read_from: Mutex<Result<ReadFrom, ProposeError>>,
-    /// The arguments of each `set_force_removal` call, in order.
-    pub force_removal_calls: Mutex<Vec<(u64, bool)>>,
+    /// The arguments of each `set_force_demotion` call, in order.
+    pub force_demotion_calls: Mutex<Vec<(String, bool)>>,
 }
 
 impl MembershipView for FakeMembership {
@@ -62,8 +62,10 @@ impl MembershipView for FakeMembership {
         Box::pin(async move { read_from })
     }
 
-    fn set_force_removal(&self, raft_id: u64, force: bool) {
-        self.force_removal_calls.lock().push((raft_id, force));
+    fn set_force_demotion(&self, node_id: &str, force: bool) {
+        self.force_demotion_calls
+            .lock()
+            .push((node_id.to_owned(), force));
     }
 }
 
@@ -77,7 +79,7 @@ impl Fixture {
         let group = Arc::new(FakeMembership {
             members: Mutex::new(Some(Vec::new())),
             read_from: Mutex::new(Ok(ReadFrom::Leader)),
-            force_removal_calls: Mutex::default(),
+            force_demotion_calls: Mutex::default(),
         });
         let issuer = TestCluster::new();
         let security = issuer.node("manager", Role::Manager).security;

@@ -120,18 +120,20 @@ async fn demotion_keeps_the_quorum() {
     set_members(&[(1, true), (2, true), (3, false)]);
     assert_eq!(demote(&env, "m1").await, no_quorum);
     assert_eq!(demote(&env, "m2").await, no_quorum);
-    assert!(env.group.force_removal_calls.lock().is_empty());
-    // Force skips the check and marks raft member 2 for forced removal. A failed update clears the
-    // mark again.
+    assert!(env.group.force_demotion_calls.lock().is_empty());
+    // Force skips the check and marks the demotion as forced. A failed update clears the mark.
     let stale_version = Some(Version { index: 1 });
     let rejected = force_demotion(&env, "m2", stale_version).await;
     assert_ne!(rejected, "OK", "the version is stale");
     assert_eq!(
-        std::mem::take(&mut *env.group.force_removal_calls.lock()),
-        [(2, true), (2, false)]
+        std::mem::take(&mut *env.group.force_demotion_calls.lock()),
+        [("m2".into(), true), ("m2".into(), false)]
     );
     assert_eq!(force_demotion(&env, "m2", None).await, "OK");
-    assert_eq!(*env.group.force_removal_calls.lock(), [(2, true)]);
+    assert_eq!(
+        *env.group.force_demotion_calls.lock(),
+        [("m2".into(), true)]
+    );
     let promote = |spec: &mut NodeSpec| spec.desired_role = Manager as i32;
     assert_eq!(update_spec(&env, "m2", promote).await, "OK");
     assert_eq!(demote(&env, "m3").await, "OK");
@@ -294,29 +296,27 @@ async fn ready_node_needs_force_and_manager_needs_demotion_before_removal() {
     );
 }
 
-// Another manager fails between the demotion and the removal.
-#[tokio::test]
-async fn removal_of_a_demoted_member_keeps_the_quorum() {
+#[tokio::test(start_paused = true)]
+async fn demoted_node_is_removed_only_after_it_has_left_the_raft_group() {
     let env = Fixture::new();
     env.put([default_cluster()]).await;
     let mut demoted = node("m3", Manager, Ready);
     demoted.spec.get_or_insert_default().desired_role = Worker as i32;
     env.put([demoted]).await;
-    let set_members = |is_second_up| {
-        let members = [("m1", true), ("m2", is_second_up), ("m3", true)];
-        let members = (1..).zip(members);
-        let members = members.map(|(raft_id, (id, reachable))| member(raft_id, id, reachable));
-        *env.group.members.lock() = Some(members.collect());
-    };
-    set_members(false);
+    *env.group.members.lock() = Some(vec![member(1, "m1", true), member(3, "m3", true)]);
     assert_eq!(
         remove(&env, "m3", true).await,
-        "FailedPrecondition: node m3 is still a member of the raft cluster, which needs it for its \
-         quorum (without it 1 managers are reachable, 2 are needed)"
+        "FailedPrecondition: node m3 is still a member of the raft cluster, because its demotion \
+         is deferred; see `swarmctl cluster status`"
     );
     assert!(env.get::<Node>("m3").is_some());
-    set_members(true);
-    assert_eq!(remove(&env, "m3", true).await, "OK");
+
+    let finish_demotion = async {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        *env.group.members.lock() = Some(vec![member(1, "m1", true)]);
+    };
+    let (result, ()) = tokio::join!(remove(&env, "m3", true), finish_demotion);
+    assert_eq!(result, "OK");
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ use super::entries;
 use crate::storage::db::table_file::{self, CorruptRegion};
 use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::files::total_file_bytes;
-use crate::storage::log::{LogPosition, WatermarkFile, scan};
+use crate::storage::log::{LogPosition, WatermarkFile, scan, without_remedy};
 use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::tables::{records, rows};
@@ -241,7 +241,10 @@ fn verify_log(
                     bytes += entry.data.len() as u64;
                     progress(Part::LogEntries, bytes);
                 }
-                Err(error) => report.add_fault(Part::LogEntries, &dir, None, error.cause()),
+                Err(error) => {
+                    let text = error.to_string();
+                    report.add_fault(Part::LogEntries, &dir, None, without_remedy(&text));
+                }
             }
             ControlFlow::Continue(())
         }),
