@@ -26,7 +26,7 @@ pub enum RaftError {
     IdRemoved,
     #[error("membership: member not found in cluster list")]
     IdNotFound,
-    /// A removal was refused because the removed member may hold the last intact copy.
+    /// A copy of the state could not be verified, so no other may be given up for it.
     #[error("cannot verify the data of a remaining manager: {0}")]
     Unverified(String),
     /// The member stopped in order to reopen its data, after an unusable snapshot or a full disk.

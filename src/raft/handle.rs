@@ -36,7 +36,7 @@ const CHANGE_BACKOFF: Duration = Duration::from_millis(50);
 /// The timeout for a configuration change. A live quorum needs less than a second.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a peer's verification, which reads its whole database.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The wait for a new leader before a transfer is retried; about one election timeout.
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout for all attempts of a leadership transfer.
@@ -345,7 +345,8 @@ impl Handle {
         for view in self.status().members.into_iter().filter(|v| !v.learner) {
             let raft_id = view.raft_id;
             let is_peer = raft_id != self.raft_id() && raft_id != removed;
-            // A peer counts as unreachable until its verification ends.
+            // A peer counts as unreachable until its verification ends, and as faulty if that fails
+            // for any reason. The raft loop checks the actual reachability afterwards.
             let voter = Voter {
                 raft_id,
                 reachable: view.reachable && !is_peer,
@@ -372,13 +373,18 @@ impl Handle {
         Ok(())
     }
 
+    /// Has a peer verify its copy, and waits for as long as it stays reachable.
     async fn verify_peer(&self, raft_id: u64) -> Result<(), String> {
-        let (reply, response) = oneshot::channel();
+        let (reply, mut response) = oneshot::channel();
         let request = Request::VerifyPeer { raft_id, reply };
         self.shared.inbox.push_request(request);
-        match tokio::time::timeout(VERIFY_TIMEOUT, response).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) | Err(_) => Err("no response".into()),
+        let deadline = Instant::now() + VERIFY_TIMEOUT;
+        loop {
+            match tokio::time::timeout(self.shared.election_timeout, &mut response).await {
+                Ok(Ok(result)) => return result,
+                Err(_) if self.is_reachable(raft_id) && Instant::now() < deadline => {}
+                Ok(Err(_)) | Err(_) => return Err("no response".into()),
+            }
         }
     }
 

@@ -564,8 +564,8 @@ impl Db {
         files.iter().try_for_each(|file| self.verify_table(file))
     }
 
-    /// Flushes the database, so that no row depends on the WAL or the raft log, and verifies the SST
-    /// files. Also fails on corruption that is already known.
+    /// Flushes the database, so that no row depends on the WAL or the raft log, and verifies the
+    /// SST files. Also fails on corruption that is already known.
     pub(crate) fn flush_and_verify(&self) -> Result<(), DbError> {
         if let Some(corruption) = self.corruption() {
             return Err(DbError::Files(corruption));

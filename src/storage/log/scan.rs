@@ -534,7 +534,7 @@ fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut Verif
 }
 
 /// Returns whether the unreadable batch at `offset` cannot be a torn write. Log files are not
-/// recycled, so a torn write is cut short or leaves a sector of zeros. etcd's WAL has the same rule.
+/// recycled, so a torn write is cut short or leaves a sector of zeros, as etcd's WAL also assumes.
 fn is_fully_written(content: &[u8], offset: usize) -> bool {
     const SECTOR_BYTES: usize = 512;
     let rest = content.get(offset..).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Read-only access to a stopped node's raft data, even on a read-only mount.
+//! Read-only access to a node's raft data, even on a read-only mount.
 //!
 //! RocksDB has a read-only mode. raft-engine does not, so it opens a temporary directory of
 //! symlinks to the log files, and [`Overlay`] keeps its writes in memory. The database and raft log
@@ -57,7 +57,7 @@ impl ReadOnlyStores {
             }
             None => {
                 let applied = super::applied_position(db.as_ref().ok()).unwrap_or_default();
-                // Read first, because a running node advances it beyond the log that is opened here.
+                // Read first, because a running node advances it beyond the log opened here.
                 let watermark = super::read_watermark(dir);
                 let mut log = open_log(dir, ring, options, &scratch, applied);
                 let status = check_startup(dir, &db, &mut log, watermark, options, applied.index);

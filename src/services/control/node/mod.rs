@@ -79,6 +79,7 @@ impl ControlService {
         if let Some(id) = &forced_id {
             self.members.set_force_demotion(id, true);
         }
+        let group = self.members.clone();
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Node>> {
             let mut node = fetch_for_update::<Node>(tx, &request.node_id)?;
             let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
@@ -87,6 +88,8 @@ impl ControlService {
                 }
                 if !is_desired_manager(node) && desired_role == NodeRole::Manager {
                     check_engine_promotion(tx, node, allow_engines)?;
+                    // This may cancel a forced demotion, whose force must not apply to a later one.
+                    group.set_force_demotion(&node.id, false);
                 }
                 Ok(())
             };

@@ -136,6 +136,8 @@ async fn demotion_keeps_the_quorum() {
     );
     let promote = |spec: &mut NodeSpec| spec.desired_role = Manager as i32;
     assert_eq!(update_spec(&env, "m2", promote).await, "OK");
+    let last_call = env.group.force_demotion_calls.lock().pop();
+    assert_eq!(last_call, Some(("m2".into(), false)));
     assert_eq!(demote(&env, "m3").await, "OK");
 
     // Simulate the role manager, which removes a demoted node from raft and then sets its role.
