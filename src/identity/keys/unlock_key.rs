@@ -14,8 +14,6 @@ use crate::identity::pki::private_key::fill_random;
 const PREFIX: &str = "SWMKEY-1-";
 /// Length of a new key.
 const KEY_BYTES: usize = 32;
-/// Maximum number of keys read from one input. Further keys are ignored.
-const KEYS_MAX: usize = 16;
 
 /// An error parsing or generating an unlock key. It never includes the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +68,7 @@ impl UnlockKey {
 
     /// Parses one or more keys separated by whitespace.
     pub(crate) fn parse_all(text: &str) -> Result<Vec<UnlockKey>, UnlockKeyError> {
-        let keys = text.split_whitespace().take(KEYS_MAX);
+        let keys = text.split_whitespace();
         let keys: Vec<UnlockKey> = keys.map(UnlockKey::parse).collect::<Result<_, _>>()?;
         if keys.is_empty() {
             Err(UnlockKeyError::Missing)
