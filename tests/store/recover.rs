@@ -134,10 +134,15 @@ fn plan_prefers_a_survivor_with_an_intact_database() {
     let text = stdout(&swarm_db(&["recover", "--plan", corrupt]));
     assert_contains(&text, "--force-new-cluster --accept-corruption");
 
-    // A directory that cannot start at all is reported and skipped.
+    // A directory that cannot start at all is skipped only if it has no later entries.
     std::fs::remove_file(Path::new(corrupt).join("raft/db/1/CURRENT")).expect("remove CURRENT");
-    let text = stdout(&swarm_db(&["recover", "--plan", corrupt, intact]));
+    let text = stderr(&swarm_db(&["recover", "--plan", corrupt, intact]));
+    assert_contains(&text, "cannot start, but holds 40 entries more");
+    let later = temp.path().join("later");
+    create_survivor(&later, 3, 60, "one");
+    let later = path_text(&later);
+    let text = stdout(&swarm_db(&["recover", "--plan", corrupt, later]));
     assert_contains(&text, &format!("Warning: cannot recover from {corrupt}"));
-    assert_contains(&text, &format!("start from {intact}:"));
+    assert_contains(&text, &format!("start from {later}:"));
     assert!(!swarm_db(&["recover", "--plan", corrupt]).status.success());
 }

@@ -53,6 +53,12 @@ pub enum PlanError {
     Epoch { dir: String, first_dir: String },
     #[error("cannot recover from {dir}: {reason}")]
     Unusable { dir: String, reason: String },
+    #[error(
+        "{dir} cannot start, but holds {entries} entries more than any directory that can. To keep \
+         them, restore a `swarm-db backup` of it (try `--without-log` if that fails). To give them \
+         up, plan again without it"
+    )]
+    UnusableIsLater { dir: String, entries: u64 },
     #[error("{dir} belongs to cluster {found}, {first_dir} to cluster {first}")]
     Cluster {
         dir: String,
@@ -70,7 +76,7 @@ pub enum PlanError {
 
 impl RecoveryPlan {
     /// Compares the directories of stopped managers, which must be distinct members of one epoch.
-    /// Those that could not start are skipped, unless no other remains.
+    /// Those that could not start are skipped, unless a recovery would need one of them.
     pub fn of(directories: &[Inspection]) -> Result<RecoveryPlan, PlanError> {
         let mut survivors: Vec<&Inspection> = Vec::new();
         let mut summaries: Vec<Survivor> = Vec::new();
@@ -86,7 +92,7 @@ impl RecoveryPlan {
             let log = match report.log {
                 Part::Read(log) if report.startup.usable => log,
                 _ => {
-                    skipped.push(unusable(report.startup.text));
+                    skipped.push((survivor, unusable(report.startup.text)));
                     continue;
                 }
             };
@@ -138,7 +144,7 @@ impl RecoveryPlan {
         let log_end = |at: &usize| (summaries[*at].last_term, summaries[*at].last);
         let most_recent = positions.clone().max_by_key(log_end);
         let Some(most_recent) = most_recent else {
-            return Err(skipped.pop().unwrap_or(PlanError::Empty));
+            return Err(skipped.pop().map_or(PlanError::Empty, |(_, error)| error));
         };
         let intact = positions.filter(|at| summaries[*at].corruption.is_none());
         let start_from = intact.max_by_key(log_end).unwrap_or(most_recent);
@@ -160,14 +166,24 @@ impl RecoveryPlan {
         let present = present.filter(|(summary, survivor)| {
             voters.contains(&summary.raft_id) && !survivor.is_backup()
         });
-        Ok(RecoveryPlan {
+        let plan = RecoveryPlan {
             present: present.count(),
             voters: voters.len(),
             needed: quorum(voters.len()),
             start_from,
             survivors: summaries,
-            unusable: skipped.iter().map(PlanError::to_string).collect(),
-        })
+            unusable: skipped.iter().map(|(_, error)| error.to_string()).collect(),
+        };
+        let latest = skipped.iter().max_by_key(|(dir, _)| dir.last_known_index());
+        match latest {
+            Some((dir, _)) if !plan.has_quorum() && dir.last_known_index() > last => {
+                Err(PlanError::UnusableIsLater {
+                    dir: dir.report().state_dir,
+                    entries: dir.last_known_index() - last,
+                })
+            }
+            _ => Ok(plan),
+        }
     }
 
     /// Returns whether the survivors form a quorum and need no recovery.

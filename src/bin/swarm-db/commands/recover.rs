@@ -97,7 +97,7 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> 
         writeln!(out, "Warning: {reason}.")?;
     }
     if !plan.unusable.is_empty() {
-        let text = "Such a directory may hold later writes. Keep it; `swarm-db log` lists them.";
+        let text = "The unreadable part of such a directory may hold later writes, so keep it.";
         writeln!(out, "{text}")?;
     }
     let (present, voters, needed) = (plan.present, plan.voters, plan.needed);
@@ -107,6 +107,13 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> 
             "{present} of {voters} managers are available and quorum is {needed}: no \
              recovery is needed. Start them all with their usual flags."
         )?;
+        if plan.survivors.iter().any(|dir| dir.corruption.is_some()) {
+            writeln!(
+                out,
+                "A corrupt manager cannot send a snapshot. If another one does not catch up, stop \
+                 them all and plan again without the corrupt one."
+            )?;
+        }
         return Ok(());
     }
     let chosen = &plan.survivors[plan.start_from];
