@@ -299,25 +299,36 @@ impl Handle {
         self.change(ChangeKind::Update, member).await
     }
 
-    /// Removes a member, and returns once the change is committed.
-    ///
-    /// The removed member gives up its data, so unless the removal is forced, it fails with:
+    /// Calls [`Handle::prepare_removal`] and [`Handle::commit_removal`].
+    pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
+        self.prepare_removal(raft_id).await?;
+        self.commit_removal(raft_id).await
+    }
+
+    /// Checks that a member may give up its data, which takes a read of the whole database. Unless
+    /// the removal is forced, fails with:
     ///
     /// * [`RaftError::Unverified`] unless this member and a quorum of the remaining voters have
     ///   verified their copies;
-    /// * [`RaftError::CannotRemoveMember`] if no healthy, caught-up quorum would remain;
     /// * [`RaftError::LostLeadership`] after a leadership transfer, if the member is this one. The
     ///   next leader can then remove it.
-    pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
-        if !self.shared.is_removal_forced(raft_id) {
-            self.configuration().validate(ChangeKind::Remove, raft_id)?;
-            if raft_id == self.raft_id() {
-                self.transfer_leadership().await?;
-                return Err(RaftError::LostLeadership);
-            }
-            self.verify().await?;
-            self.verify_peers(raft_id).await?;
+    pub(crate) async fn prepare_removal(&self, raft_id: u64) -> Result<(), RaftError> {
+        if self.shared.is_removal_forced(raft_id) {
+            return Ok(());
         }
+        self.configuration().validate(ChangeKind::Remove, raft_id)?;
+        if raft_id == self.raft_id() {
+            self.transfer_leadership().await?;
+            return Err(RaftError::LostLeadership);
+        }
+        self.verify().await?;
+        self.verify_peers(raft_id).await
+    }
+
+    /// Removes a member after [`Handle::prepare_removal`], and returns once the change is
+    /// committed. Unless it is forced, fails with [`RaftError::CannotRemoveMember`] if no healthy,
+    /// caught-up quorum would remain.
+    pub(crate) async fn commit_removal(&self, raft_id: u64) -> Result<(), RaftError> {
         let member = RaftMember {
             raft_id,
             ..RaftMember::default()

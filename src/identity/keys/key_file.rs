@@ -444,6 +444,10 @@ impl KeyFile {
     /// Reads the key and certificate like [`KeyFile::read`], but changes no files or cached state.
     pub fn peek(&self) -> Result<CertAndKey, KeyFileError> {
         let (_, key) = self.read_key(&self.kek())?;
+        self.peek_certificate(key)
+    }
+
+    fn peek_certificate(&self, key: PrivateKey) -> Result<CertAndKey, KeyFileError> {
         let pending = files::read_if_present(&self.dir.join(PENDING_CERT_NAME))?;
         let certificate_pem = match pending.filter(|pem| key_matches_certificate(pem, &key)) {
             Some(pem) => pem,
@@ -458,10 +462,11 @@ impl KeyFile {
         })
     }
 
-    /// Checks that the file on disk still holds a readable key and the cached DEKs.
+    /// Checks that the files still hold a readable key, its certificate and the cached DEKs.
     pub(crate) fn verify(&self) -> Result<(), KeyFileError> {
         let state = self.state.lock();
-        let (block, _) = self.read_key(&state.kek)?;
+        let (block, key) = self.read_key(&state.kek)?;
+        self.peek_certificate(key)?;
         let stored = ParsedKeyFile { block }.deks(&state.kek);
         let stored = stored.map_err(KeyFileError::Headers)?;
         if (&stored.current, &stored.pending) != (&state.deks.current, &state.deks.pending) {

@@ -46,8 +46,10 @@ pub trait GroupControl: Send + Sync + 'static {
     fn clear_force(&self, node_id: &str);
     /// Checks that this manager's copy of the state is intact.
     fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>>;
-    /// Removes a member; see [`crate::raft::Handle::remove_member`].
-    fn remove(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
+    /// See [`crate::raft::Handle::prepare_removal`].
+    fn prepare_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
+    /// See [`crate::raft::Handle::commit_removal`].
+    fn commit_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
 }
 
 /// Returns the leader service that promotes and demotes nodes.
@@ -146,7 +148,8 @@ impl Reconciler for RoleReconciler {
             let Some(role) = node.map_or(Some(NodeRole::Worker), desired_role) else {
                 continue;
             };
-            if role == NodeRole::Worker && !prepare_demotion(&*pass.group, &id, node).await {
+            if role == NodeRole::Worker && !prepare_demotion(&store, &*pass.group, &id, node).await
+            {
                 retry.push(id);
                 continue;
             }
@@ -210,7 +213,12 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
 
 /// Removes a node's raft members, and returns whether it may now become a worker and erase its raft
 /// data. After a disk loss, a node may be a member under both an old and a new raft ID.
-async fn prepare_demotion(group: &dyn GroupControl, node_id: &str, node: Option<&Node>) -> bool {
+async fn prepare_demotion(
+    store: &Store,
+    group: &dyn GroupControl,
+    node_id: &str,
+    node: Option<&Node>,
+) -> bool {
     let Some(members) = group.members() else {
         return false;
     };
@@ -235,7 +243,13 @@ async fn prepare_demotion(group: &dyn GroupControl, node_id: &str, node: Option<
             );
             return false;
         }
-        match group.remove(member.raft_id).await {
+        let result = match group.prepare_removal(member.raft_id).await {
+            // The verification takes long enough for an operator to cancel the demotion.
+            Ok(()) if is_cancelled(store, node_id) => return false,
+            Ok(()) => group.commit_removal(member.raft_id).await,
+            Err(error) => Err(error),
+        };
+        match result {
             Ok(()) => info!(raft_id, "removed raft member"),
             Err(RaftError::IdRemoved | RaftError::IdNotFound) => {}
             // The next leader continues.
@@ -247,6 +261,14 @@ async fn prepare_demotion(group: &dyn GroupControl, node_id: &str, node: Option<
         }
     }
     true
+}
+
+/// Returns whether a node that was being demoted should stay a manager after all, or is unreadable.
+fn is_cancelled(store: &Store, node_id: &str) -> bool {
+    match store.view(|view| view.get::<Node>(node_id)) {
+        Ok(node) => node.is_some_and(|node| desired_role(&node) != Some(NodeRole::Worker)),
+        Err(_) => true,
+    }
 }
 
 #[cfg(test)]
@@ -270,6 +292,8 @@ mod tests {
         operations: Mutex<Vec<String>>,
         is_corrupt: bool,
         is_forced: Mutex<bool>,
+        /// `prepare_removal` waits for this lock.
+        verification: tokio::sync::Mutex<()>,
     }
 
     impl FakeGroup {
@@ -314,7 +338,11 @@ mod tests {
             std::future::ready(error.map_or(Ok(()), Err)).boxed()
         }
 
-        fn remove(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        fn prepare_removal(&self, _raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+            self.verification.lock().map(|_| Ok(())).boxed()
+        }
+
+        fn commit_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
             self.operations.lock().push(format!("remove {raft_id}"));
             let mut members = self.members.lock();
             members.retain(|member| member.raft_id != raft_id);
@@ -462,6 +490,20 @@ mod tests {
         tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
         assert_eq!(fixture.role("n2"), WORKER);
         assert!(!*fixture.group.is_forced.lock());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn demotion_can_be_cancelled_during_the_verification() {
+        let nodes = [("n1", MANAGER, MANAGER), ("n2", MANAGER, MANAGER)];
+        let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
+        let verification = fixture.group.verification.lock().await;
+        fixture.set_desired_role("n2", WORKER).await;
+        tokio::time::sleep(RETRY_DELAY_MAX).await;
+        fixture.set_desired_role("n2", MANAGER).await;
+        drop(verification);
+        tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
+        assert!(fixture.group.operations().is_empty());
+        assert_eq!(fixture.role("n2"), MANAGER);
     }
 
     #[tokio::test]
