@@ -330,8 +330,8 @@ impl ActiveTerm {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
         let period = period_in_use.update(configured, now);
-        // The deadline is three periods after the last heartbeat. If at most 1.2 periods remain,
-        // the node has been silent for at least 1.8.
+        // The deadline is 2.7 to 3.3 periods after the last heartbeat, depending on the jitter. If
+        // at most 1.2 periods remain, the node has been silent for at least 1.5.
         let limit = now + period * 6 / 5;
         self.with_registry(|registry| {
             for node_id in registry.mark_late(limit) {

@@ -1,7 +1,8 @@
 //! Tests of node states and task orphaning.
 //!
 //! By default the heartbeat period is 4.5 to 5.5 s. A silent node is down after three periods (at
-//! most 16.5 s), or after six (27 to 33 s) if it has not registered with the current leader.
+//! most 16.5 s), or after six (27 to 33 s) if it has not registered with the current leader. A
+//! registered node may be shown as disconnected after 7.5 s of silence.
 
 use super::*;
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
@@ -170,13 +171,16 @@ async fn new_leader_marks_nodes_unknown_unless_down() {
     for id in ["ready", "unknown"] {
         assert_eq!(harness.node_status(id), (NodeState::Ready, String::new()));
     }
-    tokio::time::sleep(seconds(13)).await;
-    harness.heartbeat("ready", &session_id).await.unwrap();
-    tokio::time::sleep(seconds(13)).await;
-    harness.heartbeat("ready", &session_id).await.unwrap();
-    // 26 s have passed, which is less than six periods. 34 s is more.
+    let send_heartbeats_for = async |duration_s| {
+        for _ in 0..duration_s {
+            harness.heartbeat("ready", &session_id).await.unwrap();
+            tokio::time::sleep(seconds(1)).await;
+        }
+    };
+    // 26 s is less than six periods, and 34 s is more.
+    send_heartbeats_for(26).await;
     assert_eq!(harness.node_status("silent"), unknown);
-    tokio::time::sleep(seconds(8)).await;
+    send_heartbeats_for(8).await;
     let down = (NodeState::Down, UNKNOWN_TIMEOUT_MESSAGE.to_owned());
     assert_eq!(harness.node_status("silent"), down);
     assert_eq!(harness.node_status("ready").0, NodeState::Ready);
