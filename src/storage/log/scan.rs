@@ -26,6 +26,8 @@ use prost::bytes::Buf as _;
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
 const BATCH_HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
+/// The smallest unit that a disk writes atomically.
+const SECTOR_BYTES: usize = 512;
 /// Digits of a file's number in its name.
 const NUMBER_DIGITS: usize = 16;
 /// Size of an empty list of items: a one-byte count and the checksum.
@@ -195,7 +197,7 @@ fn scan_file(
     } else if queue == Queue::Append && batches.next_readable(offset + 1).is_some() {
         let reason = format!("{reason}, but readable data follows");
         result.report(Corruption { location, reason });
-    } else if queue == Queue::Append && offset > 0 && is_fully_written(&content, offset) {
+    } else if queue == Queue::Append && batches.is_fully_written(offset) {
         let reason = format!("{reason}, but the batch is complete");
         result.report(Corruption { location, reason });
     } else if !is_unwritten(&content, offset) {
@@ -325,6 +327,45 @@ impl<'a> Batches<'a> {
         None
     }
 
+    /// Returns whether the unreadable last batch at `offset` cannot be a torn write. Log files are
+    /// not recycled, so a torn write is cut short or leaves sectors of zeros, as etcd's WAL also
+    /// assumes. Zeros that belong in the batch, in its length or checksum, are no sign of either.
+    fn is_fully_written(&self, offset: usize) -> bool {
+        let rest = self.content.get(offset..).unwrap_or_default();
+        let written = rest.iter().rposition(|byte| *byte != 0);
+        let written = &rest[..written.map_or(0, |last| last + 1)];
+        let (Some(version), Some(header)) = (self.version, Header::read(written)) else {
+            return false;
+        };
+        let first_bytes = written.len().min(SECTOR_BYTES - offset % SECTOR_BYTES);
+        let (first_sector, others) = written.split_at(first_bytes);
+        if others.chunks(SECTOR_BYTES).any(is_zero) {
+            return false;
+        }
+        // Whether the items would be intact if the batch ended at `end`, judging by the part of
+        // their checksum that precedes `known`.
+        let items_match = |end: usize, known: usize| {
+            let checksum_at = end.checked_sub(CHECKSUM_BYTES)?;
+            let items = rest.get(header.items_offset..checksum_at)?;
+            let checksum = crc32fast::hash(items) ^ signature(version, self.number);
+            let stored = rest.get(checksum_at..known)?;
+            Some(!items.is_empty() && checksum.to_le_bytes().starts_with(stored))
+        };
+        // The length in the header may be the corrupt part, so look for the end as well.
+        let possible_ends = written.len()..written.len() + CHECKSUM_BYTES;
+        let mut ends = possible_ends.clone();
+        let verified_end = ends.find(|end| items_match(*end, *end) == Some(true));
+        let end = verified_end.unwrap_or(header.bytes);
+        if !possible_ends.contains(&end) {
+            let is_cut_short = header.is_plausible() && end > written.len();
+            return !is_cut_short && !is_zero(first_sector);
+        }
+        let length = &(end as u64).to_be_bytes()[1..];
+        let lacks_first_sector = is_zero(first_sector) && !length.starts_with(first_sector);
+        let is_cut_short = verified_end.is_none() && items_match(end, written.len()) == Some(true);
+        !lacks_first_sector && !is_cut_short
+    }
+
     /// Continues at `offset`, after a corrupt region.
     fn resume(&mut self, offset: usize) {
         self.offset = offset;
@@ -360,7 +401,11 @@ struct Batch<'a> {
 impl<'a> Batch<'a> {
     fn parse(content: &'a [u8], offset: usize, signature: u32) -> Result<Batch<'a>, String> {
         let rest = content.get(offset..).unwrap_or_default();
-        let (bytes, items_offset) = parse_header(rest)?;
+        let header = Header::read(rest).ok_or("truncated batch")?;
+        if !header.is_plausible() {
+            return Err("invalid batch header".into());
+        }
+        let (bytes, items_offset) = (header.bytes, header.items_offset);
         let batch = rest.get(..bytes).ok_or("truncated batch")?;
         let items =
             verify_checksum(&batch[items_offset..], signature).ok_or("batch checksum mismatch")?;
@@ -380,17 +425,30 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Returns the size of the batch at the start of `content`, and the offset of its items.
-fn parse_header(content: &[u8]) -> Result<(usize, usize), &'static str> {
-    let mut header = content.get(..BATCH_HEADER_BYTES).ok_or("truncated batch")?;
-    let (bytes, compression) = (header.get_uint(7) as usize, header.get_u8());
-    let items_offset = usize::try_from(header.get_u64()).unwrap_or(usize::MAX);
-    let is_plausible = compression <= 1
-        && items_offset >= BATCH_HEADER_BYTES
-        && items_offset.saturating_add(ITEMS_BYTES_MIN) <= bytes;
-    is_plausible
-        .then_some((bytes, items_offset))
-        .ok_or("invalid batch header")
+/// The header of a batch. No checksum covers it.
+struct Header {
+    /// The size of the whole batch.
+    bytes: usize,
+    compression: u8,
+    items_offset: usize,
+}
+
+impl Header {
+    /// Reads the header at the start of `content`, or returns `None` if it is truncated.
+    fn read(content: &[u8]) -> Option<Header> {
+        let mut header = content.get(..BATCH_HEADER_BYTES)?;
+        Some(Header {
+            bytes: header.get_uint(7) as usize,
+            compression: header.get_u8(),
+            items_offset: usize::try_from(header.get_u64()).unwrap_or(usize::MAX),
+        })
+    }
+
+    fn is_plausible(&self) -> bool {
+        self.compression <= 1
+            && self.items_offset >= BATCH_HEADER_BYTES
+            && self.items_offset.saturating_add(ITEMS_BYTES_MIN) <= self.bytes
+    }
 }
 
 /// Verifies and strips a trailing checksum.
@@ -526,32 +584,120 @@ fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut Verif
     match last_error {
         // A bad file header is never a torn write.
         Some(error) if !is_last || error.location.offset == 0 => result.add_corruption(error),
-        Some(error) if is_fully_written(content, error.location.offset as usize) => {
+        Some(error) if batches.is_fully_written(error.location.offset as usize) => {
             result.add_corruption(error)
         }
         error => result.torn_tails.extend(error),
     }
 }
 
-/// Returns whether the unreadable batch at `offset` cannot be a torn write. Log files are not
-/// recycled, so a torn write is cut short or leaves a sector of zeros, as etcd's WAL also assumes.
-fn is_fully_written(content: &[u8], offset: usize) -> bool {
-    const SECTOR_BYTES: usize = 512;
-    let rest = content.get(offset..).unwrap_or_default();
-    let bytes = parse_header(rest).map_or(BATCH_HEADER_BYTES + ITEMS_BYTES_MIN, |(bytes, _)| bytes);
-    // A write that was cut short in preallocated space ends in zeros.
-    let Some(batch) = rest.get(..bytes).filter(|batch| !batch.ends_with(&[0])) else {
-        return false;
-    };
-    let (first, others) = batch.split_at(bytes.min(SECTOR_BYTES - offset % SECTOR_BYTES));
-    let mut sectors = [first].into_iter().chain(others.chunks(SECTOR_BYTES));
-    sectors.all(|sector| sector.iter().any(|byte| *byte != 0))
-}
-
 /// Returns true if only preallocated zeros follow.
 fn is_unwritten(content: &[u8], from: usize) -> bool {
-    from > 0
-        && content
-            .get(from..)
-            .is_some_and(|rest| rest.iter().all(|byte| *byte == 0))
+    from > 0 && content.get(from..).is_some_and(is_zero)
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE_NUMBER: u64 = 1;
+
+    /// Returns a batch with one entry of `entry_bytes`, whose checksum ends in `zeros` zero bytes.
+    fn batch(entry_bytes: usize, zeros: u32) -> Vec<u8> {
+        let mut block: Vec<u8> = (1..=u8::MAX).cycle().take(entry_bytes).collect();
+        block.extend(crc32fast::hash(&block).to_le_bytes());
+        let with_checksum = |index: u64| {
+            // One item of raft group 1, with one entry.
+            let mut items = vec![1, 1, ITEM_ENTRIES, 1];
+            prost::encoding::encode_varint(index, &mut items);
+            prost::encoding::encode_varint(entry_bytes as u64, &mut items);
+            let checksum = crc32fast::hash(&items) ^ signature(2, FILE_NUMBER);
+            items.extend(checksum.to_le_bytes());
+            (checksum.leading_zeros() / 8 == zeros).then_some(items)
+        };
+        let items = (1..).find_map(with_checksum).unwrap();
+        let items_offset = (BATCH_HEADER_BYTES + block.len()) as u64;
+        let length = (items_offset + items.len() as u64) << 8;
+        let header = [length.to_be_bytes(), items_offset.to_be_bytes()].concat();
+        [header, block, items].concat()
+    }
+
+    /// Calls `test` with batches of several sizes, at the offsets where their header, entries or
+    /// checksum cross a sector boundary.
+    fn for_each_layout(test: impl Fn(&[u8], usize)) {
+        for (entry_bytes, zeros) in [(40, 0), (40, 1), (40, 2), (600, 0), (600, 1)] {
+            let batch = batch(entry_bytes, zeros);
+            for distance in (0..=18).chain(batch.len() - 6..batch.len()) {
+                test(&batch, 3 * SECTOR_BYTES - distance);
+            }
+        }
+    }
+
+    /// Returns whether `batch`, followed by `preallocated` zeros, is unreadable yet fully written.
+    fn is_corrupt(batch: &[u8], offset: usize, preallocated: usize) -> bool {
+        let mut content = [MAGIC, &2_u64.to_be_bytes()].concat();
+        content.resize(offset, 1);
+        content.extend(batch);
+        content.resize(content.len() + preallocated, 0);
+        let mut batches = Batches::new(&content, FILE_NUMBER);
+        batches.resume(offset);
+        let is_readable = matches!(batches.next(), Ok(Some(batch)) if batch.entries_are_intact());
+        !is_readable && batches.is_fully_written(offset)
+    }
+
+    /// Returns the copies of `batch` that lack any of its sectors, including the intact one.
+    fn with_lost_sectors(batch: &[u8], offset: usize) -> Vec<Vec<u8>> {
+        let sector_of = |at: usize| (offset + at) / SECTOR_BYTES - offset / SECTOR_BYTES;
+        let copy = |lost: u32| {
+            let is_kept = |at| lost >> sector_of(at) & 1 == 0;
+            let bytes = batch.iter().enumerate();
+            let bytes = bytes.map(|(at, byte)| if is_kept(at) { *byte } else { 0 });
+            bytes.collect()
+        };
+        (0..2 << sector_of(batch.len() - 1)).map(copy).collect()
+    }
+
+    #[test]
+    fn torn_write_is_never_taken_for_corruption() {
+        for_each_layout(|batch, offset| {
+            for torn in with_lost_sectors(batch, offset) {
+                let is_sector_end = |end: &usize| (offset + end).is_multiple_of(SECTOR_BYTES);
+                // A write that also lacks sectors was cut by a power loss, so between sectors.
+                let ends = (0..=torn.len())
+                    .filter(|end| torn == batch || is_sector_end(end) || *end == torn.len());
+                for (end, preallocated) in ends.flat_map(|end| [(end, 0), (end, 700)]) {
+                    assert!(
+                        !is_corrupt(&torn[..end], offset, preallocated),
+                        "{:?} at offset {offset}",
+                        &torn[..end]
+                    );
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn flipped_bit_is_corruption_unless_a_torn_write_has_the_same_result() {
+        for_each_layout(|batch, offset| {
+            let torn_writes = with_lost_sectors(batch, offset);
+            let positions = (0..batch.len()).filter(|at| !(24..batch.len() - 24).contains(at));
+            for (at, bit) in positions.flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+                let mut flipped = batch.to_vec();
+                flipped[at] ^= 1 << bit;
+                // The other compression type is noticed only when the entries are read.
+                let is_undetected = (at, bit) == (7, 0);
+                let is_torn = is_zero(&flipped[at..]) || torn_writes.contains(&flipped);
+                assert_eq!(
+                    is_corrupt(&flipped, offset, 700),
+                    !is_torn && !is_undetected,
+                    "bit {bit} of byte {at} in {} bytes at offset {offset}",
+                    batch.len()
+                );
+            }
+        });
+    }
 }

@@ -302,11 +302,9 @@ fn corrupt_last_write_is_not_taken_for_torn() {
             assert!(!is_corrupt_after(&|content| content[range.clone()].fill(0)));
         }
     }
-    // The checksum at the end of the batch is random. A final 0 would look like a short write.
-    if !intact.ends_with(&[0]) {
-        for offset in [start + 2000, intact.len() - 8] {
-            assert!(is_corrupt_after(&|content| content[offset] ^= 1));
-        }
+    // The length, the entries and the items.
+    for offset in [start + 4, start + 2000, intact.len() - 8] {
+        assert!(is_corrupt_after(&|content| content[offset] ^= 1));
     }
 }
 
