@@ -349,12 +349,8 @@ impl GroupControl for RaftMembers {
         Box::pin(self.0.verify())
     }
 
-    fn prepare_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(self.0.prepare_removal(raft_id))
-    }
-
-    fn commit_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(self.0.commit_removal(raft_id))
+    fn remove_member(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(self.0.remove_member(raft_id))
     }
 }
 

@@ -18,11 +18,12 @@ use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
 use arc_swap::ArcSwap;
 use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use futures::stream::{self, FuturesUnordered};
 use parking_lot::Mutex;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -35,8 +36,6 @@ const HISTORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CHANGE_BACKOFF: Duration = Duration::from_millis(50);
 /// The timeout for a configuration change. A live quorum needs less than a second.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The timeout for a peer's verification, which reads its whole database.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The wait for a new leader before a transfer is retried; about one election timeout.
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout for all attempts of a leadership transfer.
@@ -299,36 +298,25 @@ impl Handle {
         self.change(ChangeKind::Update, member).await
     }
 
-    /// Calls [`Handle::prepare_removal`] and [`Handle::commit_removal`].
-    pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
-        self.prepare_removal(raft_id).await?;
-        self.commit_removal(raft_id).await
-    }
-
-    /// Checks that a member may give up its data, which takes a read of the whole database. Unless
-    /// the removal is forced, fails with:
+    /// Removes a member, and returns once the change is committed. Unless the removal is forced, it
+    /// first checks that the member may give up its data, which takes a read of the whole database.
+    /// Dropping the future during the checks cancels the removal. They fail with:
     ///
     /// * [`RaftError::Unverified`] unless this member and a quorum of the remaining voters have
     ///   verified their copies;
+    /// * [`RaftError::CannotRemoveMember`] if no healthy, caught-up quorum would remain;
     /// * [`RaftError::LostLeadership`] after a leadership transfer, if the member is this one. The
     ///   next leader can then remove it.
-    pub(crate) async fn prepare_removal(&self, raft_id: u64) -> Result<(), RaftError> {
-        if self.shared.is_removal_forced(raft_id) {
-            return Ok(());
+    pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
+        if !self.shared.is_removal_forced(raft_id) {
+            self.configuration().validate(ChangeKind::Remove, raft_id)?;
+            if raft_id == self.raft_id() {
+                self.transfer_leadership().await?;
+                return Err(RaftError::LostLeadership);
+            }
+            self.verify().await?;
+            self.verify_peers(raft_id).await?;
         }
-        self.configuration().validate(ChangeKind::Remove, raft_id)?;
-        if raft_id == self.raft_id() {
-            self.transfer_leadership().await?;
-            return Err(RaftError::LostLeadership);
-        }
-        self.verify().await?;
-        self.verify_peers(raft_id).await
-    }
-
-    /// Removes a member after [`Handle::prepare_removal`], and returns once the change is
-    /// committed. Unless it is forced, fails with [`RaftError::CannotRemoveMember`] if no healthy,
-    /// caught-up quorum would remain.
-    pub(crate) async fn commit_removal(&self, raft_id: u64) -> Result<(), RaftError> {
         let member = RaftMember {
             raft_id,
             ..RaftMember::default()
@@ -351,33 +339,41 @@ impl Handle {
     /// Has the other voters verify their copies, until enough have succeeded for member `removed`
     /// to leave.
     async fn verify_peers(&self, removed: u64) -> Result<(), RaftError> {
+        let verify = async |view: MemberView| (self.verify_peer(view.raft_id).await, view);
         let mut voters = BTreeMap::new();
-        let mut results = FuturesUnordered::new();
+        let (remaining, mut last_resort) = (FuturesUnordered::new(), None);
         for view in self.status().members.into_iter().filter(|v| !v.learner) {
             let raft_id = view.raft_id;
-            let is_peer = raft_id != self.raft_id() && raft_id != removed;
-            // A peer counts as unreachable until its verification ends, and as faulty if that fails
-            // for any reason. The raft loop checks the actual reachability afterwards.
+            let is_remaining_peer = raft_id != self.raft_id() && raft_id != removed;
+            // A remaining peer counts as unreachable until its verification ends, and as faulty if
+            // that fails for any reason. The raft loop checks the actual reachability afterwards.
             let voter = Voter {
                 raft_id,
-                reachable: view.reachable && !is_peer,
+                reachable: !is_remaining_peer,
                 faulty: view.faulty,
             };
             voters.insert(raft_id, voter);
-            if is_peer {
-                results.push(async move { (view, self.verify_peer(raft_id).await) });
+            if is_remaining_peer {
+                remaining.push(verify(view));
+            } else if raft_id == removed {
+                // Faulty voters count if the removed one is no better. Only its own verification
+                // can show that: a new leader may not have heard from it yet.
+                last_resort = Some(verify(view));
             }
         }
+        let mut results = pin!(remaining.chain(stream::iter(last_resort).then(|result| result)));
         let mut failure = RaftError::CannotRemoveMember;
         while check_removal(voters.values().copied(), removed).is_err() {
-            let Some((view, result)) = results.next().await else {
+            let Some((result, view)) = results.next().await else {
                 return Err(failure);
             };
-            let faulty = result.is_err();
             voters.entry(view.raft_id).and_modify(|voter| {
-                (voter.reachable, voter.faulty) = (true, faulty);
+                voter.reachable = true;
+                voter.faulty |= result.is_err();
             });
-            if let Err(reason) = result {
+            if let Err(reason) = result
+                && view.raft_id != removed
+            {
                 failure = RaftError::Unverified(format!("node {}: {reason}", view.node_id));
             }
         }
@@ -389,11 +385,10 @@ impl Handle {
         let (reply, mut response) = oneshot::channel();
         let request = Request::VerifyPeer { raft_id, reply };
         self.shared.inbox.push_request(request);
-        let deadline = Instant::now() + VERIFY_TIMEOUT;
         loop {
             match tokio::time::timeout(self.shared.election_timeout, &mut response).await {
                 Ok(Ok(result)) => return result,
-                Err(_) if self.is_reachable(raft_id) && Instant::now() < deadline => {}
+                Err(_) if self.is_reachable(raft_id) => {}
                 Ok(Err(_)) | Err(_) => return Err("no response".into()),
             }
         }

@@ -139,12 +139,17 @@ impl ConfChanges {
     }
 
     /// Returns the entry to propose once the change is approved. Fails a removal if too few voters
-    /// are ready by the deadline. `voters` lists each voter with the highest index it has stored.
+    /// are ready by the deadline, and drops it if its caller stops waiting before they are.
+    /// `voters` lists each voter with the highest index it has stored.
     pub fn poll(&mut self, leader: u64, voters: Vec<(Voter, u64)>, now: Instant) -> Option<Entry> {
         let (change, stage) = self.current.as_mut()?;
         match stage {
             Stage::Proposed => return None,
             Stage::Approved => {}
+            Stage::Probing { .. } if change.reply.is_closed() => {
+                self.current = None;
+                return None;
+            }
             Stage::Probing {
                 responded,
                 target,
@@ -192,6 +197,38 @@ impl ConfChanges {
     pub fn abort(&mut self, error: ChangeError) {
         if let Some((change, _)) = self.current.take() {
             change.fail(error);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_is_dropped_if_its_caller_stops_waiting_during_the_probe() {
+        let member = |raft_id| RaftMember {
+            raft_id,
+            ..RaftMember::default()
+        };
+        let mut members = Members::default();
+        let mut voters = Vec::new();
+        for raft_id in [1, 2] {
+            let add = convert::conf_change(0, ChangeKind::Add, &member(raft_id));
+            members.apply_change(ChangeKind::Add, &add);
+            let voter = Voter {
+                raft_id,
+                reachable: true,
+                faulty: false,
+            };
+            voters.push((voter, 0));
+        }
+        let (mut changes, now) = (ConfChanges::default(), Instant::now());
+        for is_waiting in [false, true] {
+            let (change, result) = Change::new(ChangeKind::Remove, member(2));
+            let _result = is_waiting.then_some(result);
+            assert!(changes.begin(change, &members, false, 0, now));
+            assert_eq!(changes.poll(1, voters.clone(), now).is_some(), is_waiting);
         }
     }
 }

@@ -356,18 +356,16 @@ fn only_a_forced_removal_skips_the_verification() {
 fn removal_needs_a_verified_quorum_of_the_remaining_voters() {
     let group = Group::with_election_ticks(3, ENDLESS_ELECTION_TICKS);
     group.network.corrupt.lock().insert(3);
-    let (leader, term) = group.elect_first();
-    // Only a removed voter that is reachable is protected, so wait until the leader reports that.
-    leader.write(term, b"x");
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    while !leader.member.is_reachable(2) {
-        assert!(std::time::Instant::now() < deadline, "unreachable");
-        std::thread::yield_now();
-    }
+    let (leader, _) = group.elect_first();
     let result = block_on(leader.member.remove_member(2));
     let expected = RaftError::Unverified("node node3: bad block".into());
     assert_eq!(result, Err(expected));
     assert_eq!(leader.member.configuration().len(), 3);
+
+    // A member that is corrupt itself can be replaced.
+    group.network.corrupt.lock().insert(2);
+    group.network.isolated.lock().insert(2);
+    block_on(leader.member.remove_member(2)).unwrap();
     group.stop();
 }
 

@@ -38,7 +38,7 @@ use crate::api::raftpb;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::storage::Store;
-use handshake::{Capabilities, PeerDirectory};
+use handshake::{Capabilities, Hello, PeerDirectory};
 use peer::Peer;
 
 /// The shortest interval between switches of a failing link to another address; see `reroute`.
@@ -46,6 +46,8 @@ const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
 /// The limit on concurrent outgoing snapshots, as in etcd. It exceeds any practical group size,
 /// because a transfer to a dead peer lasts for a minute and must not delay the others.
 const SNAPSHOTS_MAX: usize = 16;
+/// The timeout for a peer's verification, which reads its whole database.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The transport of one member: an [`Outbox`] for its raft thread.
 pub struct Transport {
@@ -267,22 +269,30 @@ impl Outbox for Transport {
             return;
         };
         let (security, addr) = (self.shared.security.clone(), peer.addr().to_owned());
-        let request = self.shared.directory.request(VerifyRequest {});
-        let call = async move {
-            let channel = connect_manager(&security, &addr).await;
-            let mut client = PeerClient::new(channel.map_err(|error| error.to_string())?);
-            match client.verify(request).await {
-                // Docker Engines and version 0.1 cannot verify their data.
-                Err(status) if status.code() != Code::Unimplemented => Err(status.message().into()),
-                _ => Ok(()),
-            }
-        };
+        let hello = self.shared.directory.hello().clone();
         self.shared.runtime.spawn(async move {
             tokio::select! {
-                result = call => drop(reply.send(result)),
+                result = verify_manager(&security, &addr, &hello) => drop(reply.send(result)),
                 () = reply.closed() => {}
             }
         });
+    }
+}
+
+/// Has the manager at `addr` verify its files, and returns the reason if that fails. Docker Engines
+/// and version 0.1 cannot verify their files, and always pass.
+pub(crate) async fn verify_manager(
+    security: &SecurityConfig,
+    addr: &str,
+    hello: &Hello,
+) -> Result<(), String> {
+    let channel = connect_manager(security, addr).await;
+    let mut client = PeerClient::new(channel.map_err(|error| error.to_string())?);
+    let call = client.verify(hello.request(VerifyRequest {}));
+    match tokio::time::timeout(VERIFY_TIMEOUT, call).await {
+        Ok(Err(status)) if status.code() != Code::Unimplemented => Err(status.message().into()),
+        Ok(_) => Ok(()),
+        Err(_) => Err(format!("no response within {VERIFY_TIMEOUT:?}")),
     }
 }
 

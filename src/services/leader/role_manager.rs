@@ -26,7 +26,9 @@ use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
 use crate::runtime::Backoff;
 use crate::services::members::{self, Member};
-use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
+use crate::storage::{
+    Action, By, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Table, Tx,
+};
 
 /// Maximum delay between retries of a blocked change.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -46,10 +48,8 @@ pub trait GroupControl: Send + Sync + 'static {
     fn clear_force(&self, node_id: &str);
     /// Checks that this manager's copy of the state is intact.
     fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>>;
-    /// See [`crate::raft::Handle::prepare_removal`].
-    fn prepare_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
-    /// See [`crate::raft::Handle::commit_removal`].
-    fn commit_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
+    /// See [`crate::raft::Handle::remove_member`].
+    fn remove_member(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
 }
 
 /// Returns the leader service that promotes and demotes nodes.
@@ -243,11 +243,11 @@ async fn prepare_demotion(
             );
             return false;
         }
-        let result = match group.prepare_removal(member.raft_id).await {
-            // The verification takes long enough for an operator to cancel the demotion.
-            Ok(()) if is_cancelled(store, node_id) => return false,
-            Ok(()) => group.commit_removal(member.raft_id).await,
-            Err(error) => Err(error),
+        let result = tokio::select! {
+            biased;
+            // The checks take long enough for an operator to cancel the demotion.
+            () = wait_for_cancellation(store, node_id) => return false,
+            result = group.remove_member(member.raft_id) => result,
         };
         match result {
             Ok(()) => info!(raft_id, "removed raft member"),
@@ -263,11 +263,17 @@ async fn prepare_demotion(
     true
 }
 
-/// Returns whether a node that was being demoted should stay a manager after all, or is unreadable.
-fn is_cancelled(store: &Store, node_id: &str) -> bool {
-    match store.view(|view| view.get::<Node>(node_id)) {
-        Ok(node) => node.is_some_and(|node| desired_role(&node) != Some(NodeRole::Worker)),
-        Err(_) => true,
+/// Waits until a node that is being demoted should stay a manager after all, or is unreadable.
+async fn wait_for_cancellation(store: &Store, node_id: &str) {
+    let interests = [Interest::Object(Table::Node, node_id.to_owned())];
+    let is_demoted = |node: Arc<Node>| desired_role(&node) == Some(NodeRole::Worker);
+    loop {
+        let (node, mut events) = store.view_and_watch(&interests, |view| view.get(node_id));
+        if !node.is_ok_and(|node| node.is_none_or(is_demoted))
+            || matches!(events.recv().await, Err(RecvError::Closed))
+        {
+            return;
+        }
     }
 }
 
@@ -292,7 +298,7 @@ mod tests {
         operations: Mutex<Vec<String>>,
         is_corrupt: bool,
         is_forced: Mutex<bool>,
-        /// `prepare_removal` waits for this lock.
+        /// `remove_member` waits for this lock.
         verification: tokio::sync::Mutex<()>,
     }
 
@@ -338,15 +344,14 @@ mod tests {
             std::future::ready(error.map_or(Ok(()), Err)).boxed()
         }
 
-        fn prepare_removal(&self, _raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-            self.verification.lock().map(|_| Ok(())).boxed()
-        }
-
-        fn commit_removal(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-            self.operations.lock().push(format!("remove {raft_id}"));
-            let mut members = self.members.lock();
-            members.retain(|member| member.raft_id != raft_id);
-            std::future::ready(Ok(())).boxed()
+        fn remove_member(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+            Box::pin(async move {
+                let _verification = self.verification.lock().await;
+                self.operations.lock().push(format!("remove {raft_id}"));
+                let mut members = self.members.lock();
+                members.retain(|member| member.raft_id != raft_id);
+                Ok(())
+            })
         }
     }
 

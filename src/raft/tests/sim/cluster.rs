@@ -21,7 +21,7 @@ use crate::raft::convert::{self, ChangeKind};
 use crate::raft::error::Fatal;
 use crate::raft::inbox;
 use crate::raft::membership::bootstrap::initial_log;
-use crate::raft::membership::conf_change::Change;
+use crate::raft::membership::conf_change::{Change, ChangeResult};
 use crate::raft::membership::recovery::fork_entries;
 use crate::raft::membership::start_mode::{
     self, JoinTarget, LocalLog, PeerReport, RaftData, RecoveryRequest, StartError, StartFacts,
@@ -203,6 +203,8 @@ pub struct Cluster {
     step: u64,
     /// Packets by delivery step.
     network: BTreeMap<u64, Vec<Packet>>,
+    /// Never read, but kept because a removal is cancelled when its receiver is dropped.
+    change_results: Vec<tokio::sync::oneshot::Receiver<ChangeResult>>,
     /// The last number that was used as a raft ID or write ID.
     last_id: u64,
     /// The ID of the newest epoch, or 0 before the cluster is created.
@@ -235,6 +237,7 @@ impl Cluster {
             origin: Instant::now(),
             step: 0,
             network: BTreeMap::new(),
+            change_results: Vec::new(),
             last_id: 0,
             last_epoch: 0,
             acked: BTreeMap::new(),
@@ -446,11 +449,13 @@ impl Cluster {
             .push_request(request);
     }
 
-    fn request_conf_change(&self, leader: usize, mut kind: ChangeKind, member: RaftMember) {
+    fn request_conf_change(&mut self, leader: usize, mut kind: ChangeKind, member: RaftMember) {
         if kind == ChangeKind::AddLearner && self.disabled == Some(Mechanism::Learners) {
             kind = ChangeKind::Add;
         }
-        self.request(leader, inbox::Request::Change(Change::new(kind, member).0));
+        let (change, result) = Change::new(kind, member);
+        self.change_results.push(result);
+        self.request(leader, inbox::Request::Change(change));
     }
 
     // The I/O around the startup decisions, as in `manager::startup`
