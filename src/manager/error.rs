@@ -1,5 +1,7 @@
 //! Errors that prevent a manager from starting, or stop it.
 
+use std::path::PathBuf;
+
 use super::join::JoinGroupError;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::start_mode::StartError;
@@ -46,6 +48,20 @@ pub enum ManagerError {
     Join(#[from] JoinGroupError),
     #[error("rejoin failed (raft data unchanged): {0}")]
     Rejoin(JoinGroupError),
+    /// The manager at `addr` is in a successor epoch, but may be unable to send a snapshot.
+    #[error(
+        "cannot rejoin (raft data unchanged): the cluster was recovered, but the manager at {addr} \
+         failed to verify its data: {reason}. If that data is corrupt, stop that manager and start \
+         this one again"
+    )]
+    UnverifiedSuccessor { addr: String, reason: String },
+    /// `--force-new-cluster` after a rejoin that never received its snapshot.
+    #[error(
+        "nothing to recover: this manager has no raft data, but its previous data was kept; run \
+         `swarm-db recover --plan {}`, or start without --force-new-cluster",
+        .0.display()
+    )]
+    DataQuarantined(PathBuf),
     #[error("{error}. {flag} is set but was already used; run `{rearm}` first")]
     FlagUsed {
         error: Box<ManagerError>,

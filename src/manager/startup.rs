@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::config::ManagerConfig;
 use super::error::ManagerError;
-use super::join::{self, ADMITTED_MARKER, Admission, Joiner, RaftIdPolicy};
+use super::join::{self, ADMITTED_MARKER, Admission, JoinGroupError, Joiner, RaftIdPolicy};
 use super::probe::{Responses, probe_all};
 use super::verify::verifier;
 use crate::api::types::RaftMember;
@@ -25,6 +25,7 @@ use crate::raft::membership::start_mode::{
     StartMode,
 };
 use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
+use crate::raft::transport::verify_manager;
 use crate::raft::{self, ForcePlan, Handle, ROLLBACK_MARKER, Transport};
 use crate::runtime::blocking;
 use crate::storage::log::{FORCED_MARKER, Identity, RESTORED_MARKER, RaftLog};
@@ -91,13 +92,19 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
                 data.err().unwrap_or(error.into()),
             ));
         }
+        Err(error @ StartError::NothingToRecover) => {
+            return Err(with_quarantine_hint(config, error));
+        }
         mode => mode?,
     };
     tracing::info!(?mode, "starting raft member");
-    if let StartMode::Rejoin(JoinTarget::Peer { epoch, .. }) = mode {
+    if let StartMode::Rejoin(JoinTarget::Peer { addr, epoch }) = &mode {
+        if request == RecoveryRequest::None {
+            verify_successor(config, addr, *epoch).await?;
+        }
         // The peer's epoch covers the whole local log, so trust its managers from now on. They may
         // demote this node instead of admitting it.
-        config.security.set_epoch(Some(epoch));
+        config.security.set_epoch(Some(*epoch));
     }
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
@@ -138,6 +145,35 @@ fn with_used_flag_hint(config: &ManagerConfig, error: ManagerError) -> ManagerEr
         }
     }
     error
+}
+
+/// Extends an error about missing raft data with the location of the previous data, if any.
+fn with_quarantine_hint(config: &ManagerConfig, error: StartError) -> ManagerError {
+    match quarantine::newest_raft_data(&config.state_dir) {
+        Some(copy) => ManagerError::DataQuarantined(copy),
+        None => error.into(),
+    }
+}
+
+/// Has a manager of the successor `epoch` verify its files before the local data is given up for
+/// them. A corrupt manager cannot send a snapshot, and may be the only member of its epoch.
+async fn verify_successor(
+    config: &ManagerConfig,
+    addr: &str,
+    epoch: u64,
+) -> Result<(), ManagerError> {
+    tracing::info!(addr, "verifying the recovered cluster before rejoining");
+    let hello = Hello {
+        epoch,
+        ..Hello::default()
+    };
+    let verification = verify_manager(&config.security, addr, &hello);
+    let result = config.stop.run_until_cancelled(verification).await;
+    let result = result.ok_or(ManagerError::Rejoin(JoinGroupError::Stopped))?;
+    result.map_err(|reason| ManagerError::UnverifiedSuccessor {
+        addr: addr.to_owned(),
+        reason,
+    })
 }
 
 fn log_ignored_bootstrap_flags(config: &ManagerConfig) {

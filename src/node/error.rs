@@ -85,7 +85,7 @@ pub enum LeaveError {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the unlock key is wrong: this manager needs the one that was valid at {written_at}, when \
-     it last wrote its key file; `swarmctl unlock-key` on a running manager shows the \
+     it last wrote its key file; `swarmctl unlock-key` on a manager with a quorum shows the \
      current one"
 )]
 pub struct WrongKey {

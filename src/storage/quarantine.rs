@@ -105,6 +105,16 @@ pub fn list(dir: &StateDir, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
     list_in(&dir.quarantine(), kind)
 }
 
+/// Returns the newest copy of the raft data that this node has given up.
+pub(crate) fn newest_raft_data(dir: &StateDir) -> Option<PathBuf> {
+    let newest = [Kind::Superseded, Kind::Raft].map(|kind| {
+        let copy = list(dir, kind).ok()?.pop()?;
+        let time = copy.file_name()?.to_str()?.strip_prefix(kind.prefix())?;
+        Some((time.to_owned(), copy))
+    });
+    newest.into_iter().flatten().max().map(|(_, copy)| copy)
+}
+
 /// Returns the copies of one kind in the quarantine directory `root`, oldest first.
 pub(crate) fn list_in(root: &Path, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
     let mut copies = children(root).map_err(|error| StateDirError::read(root, error))?;

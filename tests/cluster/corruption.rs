@@ -8,7 +8,10 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
-use crate::recovery::{FORCE, create_large_config, set_flags, set_join_flags, wait_status};
+use crate::recovery::{
+    FORCE, create_large_config, quarantined_copies, set_flags, set_join_flags, wait_config,
+    wait_status,
+};
 
 /// Starts managers that hold three large configs in an SST file.
 fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
@@ -182,6 +185,24 @@ fn corrupt_survivor_can_be_forced_but_attracts_no_member() {
     nodes[0].start_and_wait_for_socket();
     wait_status(&nodes[0], "split brain");
     assert!(!nodes[0].state_dir().join("quarantine").exists());
+}
+
+#[test]
+fn members_keep_their_data_if_the_survivor_is_corrupted_after_its_recovery() {
+    let mut nodes = start_managers_with_sst_files(3);
+    kill_together(&mut nodes);
+    set_flags(&mut nodes[2], &[FORCE]);
+    nodes[2].start_and_wait_ready();
+    corrupt_sst_file(&nodes[2]);
+
+    assert_contains(&nodes[0].start_expecting_failure(), "failed to verify");
+    assert!(quarantined_copies(&nodes[0]).is_empty());
+
+    nodes[2].kill();
+    for node in &mut nodes[..2] {
+        node.start_and_wait_for_socket();
+    }
+    wait_config(&nodes[0], "c2");
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! Interrupted joins. A manager joins in stages (CA, certificate, raft join, snapshot, promotion),
 //! and must report the stage at which it fails or stalls.
 
+use std::path::Path;
+use std::process::Command;
+
 use crate::failpoints::kill_at_failpoint;
 use crate::harness::group::Group;
 use crate::harness::members::{
@@ -8,7 +11,8 @@ use crate::harness::members::{
 };
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, free_port, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, free_port, output_text, wait_for};
+use crate::recovery::{FORCE, quarantined_copies, set_flags, swarm_db, wait_config};
 
 /// Spawns a joining manager that pauses at a failpoint until `release`. The group's `Network` knows
 /// it by the next unused member index.
@@ -153,6 +157,42 @@ async fn corrupt_snapshot_is_sent_again() {
     node.wait_line("snapshot is unusable");
     nodes.push(node);
     wait_converged(&nodes);
+}
+
+/// The survivor of a forced recovery is lost before a rejoining manager has received its state.
+#[tokio::test(flavor = "multi_thread")]
+async fn manager_without_a_snapshot_recovers_from_its_previous_data() {
+    let mut nodes = start_managers(2);
+    create_config(&nodes[0], "acknowledged").await;
+    wait_applied(&nodes);
+    kill_together(&mut nodes);
+    set_flags(&mut nodes[1], &[FORCE]);
+    nodes[1].start_and_wait_for_socket();
+    let mut node = nodes.remove(0);
+    kill_at_failpoint(&mut node, "join::admitted", 1);
+    node.spawn();
+    node.wait_exit();
+    node.env.clear();
+    drop(nodes);
+
+    let copy = quarantined_copies(&node).remove(0);
+    let plan = |dir: &Path| output_text(&swarm_db("recover", &[Path::new("--plan"), dir]));
+    set_flags(&mut node, &[FORCE]);
+    for text in [node.start_expecting_failure(), plan(&node.state_dir())] {
+        assert_contains(&text, copy.to_str().unwrap());
+    }
+    assert_contains(&plan(&copy), &format!("cp -a {}", copy.display()));
+    // The node would erase the copy if it left, so nothing may run there.
+    let mut in_place = Command::new(env!("CARGO_BIN_EXE_swarmd"));
+    let in_place = in_place.args([FORCE, "--state-dir"]).arg(&copy).output();
+    assert_contains(&output_text(&in_place.unwrap()), "is a quarantined copy");
+
+    let moved = node.dir.path().join("moved");
+    std::fs::rename(copy, &moved).unwrap();
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    std::fs::rename(moved, node.state_dir()).unwrap();
+    node.start_and_wait_for_socket();
+    wait_config(&node, "acknowledged");
 }
 
 /// After a forced recovery, a manager crashes while it moves from the old group to the new one.

@@ -397,8 +397,10 @@ fn resume(
     if own_group().next().is_some() {
         return Ok(StartMode::Resume);
     }
+    // Prefer the successor's leader, whose data is verified and then replaces the local data.
     let successor = peers_with_leader(log, peers)
-        .find(|peer| peer.epoch.covers(log.epoch, log.last) && !history.has_left(peer.epoch.id));
+        .filter(|peer| peer.epoch.covers(log.epoch, log.last) && !history.has_left(peer.epoch.id))
+        .min_by_key(|peer| peer.leader != Some(peer.raft_id));
     Ok(match successor {
         Some(peer) => StartMode::Rejoin(JoinTarget::of(peer)),
         None => StartMode::Resume,

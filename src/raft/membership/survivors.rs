@@ -7,7 +7,8 @@
 use serde::Serialize;
 
 use super::quorum;
-use crate::storage::inspect::{Inspection, Part};
+use crate::storage::inspect::{Inspection, Part, StartupStatus};
+use crate::storage::quarantine;
 
 /// The result of comparing survivors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -53,6 +54,8 @@ pub enum PlanError {
     Epoch { dir: String, first_dir: String },
     #[error("cannot recover from {dir}: {reason}")]
     Unusable { dir: String, reason: String },
+    #[error("{}", .0.join("\n"))]
+    NoneUsable(Vec<String>),
     #[error(
         "{dir} cannot start, but holds {entries} entries more than any directory that can. To keep \
          them, restore a `swarm-db backup` of it (try `--without-log` if that fails). To give them \
@@ -78,6 +81,9 @@ impl RecoveryPlan {
     /// Compares the directories of stopped managers, which must be distinct members of one epoch.
     /// Those that could not start are skipped, unless a recovery would need one of them.
     pub fn of(directories: &[Inspection]) -> Result<RecoveryPlan, PlanError> {
+        if directories.is_empty() {
+            return Err(PlanError::Empty);
+        }
         let mut survivors: Vec<&Inspection> = Vec::new();
         let mut summaries: Vec<Survivor> = Vec::new();
         let mut skipped = Vec::new();
@@ -89,10 +95,12 @@ impl RecoveryPlan {
                 dir: dir.clone(),
                 reason,
             };
+            let has_applied = matches!(&report.database, Part::Read(db) if db.applied > 0);
             let log = match report.log {
-                Part::Read(log) if report.startup.usable => log,
+                Part::Read(log) if report.startup.usable && (has_applied || log.commit > 0) => log,
                 _ => {
-                    skipped.push((survivor, unusable(report.startup.text)));
+                    let reason = skip_reason(survivor, report.startup);
+                    skipped.push((survivor, unusable(reason).to_string()));
                     continue;
                 }
             };
@@ -143,8 +151,9 @@ impl RecoveryPlan {
         let positions = (0..summaries.len()).rev();
         let log_end = |at: &usize| (summaries[*at].last_term, summaries[*at].last);
         let most_recent = positions.clone().max_by_key(log_end);
+        let unusable: Vec<String> = skipped.iter().map(|(_, error)| error.clone()).collect();
         let Some(most_recent) = most_recent else {
-            return Err(skipped.pop().map_or(PlanError::Empty, |(_, error)| error));
+            return Err(PlanError::NoneUsable(unusable));
         };
         let intact = positions.filter(|at| summaries[*at].corruption.is_none());
         let start_from = intact.max_by_key(log_end).unwrap_or(most_recent);
@@ -172,7 +181,7 @@ impl RecoveryPlan {
             needed: quorum(voters.len()),
             start_from,
             survivors: summaries,
-            unusable: skipped.iter().map(|(_, error)| error.to_string()).collect(),
+            unusable,
         };
         let latest = skipped.iter().max_by_key(|(dir, _)| dir.last_known_index());
         match latest {
@@ -189,6 +198,21 @@ impl RecoveryPlan {
     /// Returns whether the survivors form a quorum and need no recovery.
     pub fn has_quorum(&self) -> bool {
         self.present >= self.needed
+    }
+}
+
+/// Explains why a directory is no survivor, and names the raft data that it has given up, if any.
+fn skip_reason(dir: &Inspection, startup: StartupStatus) -> String {
+    let mut reason = startup.text;
+    if startup.usable {
+        reason = "it has not received the cluster's state".to_owned();
+    }
+    match quarantine::newest_raft_data(dir.dir()) {
+        Some(copy) => format!(
+            "{reason}. To use its previous raft data, plan with {}",
+            copy.display()
+        ),
+        None => reason,
     }
 }
 

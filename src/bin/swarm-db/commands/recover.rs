@@ -13,6 +13,7 @@ use swarm_manager::cells;
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::raft::RecoveryPlan;
+use swarm_manager::storage::state_dir::is_quarantined_copy;
 
 const COLUMNS: [&str; 6] = [
     "STATE DIRECTORY",
@@ -97,8 +98,7 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> 
         writeln!(out, "Warning: {reason}.")?;
     }
     if !plan.unusable.is_empty() {
-        let text = "The unreadable part of such a directory may hold later writes, so keep it.";
-        writeln!(out, "{text}")?;
+        writeln!(out, "Such a directory may hold later writes, so keep it.")?;
     }
     let (present, voters, needed) = (plan.present, plan.voters, plan.needed);
     if plan.has_quorum() {
@@ -125,7 +125,12 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> 
             .corruption
             .as_ref()
             .map_or("", |_| " --accept-corruption");
-        format!("swarmd --state-dir {dir} --force-new-cluster{accept} (and its usual flags)")
+        let flags = format!("--force-new-cluster{accept} (and its usual flags)");
+        if is_quarantined_copy(Path::new(dir)) {
+            format!("cp -a {dir} NEW_DIR\n  swarmd --state-dir NEW_DIR {flags}")
+        } else {
+            format!("swarmd --state-dir {dir} {flags}")
+        }
     };
     writeln!(
         out,
