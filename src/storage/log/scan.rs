@@ -327,43 +327,53 @@ impl<'a> Batches<'a> {
         None
     }
 
-    /// Returns whether the unreadable last batch at `offset` cannot be a torn write. Log files are
-    /// not recycled, so a torn write is cut short or leaves sectors of zeros, as etcd's WAL also
+    /// Returns whether the unreadable batch at `offset` cannot be a torn write. Log files are not
+    /// recycled, so a torn write is cut short or leaves sectors of zeros, as etcd's WAL also
     /// assumes. Zeros that belong in the batch, in its length or checksum, are no sign of either.
     fn is_fully_written(&self, offset: usize) -> bool {
         let rest = self.content.get(offset..).unwrap_or_default();
-        let written = rest.iter().rposition(|byte| *byte != 0);
-        let written = &rest[..written.map_or(0, |last| last + 1)];
+        // The bytes before the preallocated zeros. They may include a torn next batch.
+        let last_written = rest.iter().rposition(|byte| *byte != 0);
+        let written = &rest[..last_written.map_or(0, |last| last + 1)];
         let (Some(version), Some(header)) = (self.version, Header::read(written)) else {
             return false;
         };
-        let first_bytes = written.len().min(SECTOR_BYTES - offset % SECTOR_BYTES);
-        let (first_sector, others) = written.split_at(first_bytes);
-        if others.chunks(SECTOR_BYTES).any(is_zero) {
-            return false;
-        }
-        // Whether the items would be intact if the batch ended at `end`, judging by the part of
-        // their checksum that precedes `known`.
-        let items_match = |end: usize, known: usize| {
-            let checksum_at = end.checked_sub(CHECKSUM_BYTES)?;
-            let items = rest.get(header.items_offset..checksum_at)?;
+        // Whether the items of a batch of `bytes` match the part of their checksum before `limit`.
+        let items_match = |bytes: usize, limit: usize| {
+            let checksum_at = bytes.saturating_sub(CHECKSUM_BYTES);
+            let items = rest.get(header.items_offset..checksum_at);
+            let (Some(items @ [_, ..]), Some(stored)) = (items, rest.get(checksum_at..limit))
+            else {
+                return false;
+            };
             let checksum = crc32fast::hash(items) ^ signature(version, self.number);
-            let stored = rest.get(checksum_at..known)?;
-            Some(!items.is_empty() && checksum.to_le_bytes().starts_with(stored))
+            checksum.to_le_bytes().starts_with(stored)
         };
-        // The length in the header may be the corrupt part, so look for the end as well.
-        let possible_ends = written.len()..written.len() + CHECKSUM_BYTES;
-        let mut ends = possible_ends.clone();
-        let verified_end = ends.find(|end| items_match(*end, *end) == Some(true));
-        let end = verified_end.unwrap_or(header.bytes);
-        if !possible_ends.contains(&end) {
-            let is_cut_short = header.is_plausible() && end > written.len();
-            return !is_cut_short && !is_zero(first_sector);
-        }
-        let length = &(end as u64).to_be_bytes()[1..];
-        let lacks_first_sector = is_zero(first_sector) && !length.starts_with(first_sector);
-        let is_cut_short = verified_end.is_none() && items_match(end, written.len()) == Some(true);
-        !lacks_first_sector && !is_cut_short
+        // The header's length may be the corrupt part, so also try those that end with the data.
+        let sizes_to_the_end = written.len()..written.len() + CHECKSUM_BYTES;
+        let mut sizes = [header.bytes].into_iter().chain(sizes_to_the_end.clone());
+        let verified_bytes = sizes.find(|bytes| items_match(*bytes, *bytes));
+        let bytes = verified_bytes.unwrap_or(header.bytes);
+
+        // The first sector may hold only the leading zeros of the length, if that is credible.
+        let first_bytes = written.len().min(SECTOR_BYTES - offset % SECTOR_BYTES);
+        let (first, later) = written.split_at(first_bytes);
+        let is_credible = verified_bytes.is_some() || sizes_to_the_end.contains(&bytes);
+        let length = &(bytes as u64).to_be_bytes()[1..];
+        let lacks_first_sector = is_zero(first) && !(is_credible && length.starts_with(first));
+
+        let later_bytes = bytes.max(BATCH_HEADER_BYTES).saturating_sub(first_bytes);
+        let mut later = later
+            .chunks(SECTOR_BYTES)
+            .take(later_bytes.div_ceil(SECTOR_BYTES));
+        let lacks_later_sector = later.any(is_zero);
+
+        // Zeros in the checksum alone mean a short write only if the rest of the checksum matches.
+        let is_cut_short = verified_bytes.is_none()
+            && header.is_plausible()
+            && (bytes >= sizes_to_the_end.end || items_match(bytes, written.len()) && is_credible);
+
+        !(lacks_first_sector || lacks_later_sector || is_cut_short)
     }
 
     /// Continues at `offset`, after a corrupt region.
@@ -678,6 +688,17 @@ mod tests {
                 }
             }
         });
+    }
+
+    #[test]
+    fn corrupt_batch_is_not_dropped_with_a_torn_next_one() {
+        let (synced, mut next) = (batch(40, 0), batch(2000, 0));
+        next[..1500].fill(0);
+        for at in [20, synced.len() - 6] {
+            let mut content = [&synced[..], &next].concat();
+            content[at] ^= 1;
+            assert!(is_corrupt(&content, SECTOR_BYTES, 700), "byte {at}");
+        }
     }
 
     #[test]
