@@ -50,15 +50,14 @@ pub enum ManagerError {
     Rejoin(JoinGroupError),
     /// The manager at `addr` is in a successor epoch, but may be unable to send a snapshot.
     #[error(
-        "cannot rejoin (raft data unchanged): the cluster was recovered, but the manager at {addr} \
-         failed to verify its data: {reason}. If that data is corrupt, stop that manager and start \
-         this one again"
+        "cannot rejoin (raft data unchanged): cannot verify the recovered cluster's data at \
+         {addr}: {reason}; run `swarmctl cluster status` there, and start again once it is healthy"
     )]
     UnverifiedSuccessor { addr: String, reason: String },
     /// `--force-new-cluster` after a rejoin that never received its snapshot.
     #[error(
-        "nothing to recover: this manager has no raft data, but its previous data was kept; run \
-         `swarm-db recover --plan {}`, or start without --force-new-cluster",
+        "nothing to recover: this manager has no raft data; check the data that it gave up earlier \
+         with `swarm-db recover --plan {}`, or start without --force-new-cluster",
         .0.display()
     )]
     DataQuarantined(PathBuf),

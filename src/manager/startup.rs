@@ -16,6 +16,7 @@ use super::error::ManagerError;
 use super::join::{self, ADMITTED_MARKER, Admission, JoinGroupError, Joiner, RaftIdPolicy};
 use super::probe::{Responses, probe_all};
 use super::verify::verifier;
+use crate::api::admin::VerifyRequest;
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
@@ -99,6 +100,7 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
     };
     tracing::info!(?mode, "starting raft member");
     if let StartMode::Rejoin(JoinTarget::Peer { addr, epoch }) = &mode {
+        // `--rejoin` skips this: it is an explicit command, and its copy outlives a demotion.
         if request == RecoveryRequest::None {
             verify_successor(config, addr, *epoch).await?;
         }
@@ -167,7 +169,10 @@ async fn verify_successor(
         epoch,
         ..Hello::default()
     };
-    let verification = verify_manager(&config.security, addr, &hello);
+    let request = hello.request(VerifyRequest {
+        require_voter: true,
+    });
+    let verification = verify_manager(&config.security, addr, request);
     let result = config.stop.run_until_cancelled(verification).await;
     let result = result.ok_or(ManagerError::Rejoin(JoinGroupError::Stopped))?;
     result.map_err(|reason| ManagerError::UnverifiedSuccessor {

@@ -3,7 +3,7 @@
 //! The checks against the raft data are in [`crate::raft::membership::start_mode`]. The glossary in
 //! `ARCHITECTURE.md` defines epoch, one-shot flag and quarantine.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::config::NodeConfig;
@@ -41,6 +41,12 @@ pub enum PreflightError {
         dir = dir.display()
     )]
     NoIdentity { flag: OneShotFlag, dir: PathBuf },
+    #[error(
+        "cannot start in {}: it is a quarantined copy, which its node may erase; copy it elsewhere \
+         under another name with `cp -a`, and start there",
+        .0.display()
+    )]
+    QuarantinedCopy(PathBuf),
     #[error("cannot use {0}: this node is a worker; start without the flag")]
     Worker(OneShotFlag),
     #[error(
@@ -71,6 +77,15 @@ pub enum IdentityState {
     Kept,
     /// The node was removed from the cluster and must join with the token.
     Quarantined,
+}
+
+/// Locks the state directory of a node that is about to start. Refuses a quarantined copy: the node
+/// that made it would erase it, and every write since, when it leaves or is demoted.
+pub fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
+    if quarantine::is_quarantined_copy(path) {
+        return Err(PreflightError::QuarantinedCopy(path.to_owned()));
+    }
+    Ok(StateDir::open(path)?)
 }
 
 /// Returns the one-shot flag that acts in this start: [`NodeConfig::claimed_flag`], or else the

@@ -46,7 +46,7 @@ pub struct Node {
 impl Node {
     /// Locks the state directory, obtains an identity and starts the components for its role.
     pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
-        let state_dir = Arc::new(StateDir::open(&config.state_dir)?);
+        let state_dir = Arc::new(preflight::open_state_dir(&config.state_dir)?);
         Node::start_in(config, state_dir, CancellationToken::new()).await
     }
 

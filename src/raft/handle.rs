@@ -341,7 +341,7 @@ impl Handle {
     async fn verify_peers(&self, removed: u64) -> Result<(), RaftError> {
         let verify = async |view: MemberView| (self.verify_peer(view.raft_id).await, view);
         let mut voters = BTreeMap::new();
-        let (remaining, mut last_resort) = (FuturesUnordered::new(), None);
+        let (remaining, mut removed_view) = (FuturesUnordered::new(), None);
         for view in self.status().members.into_iter().filter(|v| !v.learner) {
             let raft_id = view.raft_id;
             let is_remaining_peer = raft_id != self.raft_id() && raft_id != removed;
@@ -356,12 +356,12 @@ impl Handle {
             if is_remaining_peer {
                 remaining.push(verify(view));
             } else if raft_id == removed {
-                // Faulty voters count if the removed one is no better. Only its own verification
-                // can show that: a new leader may not have heard from it yet.
-                last_resort = Some(verify(view));
+                removed_view = Some(view);
             }
         }
-        let mut results = pin!(remaining.chain(stream::iter(last_resort).then(|result| result)));
+        // If too few pass, faulty voters count if the removed one is no better. Only its own
+        // verification can show that, because a new leader may not have heard from it yet.
+        let mut results = pin!(remaining.chain(stream::iter(removed_view).then(verify)));
         let mut failure = RaftError::CannotRemoveMember;
         while check_removal(voters.values().copied(), removed).is_err() {
             let Some((result, view)) = results.next().await else {

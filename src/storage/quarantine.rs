@@ -62,6 +62,15 @@ impl Kind {
             Kind::Node => "node-",
         }
     }
+
+    /// Returns the time in the name of a copy of this kind, or `None` for any other name.
+    fn time_of(self, path: &Path) -> Option<&str> {
+        let time = path.file_name()?.to_str()?.strip_prefix(self.prefix())?;
+        // The time is in UTC, so the name of a complete copy ends in `Z`.
+        let is_time = time.starts_with(|first: char| first.is_ascii_digit())
+            && (time.ends_with('Z') || time.ends_with(PARTIAL_SUFFIX));
+        is_time.then_some(time)
+    }
 }
 
 /// Erases the oldest copies of `kind` to make room for one more. Every kind but `Superseded` may
@@ -109,21 +118,21 @@ pub fn list(dir: &StateDir, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
 pub(crate) fn newest_raft_data(dir: &StateDir) -> Option<PathBuf> {
     let newest = [Kind::Superseded, Kind::Raft].map(|kind| {
         let copy = list(dir, kind).ok()?.pop()?;
-        let time = copy.file_name()?.to_str()?.strip_prefix(kind.prefix())?;
-        Some((time.to_owned(), copy))
+        Some((kind.time_of(&copy)?.to_owned(), copy))
     });
     newest.into_iter().flatten().max().map(|(_, copy)| copy)
+}
+
+/// Returns whether the directory at `path` is named like a copy, which its node may erase.
+pub fn is_quarantined_copy(path: &Path) -> bool {
+    let path = fs::canonicalize(path).unwrap_or_default();
+    Kind::ALL.iter().any(|kind| kind.time_of(&path).is_some())
 }
 
 /// Returns the copies of one kind in the quarantine directory `root`, oldest first.
 pub(crate) fn list_in(root: &Path, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
     let mut copies = children(root).map_err(|error| StateDirError::read(root, error))?;
-    copies.retain(|path| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let time = name.strip_prefix(kind.prefix());
-        // The time is in UTC, so the name of a complete copy ends in `Z`.
-        time.is_some_and(|time| time.ends_with('Z') || time.ends_with(PARTIAL_SUFFIX))
-    });
+    copies.retain(|path| kind.time_of(path).is_some());
     copies.sort();
     Ok(copies)
 }

@@ -72,11 +72,6 @@ pub enum StateDirError {
     Missing { path: String },
     #[error("{path} {reason}; choose another state directory")]
     Unsuitable { path: String, reason: String },
-    #[error(
-        "cannot write to {path}: it is a quarantined copy, which its node may erase; copy it \
-         elsewhere with `cp -a` and use that"
-    )]
-    Quarantined { path: String },
     #[error("{path} belongs to user {uid}; run the command as that user (sudo -u '#{uid}')")]
     OtherOwner { path: String, uid: u32 },
     #[error("cannot {operation} {path}: {error}{advice}")]
@@ -299,10 +294,6 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     if !metadata.is_dir() {
         return Err(StateDirError::unsuitable(path, "is not a directory".into()));
     }
-    if is_quarantined_copy(path) {
-        let path = path.display().to_string();
-        return Err(StateDirError::Quarantined { path });
-    }
     if !path.join("LOCK").exists() {
         reject_unrelated_contents(path)?;
     }
@@ -317,13 +308,6 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
             .map_err(|error| StateDirError::io("restrict the mode of", path, error))?;
     }
     Ok(())
-}
-
-/// Returns whether `path` is in the quarantine of another state directory.
-pub fn is_quarantined_copy(path: &Path) -> bool {
-    let path = fs::canonicalize(path).unwrap_or_default();
-    path.parent()
-        .is_some_and(|parent| parent.ends_with("quarantine") && parent.join("../LOCK").exists())
 }
 
 /// Rejects a directory with unrelated contents, before it is locked or its mode is changed.

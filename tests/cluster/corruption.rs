@@ -9,8 +9,8 @@ use crate::harness::members::{
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
 use crate::recovery::{
-    FORCE, create_large_config, quarantined_copies, set_flags, set_join_flags, wait_config,
-    wait_status,
+    FORCE, create_large_config, kill_and_order_by_log, quarantined_copies, set_flags,
+    set_join_flags, wait_config, wait_status,
 };
 
 /// Starts managers that hold three large configs in an SST file.
@@ -190,12 +190,12 @@ fn corrupt_survivor_can_be_forced_but_attracts_no_member() {
 #[test]
 fn members_keep_their_data_if_the_survivor_is_corrupted_after_its_recovery() {
     let mut nodes = start_managers_with_sst_files(3);
-    kill_together(&mut nodes);
+    kill_and_order_by_log(&mut nodes);
     set_flags(&mut nodes[2], &[FORCE]);
     nodes[2].start_and_wait_ready();
     corrupt_sst_file(&nodes[2]);
 
-    assert_contains(&nodes[0].start_expecting_failure(), "failed to verify");
+    assert_contains(&nodes[0].start_expecting_failure(), "is corrupt");
     assert!(quarantined_copies(&nodes[0]).is_empty());
 
     nodes[2].kill();

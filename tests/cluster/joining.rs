@@ -12,7 +12,9 @@ use crate::harness::members::{
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, free_port, output_text, wait_for};
-use crate::recovery::{FORCE, quarantined_copies, set_flags, swarm_db, wait_config};
+use crate::recovery::{
+    FORCE, kill_and_order_by_log, quarantined_copies, set_flags, swarm_db, wait_config,
+};
 
 /// Spawns a joining manager that pauses at a failpoint until `release`. The group's `Network` knows
 /// it by the next unused member index.
@@ -164,8 +166,7 @@ async fn corrupt_snapshot_is_sent_again() {
 async fn manager_without_a_snapshot_recovers_from_its_previous_data() {
     let mut nodes = start_managers(2);
     create_config(&nodes[0], "acknowledged").await;
-    wait_applied(&nodes);
-    kill_together(&mut nodes);
+    kill_and_order_by_log(&mut nodes);
     set_flags(&mut nodes[1], &[FORCE]);
     nodes[1].start_and_wait_for_socket();
     let mut node = nodes.remove(0);

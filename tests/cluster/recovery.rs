@@ -81,6 +81,20 @@ pub fn swarm_db(subcommand: &str, paths: &[&Path]) -> Output {
         .unwrap()
 }
 
+/// Kills all managers, and moves the one with the most recent log to the end of `nodes`. The others
+/// rejoin by themselves if a new cluster is forced on that one.
+pub fn kill_and_order_by_log(nodes: &mut [Swarmd]) {
+    wait_applied(nodes);
+    kill_together(nodes);
+    let dirs: Vec<PathBuf> = nodes.iter().map(Swarmd::state_dir).collect();
+    let mut args = vec![Path::new("--format=json"), Path::new("--plan")];
+    args.extend(dirs.iter().map(PathBuf::as_path));
+    let plan = swarm_db("recover", &args).stdout;
+    let plan: serde_json::Value = serde_json::from_slice(&plan).unwrap();
+    let most_recent = plan["start_from"].as_u64().unwrap() as usize;
+    nodes.swap(most_recent, nodes.len() - 1);
+}
+
 /// Returns the paths in the node's `quarantine` directory.
 pub fn quarantined_copies(node: &Swarmd) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.state_dir().join("quarantine"));

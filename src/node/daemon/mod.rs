@@ -43,6 +43,7 @@ use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
 use crate::identity::tls::connect::NotServing;
 use crate::identity::{UnlockKey, files};
+use crate::node::preflight::open_state_dir;
 use crate::runtime::blocking;
 use crate::services::server::control_socket::ControlSocket;
 use crate::storage::quarantine;
@@ -133,7 +134,7 @@ pub fn claim_flag(dir: &Path, flag: OneShotFlag) -> anyhow::Result<Option<OneSho
     if !dir.exists() {
         return Ok(None);
     }
-    let dir = StateDir::open(dir)?;
+    let dir = open_state_dir(dir)?;
     if flag.is_disarmed(&dir)? || !locked::has_node(&dir) {
         return Ok(None);
     }
@@ -164,7 +165,7 @@ impl Daemon {
         daemon: DaemonConfig,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Daemon> {
-        let state_dir = Arc::new(StateDir::open(&config.state_dir)?);
+        let state_dir = Arc::new(open_state_dir(&config.state_dir)?);
         let status = watch::Sender::new(LocalNode::default());
         if locked::has_node(&state_dir) || !daemon.wait_for_init {
             status.send_modify(|status| status.state = NodeState::Pending);

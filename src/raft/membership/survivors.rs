@@ -57,11 +57,11 @@ pub enum PlanError {
     #[error("{}", .0.join("\n"))]
     NoneUsable(Vec<String>),
     #[error(
-        "{dir} cannot start, but holds {entries} entries more than any directory that can. To keep \
-         them, restore a `swarm-db backup` of it (try `--without-log` if that fails). To give them \
-         up, plan again without it"
+        "{0} cannot start, but holds later entries than any directory that can. To keep them, \
+         restore a `swarm-db backup` of it (try `--without-log` if that fails). To give them up, \
+         plan again without it"
     )]
-    UnusableIsLater { dir: String, entries: u64 },
+    UnusableIsLater(String),
     #[error("{dir} belongs to cluster {found}, {first_dir} to cluster {first}")]
     Cluster {
         dir: String,
@@ -86,7 +86,7 @@ impl RecoveryPlan {
         }
         let mut survivors: Vec<&Inspection> = Vec::new();
         let mut summaries: Vec<Survivor> = Vec::new();
-        let mut skipped = Vec::new();
+        let (mut skipped, mut skip_reasons) = (Vec::new(), Vec::new());
         let mut first: Option<(String, String)> = None;
         for survivor in directories {
             let report = survivor.report();
@@ -99,8 +99,8 @@ impl RecoveryPlan {
             let log = match report.log {
                 Part::Read(log) if report.startup.usable && (has_applied || log.commit > 0) => log,
                 _ => {
-                    let reason = skip_reason(survivor, report.startup);
-                    skipped.push((survivor, unusable(reason).to_string()));
+                    skip_reasons.push(skip_reason(survivor, report.startup));
+                    skipped.push(survivor);
                     continue;
                 }
             };
@@ -151,9 +151,8 @@ impl RecoveryPlan {
         let positions = (0..summaries.len()).rev();
         let log_end = |at: &usize| (summaries[*at].last_term, summaries[*at].last);
         let most_recent = positions.clone().max_by_key(log_end);
-        let unusable: Vec<String> = skipped.iter().map(|(_, error)| error.clone()).collect();
         let Some(most_recent) = most_recent else {
-            return Err(PlanError::NoneUsable(unusable));
+            return Err(PlanError::NoneUsable(skip_reasons));
         };
         let intact = positions.filter(|at| summaries[*at].corruption.is_none());
         let start_from = intact.max_by_key(log_end).unwrap_or(most_recent);
@@ -181,15 +180,12 @@ impl RecoveryPlan {
             needed: quorum(voters.len()),
             start_from,
             survivors: summaries,
-            unusable,
+            unusable: skip_reasons,
         };
-        let latest = skipped.iter().max_by_key(|(dir, _)| dir.last_known_index());
+        let latest = skipped.into_iter().max_by_key(|dir| dir.last_known_entry());
         match latest {
-            Some((dir, _)) if !plan.has_quorum() && dir.last_known_index() > last => {
-                Err(PlanError::UnusableIsLater {
-                    dir: dir.report().state_dir,
-                    entries: dir.last_known_index() - last,
-                })
+            Some(dir) if !plan.has_quorum() && dir.last_known_entry() > best.last_known_entry() => {
+                Err(PlanError::UnusableIsLater(dir.report().state_dir))
             }
             _ => Ok(plan),
         }
@@ -203,13 +199,18 @@ impl RecoveryPlan {
 
 /// Explains why a directory is no survivor, and names the raft data that it has given up, if any.
 fn skip_reason(dir: &Inspection, startup: StartupStatus) -> String {
-    let mut reason = startup.text;
-    if startup.usable {
-        reason = "it has not received the cluster's state".to_owned();
-    }
+    let cause = if startup.usable {
+        "it has not received the cluster's state"
+    } else {
+        &startup.text
+    };
+    let reason = format!(
+        "cannot recover from {}: {cause}",
+        dir.dir().path().display()
+    );
     match quarantine::newest_raft_data(dir.dir()) {
         Some(copy) => format!(
-            "{reason}. To use its previous raft data, plan with {}",
+            "{reason}. To use the raft data that it gave up earlier, plan with {}",
             copy.display()
         ),
         None => reason,

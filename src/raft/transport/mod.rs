@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tonic::Code;
+use tonic::{Code, Request};
 
 use super::handle::Handle;
 use super::inbox::VerifyReply;
@@ -38,7 +38,7 @@ use crate::api::raftpb;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::storage::Store;
-use handshake::{Capabilities, Hello, PeerDirectory};
+use handshake::{Capabilities, PeerDirectory};
 use peer::Peer;
 
 /// The shortest interval between switches of a failing link to another address; see `reroute`.
@@ -269,10 +269,10 @@ impl Outbox for Transport {
             return;
         };
         let (security, addr) = (self.shared.security.clone(), peer.addr().to_owned());
-        let hello = self.shared.directory.hello().clone();
+        let request = self.shared.directory.request(VerifyRequest::default());
         self.shared.runtime.spawn(async move {
             tokio::select! {
-                result = verify_manager(&security, &addr, &hello) => drop(reply.send(result)),
+                result = verify_manager(&security, &addr, request) => drop(reply.send(result)),
                 () = reply.closed() => {}
             }
         });
@@ -284,12 +284,11 @@ impl Outbox for Transport {
 pub(crate) async fn verify_manager(
     security: &SecurityConfig,
     addr: &str,
-    hello: &Hello,
+    request: Request<VerifyRequest>,
 ) -> Result<(), String> {
     let channel = connect_manager(security, addr).await;
     let mut client = PeerClient::new(channel.map_err(|error| error.to_string())?);
-    let call = client.verify(hello.request(VerifyRequest {}));
-    match tokio::time::timeout(VERIFY_TIMEOUT, call).await {
+    match tokio::time::timeout(VERIFY_TIMEOUT, client.verify(request)).await {
         Ok(Err(status)) if status.code() != Code::Unimplemented => Err(status.message().into()),
         Ok(_) => Ok(()),
         Err(_) => Err(format!("no response within {VERIFY_TIMEOUT:?}")),

@@ -538,6 +538,10 @@ impl Peer for PeerService {
         let raft = self.raft.as_ref();
         let raft = raft.ok_or_else(|| Status::unavailable(handshake::NOT_SERVING))?;
         raft.accept(&request)?;
+        let is_voter = raft.member.configuration().is_voter(raft.member.raft_id());
+        if request.get_ref().require_voter && !is_voter {
+            return Err(Status::unavailable("this manager has not caught up yet"));
+        }
         match raft.member.verify().await {
             Ok(()) => Ok(Response::new(VerifyResponse {})),
             Err(RaftError::Unverified(reason)) => Err(Status::failed_precondition(reason)),

@@ -246,7 +246,10 @@ async fn prepare_demotion(
         let result = tokio::select! {
             biased;
             // The checks take long enough for an operator to cancel the demotion.
-            () = wait_for_cancellation(store, node_id) => return false,
+            () = wait_for_cancellation(store, node_id) => {
+                info!(node_id, "demotion interrupted");
+                return false;
+            }
             result = group.remove_member(member.raft_id) => result,
         };
         match result {

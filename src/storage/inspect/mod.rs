@@ -70,16 +70,19 @@ impl Inspection {
         self.stores.log.as_ref().map_or(1, RaftLog::first_index)
     }
 
-    /// Returns the highest index in the raft log or the database, as far as they are readable.
-    pub(crate) fn last_known_index(&self) -> u64 {
+    /// Returns the term and index of the last entry in the raft log or the database, as far as they
+    /// are readable.
+    pub(crate) fn last_known_entry(&self) -> (u64, u64) {
         let applied = self
             .stores
             .db
             .as_ref()
             .ok()
             .and_then(|db| db.applied().ok());
-        let last = self.stores.log.as_ref().map_or(0, RaftLog::last_index);
-        last.max(applied.map_or(0, |applied| applied.index))
+        let last = self.stores.log.as_ref().ok().map(RaftLog::last);
+        let applied = applied.map(|applied| (applied.term, applied.index));
+        let last = last.map(|last| (last.term, last.index));
+        applied.max(last).unwrap_or_default()
     }
 
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {

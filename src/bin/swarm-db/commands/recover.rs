@@ -13,7 +13,7 @@ use swarm_manager::cells;
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::raft::RecoveryPlan;
-use swarm_manager::storage::state_dir::is_quarantined_copy;
+use swarm_manager::storage::is_quarantined_copy;
 
 const COLUMNS: [&str; 6] = [
     "STATE DIRECTORY",
