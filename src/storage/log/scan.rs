@@ -404,6 +404,7 @@ struct Batch<'a> {
     bytes: usize,
     /// The encoded entries and their checksum; empty if the batch has no entries.
     block: &'a [u8],
+    is_compressed: bool,
     /// The index range of each run of consecutive entries.
     entries: Vec<RangeInclusive<u64>>,
 }
@@ -422,12 +423,14 @@ impl<'a> Batch<'a> {
         Ok(Batch {
             bytes,
             block: &batch[BATCH_HEADER_BYTES..items_offset],
+            is_compressed: header.compression != 0,
             entries: entry_runs(items).ok_or("unknown item in batch")?,
         })
     }
 
     fn entries_are_intact(&self) -> bool {
-        self.block.is_empty() || verify_checksum(self.block, 0).is_some()
+        // Compression is disabled, so that flag is corrupt. raft-engine would fail to decompress.
+        self.block.is_empty() || (!self.is_compressed && verify_checksum(self.block, 0).is_some())
     }
 
     fn last_index(&self) -> u64 {
@@ -709,12 +712,10 @@ mod tests {
             for (at, bit) in positions.flat_map(|at| (0..8).map(move |bit| (at, bit))) {
                 let mut flipped = batch.to_vec();
                 flipped[at] ^= 1 << bit;
-                // The other compression type is noticed only when the entries are read.
-                let is_undetected = (at, bit) == (7, 0);
                 let is_torn = is_zero(&flipped[at..]) || torn_writes.contains(&flipped);
                 assert_eq!(
                     is_corrupt(&flipped, offset, 700),
-                    !is_torn && !is_undetected,
+                    !is_torn,
                     "bit {bit} of byte {at} in {} bytes at offset {offset}",
                     batch.len()
                 );

@@ -302,8 +302,8 @@ fn corrupt_last_write_is_not_taken_for_torn() {
             assert!(!is_corrupt_after(&|content| content[range.clone()].fill(0)));
         }
     }
-    // The length, the entries and the items.
-    for offset in [start + 4, start + 2000, intact.len() - 8] {
+    // The length, the compression type, the entries and the items.
+    for offset in [start + 4, start + 7, start + 2000, intact.len() - 8] {
         assert!(is_corrupt_after(&|content| content[offset] ^= 1));
     }
 }
