@@ -1,7 +1,5 @@
 //! Errors that prevent a manager from starting, or stop it.
 
-use std::path::PathBuf;
-
 use super::join::JoinGroupError;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::start_mode::StartError;
@@ -54,13 +52,6 @@ pub enum ManagerError {
          {addr}: {reason}; run `swarmctl cluster status` there, and start again once it is healthy"
     )]
     UnverifiedSuccessor { addr: String, reason: String },
-    /// `--force-new-cluster` after a rejoin that never received its snapshot.
-    #[error(
-        "nothing to recover: this manager has no raft data; check the data that it gave up earlier \
-         with `swarm-db recover --plan {}`, or start without --force-new-cluster",
-        .0.display()
-    )]
-    DataQuarantined(PathBuf),
     #[error("{error}. {flag} is set but was already used; run `{rearm}` first")]
     FlagUsed {
         error: Box<ManagerError>,

@@ -103,6 +103,7 @@ impl Manager {
             directory,
             history,
             joined,
+            covered_copy,
         } = start_member(&config).await?;
         let checkpoints = match Checkpoints::open(&config.state_dir) {
             Ok(checkpoints) => Arc::new(checkpoints),
@@ -116,11 +117,14 @@ impl Manager {
         if joined {
             let progress = JoinProgress {
                 node_id: config.security.current().node_id().to_owned(),
+                raft_id: member.raft_id(),
                 address: config.advertise.to_string(),
                 store: store.clone(),
                 incoming: incoming.clone(),
+                state_dir: config.state_dir.clone(),
+                covered_copy,
             };
-            spawn_until(&stop_serving, progress.log_until_registered());
+            spawn_until(&stop_serving, progress.run());
         }
         let handle = member.clone();
         spawn_until(&stop_serving, async move { handle.detect_stalls().await });

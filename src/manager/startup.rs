@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,6 +60,8 @@ pub struct StartedMember {
     pub history: EpochHistory,
     /// Whether the member joined in this start and has yet to catch up.
     pub joined: bool,
+    /// The quarantined copy that is superseded once the member has caught up.
+    pub covered_copy: Option<PathBuf>,
 }
 
 /// The open raft data.
@@ -93,9 +96,6 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
                 data.err().unwrap_or(error.into()),
             ));
         }
-        Err(error @ StartError::NothingToRecover) => {
-            return Err(with_quarantine_hint(config, error));
-        }
         mode => mode?,
     };
     tracing::info!(?mode, "starting raft member");
@@ -108,12 +108,17 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
         // demote this node instead of admitting it.
         config.security.set_epoch(Some(*epoch));
     }
+    let mut covered_copy = None;
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
         StartMode::Join(target) => join(config, data?, target, &history).await?,
         StartMode::Resume => data?,
         StartMode::Force { detached } => force_new_cluster(config, data?, *detached).await?,
-        StartMode::Rejoin(target) => rejoin(config, data, target, &history, request).await?,
+        StartMode::Rejoin(target) => {
+            let (data, copy) = rejoin(config, data, target, &history, request).await?;
+            covered_copy = copy;
+            data
+        }
     };
     if request == RecoveryRequest::Rejoin {
         OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
@@ -124,7 +129,7 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
     let store = data.store.clone();
     blocking(move || store.upgrade_layout()).await?;
     let joined = matches!(mode, StartMode::Join(_) | StartMode::Rejoin(_));
-    let started = launch(config, data, joined).await?;
+    let started = launch(config, data, joined, covered_copy).await?;
     if let StartMode::Force { .. } = mode {
         await_leadership(&started.member).await?;
     }
@@ -147,14 +152,6 @@ fn with_used_flag_hint(config: &ManagerConfig, error: ManagerError) -> ManagerEr
         }
     }
     error
-}
-
-/// Extends an error about missing raft data with the location of the previous data, if any.
-fn with_quarantine_hint(config: &ManagerConfig, error: StartError) -> ManagerError {
-    match quarantine::newest_raft_data(&config.state_dir) {
-        Some(copy) => ManagerError::DataQuarantined(copy),
-        None => error.into(),
-    }
 }
 
 /// Has a manager of the successor `epoch` verify its files before the local data is given up for
@@ -452,13 +449,16 @@ async fn join(
 ///
 /// The node takes a new raft ID, because it cannot honour the votes and acknowledgements of the
 /// old one. It joins before it quarantines the data, so a rejected request changes nothing.
+///
+/// Also returns the path of the quarantined copy, if the group holds all its entries and no operator
+/// requested the rejoin.
 async fn rejoin(
     config: &ManagerConfig,
     old: Result<OpenData, ManagerError>,
     target: &JoinTarget,
     history: &EpochHistory,
     request: RecoveryRequest,
-) -> Result<OpenData, ManagerError> {
+) -> Result<(OpenData, Option<PathBuf>), ManagerError> {
     let mut id_policy = RaftIdPolicy {
         requested: raft::new_raft_id(),
         previous: history.last_raft_id(),
@@ -497,17 +497,12 @@ async fn rejoin(
     EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let group_holds_all_entries =
         old_epoch_and_term.is_some_and(|(epoch, term)| admission.epoch.was_forked_in(epoch, term));
-    let kind = if group_holds_all_entries && !is_requested {
-        Kind::Superseded
-    } else {
-        Kind::Raft
-    };
     let dir = config.state_dir.clone();
-    blocking(move || {
+    let copy = blocking(move || {
         if is_requested {
-            quarantine::evict_oldest(&dir, kind)?;
+            quarantine::evict_oldest(&dir, Kind::Raft)?;
         }
-        quarantine::create(&dir, kind)
+        quarantine::create(&dir, Kind::Raft)
     })
     .await?;
     if is_requested {
@@ -515,7 +510,9 @@ async fn rejoin(
         OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
     }
     fail::fail_point!("join::quarantined");
-    store_admission(config, open(config).await?, admission).await
+    let data = store_admission(config, open(config).await?, admission).await?;
+    let is_covered = group_holds_all_entries && !is_requested;
+    Ok((data, is_covered.then_some(copy)))
 }
 
 /// Returns the addresses through which to join `target`, in order of preference.
@@ -641,6 +638,7 @@ async fn force_new_cluster(
             data.store.applied(),
             discard,
         )?;
+        plan.check_complete()?;
         plan.execute(&mut data.log, &addr, detached)?;
         tracing::warn!(
             fork_index = plan.fork.index,
@@ -661,6 +659,7 @@ async fn launch(
     config: &ManagerConfig,
     data: OpenData,
     joined: bool,
+    covered_copy: Option<PathBuf>,
 ) -> Result<StartedMember, ManagerError> {
     let OpenData {
         log,
@@ -710,6 +709,7 @@ async fn launch(
         directory,
         history,
         joined,
+        covered_copy,
     })
 }
 

@@ -97,6 +97,18 @@ pub fn create(dir: &StateDir, kind: Kind) -> Result<PathBuf, StateDirError> {
     finish_move(dir, kind, &partial)
 }
 
+/// Turns a `Raft` copy into a `Superseded` one, and evicts old copies of that kind.
+pub(crate) fn supersede(dir: &StateDir, copy: &Path) -> Result<(), StateDirError> {
+    let Some(time) = Kind::Raft.time_of(copy) else {
+        return Ok(());
+    };
+    evict_oldest(dir, Kind::Superseded)?;
+    let target = copy.with_file_name(format!("{}{time}", Kind::Superseded.prefix()));
+    fs::rename(copy, &target).map_err(|error| StateDirError::io("rename", copy, error))?;
+    tracing::info!(path = %target.display(), "quarantined copy is superseded");
+    sync_dir(&dir.quarantine())
+}
+
 /// Finishes interrupted moves. Must run before the state is opened.
 pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
     for kind in Kind::ALL {

@@ -13,7 +13,8 @@ use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, free_port, output_text, wait_for};
 use crate::recovery::{
-    FORCE, kill_and_order_by_log, quarantined_copies, set_flags, swarm_db, wait_config,
+    FORCE, create_large_config, kill_and_order_by_log, quarantined_copies, set_flags, swarm_db,
+    wait_config,
 };
 
 /// Spawns a joining manager that pauses at a failpoint until `release`. The group's `Network` knows
@@ -161,39 +162,49 @@ async fn corrupt_snapshot_is_sent_again() {
     wait_converged(&nodes);
 }
 
-/// The survivor of a forced recovery is lost before a rejoining manager has received its state.
+/// The survivor of a forced recovery is lost while another manager rejoins it.
 #[tokio::test(flavor = "multi_thread")]
-async fn manager_without_a_snapshot_recovers_from_its_previous_data() {
-    let mut nodes = start_managers(2);
-    create_config(&nodes[0], "acknowledged").await;
-    kill_and_order_by_log(&mut nodes);
-    set_flags(&mut nodes[1], &[FORCE]);
-    nodes[1].start_and_wait_for_socket();
-    let mut node = nodes.remove(0);
-    kill_at_failpoint(&mut node, "join::admitted", 1);
-    node.spawn();
-    node.wait_exit();
-    node.env.clear();
-    drop(nodes);
+async fn manager_that_has_not_caught_up_recovers_from_its_previous_data() {
+    for (failpoint, refusal) in [
+        ("join::admitted", "has no raft data"),
+        ("log::after_entries", "had not caught up"),
+    ] {
+        let mut nodes = start_managers(2);
+        // This does not fit in the first append message.
+        create_large_config(&nodes[0], "acknowledged");
+        kill_and_order_by_log(&mut nodes);
+        set_flags(&mut nodes[1], &[FORCE]);
+        nodes[1].start_and_wait_for_socket();
+        let mut node = nodes.remove(0);
+        kill_at_failpoint(&mut node, failpoint, 1);
+        node.spawn();
+        node.wait_exit();
+        node.env.clear();
+        drop(nodes);
 
-    let copy = quarantined_copies(&node).remove(0);
-    let plan = |dir: &Path| output_text(&swarm_db("recover", &[Path::new("--plan"), dir]));
-    set_flags(&mut node, &[FORCE]);
-    for text in [node.start_expecting_failure(), plan(&node.state_dir())] {
-        assert_contains(&text, copy.to_str().unwrap());
+        set_flags(&mut node, &[FORCE]);
+        assert_contains(&node.start_expecting_failure(), refusal);
+        let copy = quarantined_copies(&node).remove(0);
+        // A demotion would erase a `superseded-*` copy.
+        assert_contains(copy.to_str().unwrap(), "quarantine/raft-");
+        let plan = |dirs: &[&Path]| {
+            let args = [&[Path::new("--plan")], dirs].concat();
+            output_text(&swarm_db("recover", &args))
+        };
+        assert_contains(&plan(&[&node.state_dir()]), copy.to_str().unwrap());
+        let command = format!("cp -a {}", copy.display());
+        assert_contains(&plan(&[&node.state_dir(), &copy]), &command);
+        let mut in_place = Command::new(env!("CARGO_BIN_EXE_swarmd"));
+        let in_place = in_place.args([FORCE, "--state-dir"]).arg(&copy).output();
+        assert_contains(&output_text(&in_place.unwrap()), "is a quarantined copy");
+
+        let moved = node.dir.path().join("moved");
+        std::fs::rename(copy, &moved).unwrap();
+        std::fs::remove_dir_all(node.state_dir()).unwrap();
+        std::fs::rename(moved, node.state_dir()).unwrap();
+        node.start_and_wait_for_socket();
+        wait_config(&node, "acknowledged");
     }
-    assert_contains(&plan(&copy), &format!("cp -a {}", copy.display()));
-    // The node would erase the copy if it left, so nothing may run there.
-    let mut in_place = Command::new(env!("CARGO_BIN_EXE_swarmd"));
-    let in_place = in_place.args([FORCE, "--state-dir"]).arg(&copy).output();
-    assert_contains(&output_text(&in_place.unwrap()), "is a quarantined copy");
-
-    let moved = node.dir.path().join("moved");
-    std::fs::rename(copy, &moved).unwrap();
-    std::fs::remove_dir_all(node.state_dir()).unwrap();
-    std::fs::rename(moved, node.state_dir()).unwrap();
-    node.start_and_wait_for_socket();
-    wait_config(&node, "acknowledged");
 }
 
 /// After a forced recovery, a manager crashes while it moves from the old group to the new one.

@@ -1,5 +1,6 @@
-//! Progress logging for an admitted manager, while it catches up and registers.
+//! The progress of an admitted manager, while it catches up and registers.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +9,10 @@ use tokio::time::Instant;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, NodeRole};
 use crate::identity::enroll::join::JoinStage;
-use crate::storage::Store;
+use crate::runtime::blocking;
 use crate::storage::snapshot::Incoming;
+use crate::storage::state_dir::StateDir;
+use crate::storage::{Store, quarantine};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -17,18 +20,30 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The progress of a manager that was just admitted.
 pub struct JoinProgress {
     pub node_id: String,
+    pub raft_id: u64,
     /// The advertised address.
     pub address: String,
     pub store: Store,
     /// The receiver of the leader's snapshot.
     pub incoming: Arc<Incoming>,
+    pub state_dir: Arc<StateDir>,
+    /// The manager's previous raft data, if the group holds all its entries. The group may have
+    /// only one member, so the copy may not be erased before this manager has caught up.
+    pub covered_copy: Option<PathBuf>,
 }
 
 impl JoinProgress {
-    /// Logs the remaining stages until the store lists this node as a ready manager.
-    pub async fn log_until_registered(self) {
+    /// Logs the remaining stages until the store lists this node as a ready manager. Marks
+    /// `covered_copy` as superseded on the way.
+    pub async fn run(self) {
         self.log_stage(JoinStage::Snapshot, JoinProgress::is_member)
             .await;
+        if let Some(copy) = self.covered_copy.clone() {
+            let dir = self.state_dir.clone();
+            if let Err(error) = blocking(move || quarantine::supersede(&dir, &copy)).await {
+                tracing::warn!(%error, "cannot mark the quarantined copy as superseded");
+            }
+        }
         JoinStage::Promotion.begin();
         self.log_stage(JoinStage::Promotion, JoinProgress::is_ready_manager)
             .await;
@@ -59,10 +74,11 @@ impl JoinProgress {
         }
     }
 
-    /// Returns whether the applied raft membership includes this node.
+    /// Returns whether the applied raft membership includes this member. It then has every entry
+    /// that was committed before it joined.
     fn is_member(&self) -> bool {
         let members = self.store.membership().members;
-        members.iter().any(|member| member.node_id == self.node_id)
+        members.iter().any(|member| member.raft_id == self.raft_id)
     }
 
     fn is_ready_manager(&self) -> bool {

@@ -54,6 +54,7 @@ pub fn preview(
     let corruption = db.verify_tables().err().map(ManagerError::CorruptSurvivor);
     let store = Store::open(db)?;
     let plan = ForcePlan::new(&log, &store.membership(), applied, discard_uncommitted)?;
+    plan.check_complete()?;
     let hostname = |member: &RaftMember| -> Option<String> {
         let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
         Some(node.description.as_ref()?.hostname.clone())

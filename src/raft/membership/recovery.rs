@@ -18,7 +18,7 @@ use crate::api::time;
 use crate::api::types::RaftMember;
 use crate::raft::convert::{self, ChangeKind};
 use crate::storage::Membership;
-use crate::storage::log::{Identity, LogError, LogPosition, RaftLog};
+use crate::storage::log::{Identity, LogError, LogPosition, RESTORED_MARKER, RaftLog};
 
 const READ_BATCH_BYTES: u64 = 1024 * 1024;
 
@@ -28,6 +28,13 @@ pub enum ForceError {
     /// The log has no member identity or no committed entry.
     #[error("no raft data to recover")]
     NoData,
+    /// The log ends before the entry that added this member.
+    #[error(
+        "cannot force a new cluster (raft data unchanged): this manager had not caught up after \
+         joining, so it lacks acknowledged writes; run `swarm-db recover --plan` to find a better \
+         copy. If there is none, restore a `swarm-db backup` of this one"
+    )]
+    Incomplete,
     /// A configuration change is malformed.
     #[error("cannot decode raft log entry {index}: {reason}")]
     Entry { index: u64, reason: String },
@@ -49,6 +56,8 @@ pub struct ForcePlan {
     pub members: Vec<RaftMember>,
     /// The number of entries beyond the known commit index.
     pub uncertain_entries: u64,
+    /// Whether the kept entries reach this member's admission, or come from a restored backup.
+    is_complete: bool,
 }
 
 impl ForcePlan {
@@ -66,16 +75,28 @@ impl ForcePlan {
             .ok_or(ForceError::NoData)?;
         let last = log.last_index().max(committed);
         let index = if discard_uncommitted { committed } else { last };
+        let members = members_at(log, membership, applied, index)?;
+        let mut known_members = members.iter().chain(&membership.members);
+        let is_complete = known_members.any(|member| member.raft_id == identity.raft_id)
+            || membership.removed.contains(&identity.raft_id)
+            || log.marker(RESTORED_MARKER)?.is_some();
         Ok(ForcePlan {
             identity: identity.clone(),
             fork: LogPosition {
                 index,
                 term: log.term(index)?,
             },
-            members: members_at(log, membership, applied, index)?,
+            members,
             commit: committed,
             uncertain_entries: last - committed,
+            is_complete,
         })
+    }
+
+    /// Fails if the member stopped while it replayed its group's log. That prefix is a valid state,
+    /// but may be arbitrarily old.
+    pub(crate) fn check_complete(&self) -> Result<(), ForceError> {
+        self.is_complete.then_some(()).ok_or(ForceError::Incomplete)
     }
 
     /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch records no

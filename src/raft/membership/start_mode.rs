@@ -181,8 +181,8 @@ impl JoinTarget {
 pub enum StartError {
     /// `--force-new-cluster` without raft data.
     #[error(
-        "nothing to recover: this manager has no raft data; restore a backup, or start without \
-         --force-new-cluster"
+        "nothing to recover: this manager has no raft data; run `swarm-db recover --plan` to find \
+         data that it gave up earlier, restore a backup, or start without --force-new-cluster"
     )]
     NothingToRecover,
     /// Unusable raft data without `--rejoin`.

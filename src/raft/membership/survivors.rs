@@ -7,8 +7,9 @@
 use serde::Serialize;
 
 use super::quorum;
+use super::recovery::ForcePlan;
 use crate::storage::inspect::{Inspection, Part, StartupStatus};
-use crate::storage::quarantine;
+use crate::storage::quarantine::{self, is_quarantined_copy};
 
 /// The result of comparing survivors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -57,7 +58,7 @@ pub enum PlanError {
     #[error("{}", .0.join("\n"))]
     NoneUsable(Vec<String>),
     #[error(
-        "{0} cannot start, but holds later entries than any directory that can. To keep them, \
+        "{0} is unusable, but holds later entries than any usable directory. To keep them, \
          restore a `swarm-db backup` of it (try `--without-log` if that fails). To give them up, \
          plan again without it"
     )]
@@ -95,9 +96,8 @@ impl RecoveryPlan {
                 dir: dir.clone(),
                 reason,
             };
-            let has_applied = matches!(&report.database, Part::Read(db) if db.applied > 0);
             let log = match report.log {
-                Part::Read(log) if report.startup.usable && (has_applied || log.commit > 0) => log,
+                Part::Read(log) if report.startup.usable && has_caught_up(survivor) => log,
                 _ => {
                     skip_reasons.push(skip_reason(survivor, report.startup));
                     skipped.push(survivor);
@@ -169,10 +169,11 @@ impl RecoveryPlan {
             }
             Part::Unreadable(_) => Vec::new(),
         };
-        // A restored backup cannot resume as the member that it was taken from.
+        // A restored backup or a quarantined copy cannot resume as the member that it came from.
         let present = summaries.iter().zip(&survivors);
         let present = present.filter(|(summary, survivor)| {
-            voters.contains(&summary.raft_id) && !survivor.is_backup()
+            let is_copy = survivor.is_backup() || is_quarantined_copy(survivor.dir().path());
+            voters.contains(&summary.raft_id) && !is_copy
         });
         let plan = RecoveryPlan {
             present: present.count(),
@@ -197,10 +198,19 @@ impl RecoveryPlan {
     }
 }
 
+/// Returns whether a manager had received its group's state, so that a recovery may start from it.
+fn has_caught_up(dir: &Inspection) -> bool {
+    let (Ok(log), Some((applied, membership))) = (dir.log(), dir.applied_membership()) else {
+        return false;
+    };
+    let plan = ForcePlan::new(log, &membership, applied, false);
+    plan.is_ok_and(|plan| plan.check_complete().is_ok())
+}
+
 /// Explains why a directory is no survivor, and names the raft data that it has given up, if any.
 fn skip_reason(dir: &Inspection, startup: StartupStatus) -> String {
     let cause = if startup.usable {
-        "it has not received the cluster's state"
+        "it had not caught up after joining"
     } else {
         &startup.text
     };
@@ -210,7 +220,7 @@ fn skip_reason(dir: &Inspection, startup: StartupStatus) -> String {
     );
     match quarantine::newest_raft_data(dir.dir()) {
         Some(copy) => format!(
-            "{reason}. To use the raft data that it gave up earlier, plan with {}",
+            "{reason}. Plan again and add the raft data that it gave up earlier, {}",
             copy.display()
         ),
         None => reason,

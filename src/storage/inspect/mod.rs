@@ -24,6 +24,7 @@ use raft::eraftpb::Entry;
 use super::crypto::seal::DekRing;
 use super::db::{Db, View};
 use super::log::{LogError, Overlay, RESTORED_MARKER, RaftLog};
+use super::membership::Membership;
 use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot::{self, OutgoingSnapshot};
 use super::state_dir::StateDir;
@@ -122,7 +123,16 @@ impl Inspection {
         &self.dir
     }
 
-    fn log(&self) -> Result<&RaftLog<Overlay>, OpenError> {
+    /// Returns the applied index with the raft membership at that index, if they are readable.
+    pub(crate) fn applied_membership(&self) -> Option<(u64, Membership)> {
+        let db = self.stores.db.as_ref().ok()?;
+        Some((
+            db.applied().ok()?.index,
+            rows::read_membership(&db.view()).ok()?,
+        ))
+    }
+
+    pub(crate) fn log(&self) -> Result<&RaftLog<Overlay>, OpenError> {
         let log = self.stores.log.as_ref();
         log.map_err(|error| OpenError::Other(error.to_string()))
     }

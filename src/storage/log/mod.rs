@@ -594,6 +594,7 @@ impl RaftLog {
             self.lower_watermark(first.index - 1)?;
         }
         self.write(batch, "append to")?;
+        fail::fail_point!("log::after_entries", !entries.is_empty(), |_| Ok(()));
         self.last = last.unwrap_or(self.last);
         self.hard_state = next;
         self.commit_unwritten = false;
