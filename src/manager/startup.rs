@@ -469,6 +469,16 @@ async fn rejoin(
         let is_consistent = log.marker(ROLLBACK_MARKER).ok()?.is_none();
         is_consistent.then_some((log.epoch().ok()?.id, log.last().term))
     });
+    let is_incomplete = old.as_ref().is_ok_and(|OpenData { log, store, .. }| {
+        let plan = ForcePlan::new(log, &store.membership(), store.applied(), false);
+        plan.is_ok_and(|plan| plan.check_complete().is_err())
+    });
+    // The remains of an interrupted join must not evict the complete copy that it has left.
+    let kind = if is_incomplete && old_epoch_and_term.is_some() {
+        Kind::Superseded
+    } else {
+        Kind::Raft
+    };
     let members = match old {
         Ok(OpenData {
             log,
@@ -500,9 +510,9 @@ async fn rejoin(
     let dir = config.state_dir.clone();
     let copy = blocking(move || {
         if is_requested {
-            quarantine::evict_oldest(&dir, Kind::Raft)?;
+            quarantine::evict_oldest(&dir, kind)?;
         }
-        quarantine::create(&dir, Kind::Raft)
+        quarantine::create(&dir, kind)
     })
     .await?;
     if is_requested {
@@ -511,7 +521,7 @@ async fn rejoin(
     }
     fail::fail_point!("join::quarantined");
     let data = store_admission(config, open(config).await?, admission).await?;
-    let is_covered = group_holds_all_entries && !is_requested;
+    let is_covered = kind == Kind::Raft && group_holds_all_entries && !is_requested;
     Ok((data, is_covered.then_some(copy)))
 }
 
@@ -638,7 +648,6 @@ async fn force_new_cluster(
             data.store.applied(),
             discard,
         )?;
-        plan.check_complete()?;
         plan.execute(&mut data.log, &addr, detached)?;
         tracing::warn!(
             fork_index = plan.fork.index,

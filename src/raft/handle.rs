@@ -359,8 +359,8 @@ impl Handle {
                 removed_view = Some(view);
             }
         }
-        // If too few pass, faulty voters count if the removed one is no better. Only its own
-        // verification can show that, because a new leader may not have heard from it yet.
+        // If too few pass, verify the removed voter last: `check_removal` lets a down or faulty one
+        // go regardless. Its reachability is no evidence, because a new leader may not know it yet.
         let mut results = pin!(remaining.chain(stream::iter(removed_view).then(verify)));
         let mut failure = RaftError::CannotRemoveMember;
         while check_removal(voters.values().copied(), removed).is_err() {

@@ -51,7 +51,7 @@ pub(crate) use membership::bootstrap::new_raft_id;
 pub use membership::quorum;
 pub(crate) use membership::recovery::ForceError;
 pub use membership::recovery::ForcePlan;
-pub use membership::survivors::RecoveryPlan;
+pub use membership::survivors::{RecoveryPlan, is_incomplete};
 pub(crate) use membership::{QuorumShortage, QuorumStatus, Voter, check_removal};
 pub use node::start::start;
 pub(crate) use storage::ROLLBACK_MARKER;

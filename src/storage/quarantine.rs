@@ -126,13 +126,15 @@ pub fn list(dir: &StateDir, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
     list_in(&dir.quarantine(), kind)
 }
 
-/// Returns the newest copy of the raft data that this node has given up.
-pub(crate) fn newest_raft_data(dir: &StateDir) -> Option<PathBuf> {
-    let newest = [Kind::Superseded, Kind::Raft].map(|kind| {
-        let copy = list(dir, kind).ok()?.pop()?;
-        Some((kind.time_of(&copy)?.to_owned(), copy))
-    });
-    newest.into_iter().flatten().max().map(|(_, copy)| copy)
+/// Returns the copies of the raft data that this node has given up, newest first.
+pub fn quarantined_raft_data(dir: &StateDir) -> Result<Vec<PathBuf>, StateDirError> {
+    let mut copies = Vec::new();
+    for kind in [Kind::Superseded, Kind::Raft] {
+        let with_time = |copy: PathBuf| (kind.time_of(&copy).map(str::to_owned), copy);
+        copies.extend(list(dir, kind)?.into_iter().map(with_time));
+    }
+    copies.sort();
+    Ok(copies.into_iter().rev().map(|(_, copy)| copy).collect())
 }
 
 /// Returns whether the directory at `path` is named like a copy, which its node may erase.

@@ -241,7 +241,7 @@ impl StateDir {
     }
 
     /// Returns whether a manager has stored raft data here.
-    pub(crate) fn has_raft_data(&self) -> bool {
+    pub fn has_raft_data(&self) -> bool {
         self.raft_format().exists() || self.raft_watermark().exists()
     }
 

@@ -195,7 +195,9 @@ fn members_keep_their_data_if_the_survivor_is_corrupted_after_its_recovery() {
     nodes[2].start_and_wait_ready();
     corrupt_sst_file(&nodes[2]);
 
-    assert_contains(&nodes[0].start_expecting_failure(), "is corrupt");
+    nodes[0].spawn();
+    nodes[0].wait_line("cannot verify the recovered cluster's data");
+    nodes[0].kill();
     assert!(quarantined_copies(&nodes[0]).is_empty());
 
     nodes[2].kill();

@@ -1,7 +1,7 @@
 //! Interrupted joins. A manager joins in stages (CA, certificate, raft join, snapshot, promotion),
 //! and must report the stage at which it fails or stalls.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::failpoints::kill_at_failpoint;
@@ -187,13 +187,8 @@ async fn manager_that_has_not_caught_up_recovers_from_its_previous_data() {
         let copy = quarantined_copies(&node).remove(0);
         // A demotion would erase a `superseded-*` copy.
         assert_contains(copy.to_str().unwrap(), "quarantine/raft-");
-        let plan = |dirs: &[&Path]| {
-            let args = [&[Path::new("--plan")], dirs].concat();
-            output_text(&swarm_db("recover", &args))
-        };
-        assert_contains(&plan(&[&node.state_dir()]), copy.to_str().unwrap());
-        let command = format!("cp -a {}", copy.display());
-        assert_contains(&plan(&[&node.state_dir(), &copy]), &command);
+        let plan = swarm_db("recover", &[Path::new("--plan"), &node.state_dir()]);
+        assert_contains(&output_text(&plan), &format!("cp -a {}", copy.display()));
         let mut in_place = Command::new(env!("CARGO_BIN_EXE_swarmd"));
         let in_place = in_place.args([FORCE, "--state-dir"]).arg(&copy).output();
         assert_contains(&output_text(&in_place.unwrap()), "is a quarantined copy");
@@ -205,6 +200,55 @@ async fn manager_that_has_not_caught_up_recovers_from_its_previous_data() {
         node.start_and_wait_for_socket();
         wait_config(&node, "acknowledged");
     }
+}
+
+#[test]
+fn interrupted_rejoins_do_not_evict_the_complete_copy() {
+    let mut nodes = start_managers(3);
+    // This does not fit in the first append message.
+    create_large_config(&nodes[0], "acknowledged");
+    wait_applied(&nodes);
+    let mut node = nodes.remove(2);
+    node.kill();
+    set_flags(&mut node, &["--rejoin"]);
+    kill_at_failpoint(&mut node, "log::after_entries", 1);
+    // Three copies of each kind are kept.
+    for _ in 0..4 {
+        swarm_db("rearm", &[&node.state_dir(), Path::new("rejoin")]);
+        node.spawn();
+        node.wait_exit();
+    }
+
+    let copies = quarantined_copies(&node);
+    assert_eq!(copies.len(), 4, "{copies:?}");
+    let is_kept = |copy: &&PathBuf| copy.to_str().unwrap().contains("quarantine/raft-");
+    let complete = copies.iter().find(is_kept).unwrap();
+    let configs = swarm_db("ls", &[complete, Path::new("config")]);
+    assert_contains(&output_text(&configs), "acknowledged");
+    let plan = swarm_db("recover", &[Path::new("--plan"), &node.state_dir()]);
+    assert_contains(
+        &output_text(&plan),
+        &format!("cp -a {}", complete.display()),
+    );
+    let inspection = swarm_db("inspect", &[&node.state_dir()]);
+    assert_contains(&output_text(&inspection), "had not caught up");
+}
+
+#[test]
+fn plan_prefers_a_successor_epoch_that_covers_the_other_logs() {
+    let mut nodes = start_managers(2);
+    kill_and_order_by_log(&mut nodes);
+    set_flags(&mut nodes[1], &[FORCE]);
+    nodes[1].start_and_wait_ready();
+    nodes[1].kill();
+    let (old, new) = (nodes[0].state_dir(), nodes[1].state_dir());
+    let plan = || output_text(&swarm_db("recover", &[Path::new("--plan"), &old, &new]));
+    assert_contains(&plan(), "1 of 1 managers are available");
+
+    set_flags(&mut nodes[0], &[FORCE]);
+    nodes[0].start_and_wait_ready();
+    nodes[0].kill();
+    assert_contains(&plan(), "different recovery epochs");
 }
 
 /// After a forced recovery, a manager crashes while it moves from the old group to the new one.

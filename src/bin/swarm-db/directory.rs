@@ -10,6 +10,7 @@ use crate::keys::node_keys;
 use crate::print::Format;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
+use swarm_manager::raft::is_incomplete;
 use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::state_dir::StateDir;
@@ -61,6 +62,16 @@ impl Directory {
             inspection,
             docker: None,
         })
+    }
+
+    /// Prints a warning if the directory holds only the start of its group's history.
+    pub fn warn_if_incomplete(&self) {
+        if is_incomplete(self) {
+            eprintln!(
+                "warning: this manager had not caught up after joining, so it lacks acknowledged \
+                 writes; `swarm-db recover --plan` looks for a better copy"
+            );
+        }
     }
 }
 

@@ -36,7 +36,8 @@ impl QuarantinedKeys {
         if *new == Kek::default() {
             return;
         }
-        for kind in Kind::ALL {
+        // `Superseded` comes last, because a `Raft` copy may be renamed to that kind meanwhile.
+        for kind in Kind::ALL.into_iter().rev() {
             for copy in quarantine::list_in(&self.root, kind).unwrap_or_default() {
                 if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
                     tracing::warn!(%error, "failed to re-encrypt quarantined node key");

@@ -75,10 +75,9 @@ impl ForcePlan {
             .ok_or(ForceError::NoData)?;
         let last = log.last_index().max(committed);
         let index = if discard_uncommitted { committed } else { last };
-        let members = members_at(log, membership, applied, index)?;
-        let mut known_members = members.iter().chain(&membership.members);
-        let is_complete = known_members.any(|member| member.raft_id == identity.raft_id)
-            || membership.removed.contains(&identity.raft_id)
+        let (members, removed) = replay_changes(log, membership, applied, index)?;
+        let is_complete = members.iter().any(|own| own.raft_id == identity.raft_id)
+            || removed.contains(&identity.raft_id)
             || log.marker(RESTORED_MARKER)?.is_some();
         Ok(ForcePlan {
             identity: identity.clone(),
@@ -94,7 +93,7 @@ impl ForcePlan {
     }
 
     /// Fails if the member stopped while it replayed its group's log. That prefix is a valid state,
-    /// but may be arbitrarily old.
+    /// but may be arbitrarily old. [`ForcePlan::execute`] makes this check too.
     pub(crate) fn check_complete(&self) -> Result<(), ForceError> {
         self.is_complete.then_some(()).ok_or(ForceError::Incomplete)
     }
@@ -102,6 +101,7 @@ impl ForcePlan {
     /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch records no
     /// fork points, so members of the original group never join it by themselves.
     pub fn execute(&self, log: &mut RaftLog, addr: &str, detached: bool) -> Result<(), ForceError> {
+        self.check_complete()?;
         let old = &self.identity;
         let identity = Identity::new(new_raft_id(), &old.node_id, &old.cluster_id, addr);
         let own = RaftMember {
@@ -165,6 +165,17 @@ pub fn members_at<F: FileSystem>(
     applied: u64,
     end: u64,
 ) -> Result<Vec<RaftMember>, ForceError> {
+    Ok(replay_changes(log, membership, applied, end)?.0)
+}
+
+/// Like [`members_at`], but also returns the raft IDs that have been removed by then.
+fn replay_changes<F: FileSystem>(
+    log: &RaftLog<F>,
+    membership: &Membership,
+    applied: u64,
+    end: u64,
+) -> Result<(Vec<RaftMember>, Vec<u64>), ForceError> {
+    let mut removed = membership.removed.clone();
     let conf = &membership.conf_state;
     let ids = conf.voters.iter().chain(&conf.learners);
     let mut members: BTreeMap<_, _> = ids.map(|id| (*id, RaftMember::default())).collect();
@@ -193,15 +204,15 @@ pub fn members_at<F: FileSystem>(
             let id = change.node_id();
             if kind == ChangeKind::Remove {
                 members.remove(&id);
+                removed.push(id);
             } else if kind != ChangeKind::Update || members.contains_key(&id) {
                 members.insert(id, RaftMember::decode(change.context()).unwrap_or_default());
             }
         }
     }
-    Ok(members
-        .into_iter()
-        .map(|(raft_id, member)| RaftMember { raft_id, ..member })
-        .collect())
+    let members = members.into_iter();
+    let members = members.map(|(raft_id, member)| RaftMember { raft_id, ..member });
+    Ok((members.collect(), removed))
 }
 
 #[cfg(test)]
@@ -293,6 +304,16 @@ mod tests {
             let kept = if discard { commit } else { 9 };
             assert!(covers(kept) && !covers(kept + 1));
         }
+    }
+
+    #[test]
+    fn log_that_ends_before_the_admission_is_rejected() {
+        let temp = tempfile::tempdir().unwrap();
+        let mut log = create_log(&StateDir::open(temp.path()).unwrap(), &[1, 3], 2);
+        let plan = ForcePlan::new(&log, &Membership::default(), 0, false).unwrap();
+        let result = plan.execute(&mut log, "b:1", false);
+        assert!(matches!(result, Err(ForceError::Incomplete)));
+        assert_eq!(log.last_index(), 2);
     }
 
     #[test]

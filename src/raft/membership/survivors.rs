@@ -7,9 +7,9 @@
 use serde::Serialize;
 
 use super::quorum;
-use super::recovery::ForcePlan;
-use crate::storage::inspect::{Inspection, Part, StartupStatus};
-use crate::storage::quarantine::{self, is_quarantined_copy};
+use super::recovery::{ForceError, ForcePlan};
+use crate::storage::inspect::{Inspection, Part};
+use crate::storage::is_quarantined_copy;
 
 /// The result of comparing survivors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -47,7 +47,7 @@ pub struct Survivor {
 /// The reason why directories cannot be compared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    #[error("no directory given; name the state directories of all survivors")]
+    #[error("no raft data found; name the state directories of all survivors")]
     Empty,
     #[error(
         "{dir} and {first_dir} belong to different recovery epochs; compare them with `swarm-db diff`"
@@ -58,7 +58,7 @@ pub enum PlanError {
     #[error("{}", .0.join("\n"))]
     NoneUsable(Vec<String>),
     #[error(
-        "{0} is unusable, but holds later entries than any usable directory. To keep them, \
+        "{0} is unusable, but may hold later entries than any usable directory. To keep them, \
          restore a `swarm-db backup` of it (try `--without-log` if that fails). To give them up, \
          plan again without it"
     )]
@@ -79,8 +79,9 @@ pub enum PlanError {
 }
 
 impl RecoveryPlan {
-    /// Compares the directories of stopped managers, which must be distinct members of one epoch.
-    /// Those that could not start are skipped, unless a recovery would need one of them.
+    /// Compares the directories of stopped managers, which must be distinct members of one epoch or
+    /// of predecessors that it covers. Those that are unusable are skipped, unless a recovery would
+    /// need one of them.
     pub fn of(directories: &[Inspection]) -> Result<RecoveryPlan, PlanError> {
         if directories.is_empty() {
             return Err(PlanError::Empty);
@@ -96,34 +97,40 @@ impl RecoveryPlan {
                 dir: dir.clone(),
                 reason,
             };
-            let log = match report.log {
-                Part::Read(log) if report.startup.usable && has_caught_up(survivor) => log,
-                _ => {
-                    skip_reasons.push(skip_reason(survivor, report.startup));
+            let member = match &report.log {
+                Part::Read(log) => log.member.clone(),
+                Part::Unreadable(_) => None,
+            };
+            if let Some(member) = &member {
+                let (first_dir, cluster) =
+                    first.get_or_insert_with(|| (dir.clone(), member.cluster_id.clone()));
+                if *cluster != member.cluster_id {
+                    return Err(PlanError::Cluster {
+                        dir,
+                        found: member.cluster_id.clone(),
+                        first_dir: first_dir.clone(),
+                        first: cluster.clone(),
+                    });
+                }
+            }
+            let usable = match (report.log, member) {
+                _ if !report.startup.usable => Err(report.startup.text),
+                (Part::Unreadable(reason), _) => Err(reason),
+                _ if is_incomplete(survivor) => {
+                    Err("it had not caught up after joining".to_owned())
+                }
+                (_, None) => Err("no manager has used it".to_owned()),
+                (Part::Read(log), Some(member)) => Ok((log, member)),
+            };
+            let (log, member) = match usable {
+                Ok(usable) => usable,
+                Err(reason) => {
+                    skip_reasons.push(unusable(reason).to_string());
                     skipped.push(survivor);
                     continue;
                 }
             };
-            let member = log
-                .member
-                .ok_or_else(|| unusable("no manager has used it".to_owned()))?;
             survivors.push(survivor);
-            let (first_dir, cluster) =
-                first.get_or_insert_with(|| (dir.clone(), member.cluster_id.clone()));
-            if *cluster != member.cluster_id {
-                return Err(PlanError::Cluster {
-                    dir,
-                    found: member.cluster_id,
-                    first_dir: first_dir.clone(),
-                    first: cluster.clone(),
-                });
-            }
-            if survivor.epoch() != survivors[0].epoch() {
-                return Err(PlanError::Epoch {
-                    dir,
-                    first_dir: first_dir.clone(),
-                });
-            }
             if let Some(other) = summaries
                 .iter()
                 .find(|survivor| survivor.raft_id == member.raft_id)
@@ -157,6 +164,12 @@ impl RecoveryPlan {
         let intact = positions.filter(|at| summaries[*at].corruption.is_none());
         let start_from = intact.max_by_key(log_end).unwrap_or(most_recent);
         let best = survivors[most_recent];
+        if let Some(at) = survivors.iter().position(|dir| !is_comparable(dir, best)) {
+            return Err(PlanError::Epoch {
+                dir: summaries[at].state_dir.clone(),
+                first_dir: summaries[most_recent].state_dir.clone(),
+            });
+        }
         let last = summaries[most_recent].last;
         for (survivor, inspection) in summaries.iter_mut().zip(&survivors) {
             survivor.loses =
@@ -173,7 +186,7 @@ impl RecoveryPlan {
         let present = summaries.iter().zip(&survivors);
         let present = present.filter(|(summary, survivor)| {
             let is_copy = survivor.is_backup() || is_quarantined_copy(survivor.dir().path());
-            voters.contains(&summary.raft_id) && !is_copy
+            voters.contains(&summary.raft_id) && survivor.epoch() == best.epoch() && !is_copy
         });
         let plan = RecoveryPlan {
             present: present.count(),
@@ -183,9 +196,14 @@ impl RecoveryPlan {
             survivors: summaries,
             unusable: skip_reasons,
         };
-        let latest = skipped.into_iter().max_by_key(|dir| dir.last_known_entry());
-        match latest {
-            Some(dir) if !plan.has_quorum() && dir.last_known_entry() > best.last_known_entry() => {
+        // Terms alone do not decide, because the directories may be from two sides of a split brain.
+        let (term, index) = best.last_known_entry();
+        let may_be_later = |dir: &&Inspection| {
+            let (other_term, other_index) = dir.last_known_entry();
+            other_term > term || other_index > index
+        };
+        match skipped.into_iter().find(may_be_later) {
+            Some(dir) if !plan.has_quorum() => {
                 Err(PlanError::UnusableIsLater(dir.report().state_dir))
             }
             _ => Ok(plan),
@@ -198,32 +216,23 @@ impl RecoveryPlan {
     }
 }
 
-/// Returns whether a manager had received its group's state, so that a recovery may start from it.
-fn has_caught_up(dir: &Inspection) -> bool {
+/// Returns whether a manager stopped before it had caught up with the group that it was joining.
+/// Returns false if its data is unreadable.
+pub fn is_incomplete(dir: &Inspection) -> bool {
     let (Ok(log), Some((applied, membership))) = (dir.log(), dir.applied_membership()) else {
         return false;
     };
     let plan = ForcePlan::new(log, &membership, applied, false);
-    plan.is_ok_and(|plan| plan.check_complete().is_ok())
+    let result = plan.and_then(|plan| plan.check_complete());
+    matches!(result, Err(ForceError::NoData | ForceError::Incomplete))
 }
 
-/// Explains why a directory is no survivor, and names the raft data that it has given up, if any.
-fn skip_reason(dir: &Inspection, startup: StartupStatus) -> String {
-    let cause = if startup.usable {
-        "it had not caught up after joining"
-    } else {
-        &startup.text
-    };
-    let reason = format!(
-        "cannot recover from {}: {cause}",
-        dir.dir().path().display()
-    );
-    match quarantine::newest_raft_data(dir.dir()) {
-        Some(copy) => format!(
-            "{reason}. Plan again and add the raft data that it gave up earlier, {}",
-            copy.display()
-        ),
-        None => reason,
+/// Returns whether `dir` is in the epoch of `best`, or has a log that this epoch covers.
+fn is_comparable(dir: &Inspection, best: &Inspection) -> bool {
+    let epoch = best.log().ok().and_then(|log| log.epoch().ok());
+    match (epoch, dir.epoch(), dir.log()) {
+        (Some(epoch), Some(id), Ok(log)) => epoch.id == id || epoch.covers(id, log.last()),
+        _ => false,
     }
 }
 

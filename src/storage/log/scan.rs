@@ -16,10 +16,10 @@
 //!
 //! In version 2, the last checksum is XORed with the file number.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::{fmt, fs, io};
+use std::{fmt, fs, io, iter};
 
 use prost::bytes::Buf as _;
 
@@ -327,53 +327,11 @@ impl<'a> Batches<'a> {
         None
     }
 
-    /// Returns whether the unreadable batch at `offset` cannot be a torn write. Log files are not
-    /// recycled, so a torn write is cut short or leaves sectors of zeros, as etcd's WAL also
-    /// assumes. Zeros that belong in the batch, in its length or checksum, are no sign of either.
+    /// Returns whether the unreadable batch at `offset` cannot be a torn write.
     fn is_fully_written(&self, offset: usize) -> bool {
-        let rest = self.content.get(offset..).unwrap_or_default();
-        // The bytes before the preallocated zeros. They may include a torn next batch.
-        let last_written = rest.iter().rposition(|byte| *byte != 0);
-        let written = &rest[..last_written.map_or(0, |last| last + 1)];
-        let (Some(version), Some(header)) = (self.version, Header::read(written)) else {
-            return false;
-        };
-        // Whether the items of a batch of `bytes` match the part of their checksum before `limit`.
-        let items_match = |bytes: usize, limit: usize| {
-            let checksum_at = bytes.saturating_sub(CHECKSUM_BYTES);
-            let items = rest.get(header.items_offset..checksum_at);
-            let (Some(items @ [_, ..]), Some(stored)) = (items, rest.get(checksum_at..limit))
-            else {
-                return false;
-            };
-            let checksum = crc32fast::hash(items) ^ signature(version, self.number);
-            checksum.to_le_bytes().starts_with(stored)
-        };
-        // The header's length may be the corrupt part, so also try those that end with the data.
-        let sizes_to_the_end = written.len()..written.len() + CHECKSUM_BYTES;
-        let mut sizes = [header.bytes].into_iter().chain(sizes_to_the_end.clone());
-        let verified_bytes = sizes.find(|bytes| items_match(*bytes, *bytes));
-        let bytes = verified_bytes.unwrap_or(header.bytes);
-
-        // The first sector may hold only the leading zeros of the length, if that is credible.
-        let first_bytes = written.len().min(SECTOR_BYTES - offset % SECTOR_BYTES);
-        let (first, later) = written.split_at(first_bytes);
-        let is_credible = verified_bytes.is_some() || sizes_to_the_end.contains(&bytes);
-        let length = &(bytes as u64).to_be_bytes()[1..];
-        let lacks_first_sector = is_zero(first) && !(is_credible && length.starts_with(first));
-
-        let later_bytes = bytes.max(BATCH_HEADER_BYTES).saturating_sub(first_bytes);
-        let mut later = later
-            .chunks(SECTOR_BYTES)
-            .take(later_bytes.div_ceil(SECTOR_BYTES));
-        let lacks_later_sector = later.any(is_zero);
-
-        // Zeros in the checksum alone mean a short write only if the rest of the checksum matches.
-        let is_cut_short = verified_bytes.is_none()
-            && header.is_plausible()
-            && (bytes >= sizes_to_the_end.end || items_match(bytes, written.len()) && is_credible);
-
-        !(lacks_first_sector || lacks_later_sector || is_cut_short)
+        let signature = self.version.map(|version| signature(version, self.number));
+        let batch = signature.and_then(|signature| BadBatch::new(self.content, offset, signature));
+        batch.is_some_and(|batch| !batch.is_torn())
     }
 
     /// Continues at `offset`, after a corrupt region.
@@ -435,6 +393,97 @@ impl<'a> Batch<'a> {
 
     fn last_index(&self) -> u64 {
         self.entries.iter().map(|run| *run.end()).max().unwrap_or(0)
+    }
+}
+
+/// A batch that cannot be read, because it is either torn or corrupt.
+///
+/// Log files are not recycled, so a torn write is cut short or leaves sectors of zeros, as etcd's
+/// WAL also assumes. Zeros that belong in the batch's length or checksum are no sign of either.
+struct BadBatch<'a> {
+    /// The file from the start of the batch. A torn next batch and preallocated zeros may follow.
+    content: &'a [u8],
+    /// The length of `content` without its trailing zeros.
+    written: usize,
+    /// The number of written bytes in the batch's first sector.
+    first_sector: usize,
+    header: Header,
+    signature: u32,
+    /// The size at which the items match their checksum, if there is one.
+    verified_size: Option<usize>,
+}
+
+impl<'a> BadBatch<'a> {
+    /// Returns `None` if not even the header was written.
+    fn new(file: &'a [u8], offset: usize, signature: u32) -> Option<BadBatch<'a>> {
+        let content = file.get(offset..)?;
+        let written = content.iter().rposition(|byte| *byte != 0)? + 1;
+        let mut batch = BadBatch {
+            content,
+            written,
+            first_sector: written.min(SECTOR_BYTES - offset % SECTOR_BYTES),
+            header: Header::read(&content[..written])?,
+            signature,
+            verified_size: None,
+        };
+        // The header's length may be the corrupt part.
+        let mut sizes = iter::once(batch.header.bytes).chain(batch.sizes_to_the_end());
+        batch.verified_size = sizes.find(|size| batch.items_match(*size, *size));
+        Some(batch)
+    }
+
+    fn is_torn(&self) -> bool {
+        self.lacks_first_sector() || self.lacks_later_sector() || self.is_cut_short()
+    }
+
+    fn size(&self) -> usize {
+        self.verified_size.unwrap_or(self.header.bytes)
+    }
+
+    /// Returns the sizes of a batch whose checksum includes the last non-zero byte.
+    fn sizes_to_the_end(&self) -> Range<usize> {
+        self.written..self.written + CHECKSUM_BYTES
+    }
+
+    /// Returns whether, in a batch of `size`, the items match their checksum up to offset `limit`.
+    fn items_match(&self, size: usize, limit: usize) -> bool {
+        let checksum_at = size.saturating_sub(CHECKSUM_BYTES);
+        let items = self.content.get(self.header.items_offset..checksum_at);
+        let stored = self.content.get(checksum_at..limit);
+        items.zip(stored).is_some_and(|(items, stored)| {
+            let checksum = crc32fast::hash(items) ^ self.signature;
+            !items.is_empty() && checksum.to_le_bytes().starts_with(stored)
+        })
+    }
+
+    /// A first sector of zeros is intact if it holds only leading zeros of a confirmed length.
+    fn lacks_first_sector(&self) -> bool {
+        let sector = &self.content[..self.first_sector];
+        let is_confirmed =
+            self.verified_size.is_some() || self.sizes_to_the_end().contains(&self.size());
+        let length_field = &(self.size() as u64).to_be_bytes()[1..];
+        is_zero(sector) && !(is_confirmed && length_field.starts_with(sector))
+    }
+
+    fn lacks_later_sector(&self) -> bool {
+        let size = self.size().max(BATCH_HEADER_BYTES);
+        let count = size
+            .saturating_sub(self.first_sector)
+            .div_ceil(SECTOR_BYTES);
+        let sectors = self.content[self.first_sector..self.written].chunks(SECTOR_BYTES);
+        sectors.take(count).any(is_zero)
+    }
+
+    fn is_cut_short(&self) -> bool {
+        if self.verified_size.is_some() || !self.header.is_plausible() {
+            return false;
+        }
+        match self.size().saturating_sub(self.written) {
+            0 => false,
+            // A checksum may end in zeros. They are missing bytes only if the others match.
+            1..CHECKSUM_BYTES => self.items_match(self.size(), self.written),
+            _ => true,
+        }
     }
 }
 

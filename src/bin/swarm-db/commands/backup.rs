@@ -36,7 +36,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     // Make backup files accessible to the owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let dir = StateDir::open_shared(&args.dir)?;
-    let keys = node_keys(&dir, &args.unlock.read()?)?;
+    let unlock_keys = args.unlock.read()?;
+    let keys = node_keys(&dir, &unlock_keys)?;
+    if let Ok(source) = crate::directory::Directory::open(&args.dir, &unlock_keys) {
+        source.warn_if_incomplete();
+    }
     let passphrase = args.passphrase.read()?;
     let options = OfflineBackupOptions {
         directory: &args.to,

@@ -37,6 +37,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         report.startup.usable = false;
         report.startup.text = error_chain(&error);
     }
+    inspection.warn_if_incomplete();
     for warning in inspection.warnings() {
         report.startup.text += &format!("; warning: {warning}");
     }

@@ -2,6 +2,7 @@
 //!
 //! It compares the raft logs of the *survivors*, the managers whose directories still exist.
 
+use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -12,8 +13,10 @@ use crate::print::{self, Format};
 use swarm_manager::cells;
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
-use swarm_manager::raft::RecoveryPlan;
-use swarm_manager::storage::is_quarantined_copy;
+use swarm_manager::identity::UnlockKey;
+use swarm_manager::raft::{RecoveryPlan, is_incomplete};
+use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::{is_quarantined_copy, quarantined_raft_data};
 
 const COLUMNS: [&str; 6] = [
     "STATE DIRECTORY",
@@ -50,15 +53,16 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.unlock.read()?;
     let (mut conversions, mut survivors) = (Vec::new(), Vec::new());
-    for path in &args.plan {
-        let dir = Directory::open(path, &keys)?;
+    let mut paths = Vec::new();
+    for (path, dir) in open_all(&args.plan, &keys)? {
         // An Engine's directory is read through a temporary conversion, which is deleted on drop.
         conversions.push(dir.docker);
         survivors.push(dir.inspection);
+        paths.push(path);
     }
     // In the output, replace the path of each temporary conversion with that of its source.
     let with_source_paths = |mut text: String| {
-        for (path, survivor) in args.plan.iter().zip(&survivors) {
+        for (path, survivor) in paths.iter().zip(&survivors) {
             if is_docker_directory(path) {
                 text = text.replace(
                     &*survivor.dir().path().to_string_lossy(),
@@ -75,6 +79,46 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     }
     print::result(args.format, &plan, |out| print_text(out, &plan))?;
     Ok(Outcome::Success)
+}
+
+/// Opens the given directories. For a manager that has no raft data or had not caught up, also opens
+/// the newest complete copy in its quarantine.
+fn open_all(paths: &[PathBuf], keys: &[UnlockKey]) -> anyhow::Result<Vec<(PathBuf, Directory)>> {
+    let given: Vec<PathBuf> = paths.iter().flat_map(fs::canonicalize).collect();
+    let mut opened = Vec::new();
+    for path in paths {
+        if is_docker_directory(path) {
+            opened.push((path.clone(), Directory::open(path, keys)?));
+            continue;
+        }
+        let state_dir = StateDir::open_shared(path)?;
+        let copies = quarantined_raft_data(&state_dir)?;
+        if state_dir.has_raft_data() || copies.is_empty() {
+            let dir = Directory::open(path, keys)?;
+            let needs_copy = is_incomplete(&dir);
+            opened.push((path.clone(), dir));
+            if !needs_copy {
+                continue;
+            }
+        }
+        for copy in copies {
+            if fs::canonicalize(&copy).is_ok_and(|copy| given.contains(&copy)) {
+                break;
+            }
+            match Directory::open(&copy, keys) {
+                Ok(dir) if is_incomplete(&dir) => {}
+                Ok(dir) => {
+                    let is_usable = dir.report().startup.usable;
+                    opened.push((copy, dir));
+                    if is_usable {
+                        break;
+                    }
+                }
+                Err(error) => eprintln!("warning: cannot read {}: {error:#}", copy.display()),
+            }
+        }
+    }
+    Ok(opened)
 }
 
 fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> {
