@@ -464,21 +464,15 @@ async fn rejoin(
         previous: history.last_raft_id(),
     };
     let is_requested = request == RecoveryRequest::Rejoin;
-    // The old log's epoch and last term, unless it is corrupt or a disk rollback was detected.
-    let old_epoch_and_term = old.as_ref().ok().and_then(|OpenData { log, .. }| {
+    // The old log's epoch and last entry, unless it is corrupt or a disk rollback was detected.
+    let old_log = old.as_ref().ok().and_then(|OpenData { log, .. }| {
         let is_consistent = log.marker(ROLLBACK_MARKER).ok()?.is_none();
-        is_consistent.then_some((log.epoch().ok()?.id, log.last().term))
+        is_consistent.then_some((log.epoch().ok()?.id, log.last()))
     });
     let is_incomplete = old.as_ref().is_ok_and(|OpenData { log, store, .. }| {
         let plan = ForcePlan::new(log, &store.membership(), store.applied(), false);
         plan.is_ok_and(|plan| plan.check_complete().is_err())
     });
-    // The remains of an interrupted join must not evict the complete copy that it has left.
-    let kind = if is_incomplete && old_epoch_and_term.is_some() {
-        Kind::Superseded
-    } else {
-        Kind::Raft
-    };
     let members = match old {
         Ok(OpenData {
             log,
@@ -505,8 +499,18 @@ async fn rejoin(
         .await
         .map_err(ManagerError::Rejoin)?;
     EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
+    let joined = &admission.epoch;
     let group_holds_all_entries =
-        old_epoch_and_term.is_some_and(|(epoch, term)| admission.epoch.was_forked_in(epoch, term));
+        old_log.is_some_and(|(epoch, last)| joined.was_forked_in(epoch, last.term));
+    // The remains of an interrupted join must not evict the complete copy that it has left. But on
+    // another side of a split brain, they may hold the only copy of some writes.
+    let is_same_history =
+        old_log.is_some_and(|(epoch, last)| joined.id == epoch || joined.covers(epoch, last));
+    let kind = if is_incomplete && is_same_history {
+        Kind::Superseded
+    } else {
+        Kind::Raft
+    };
     let dir = config.state_dir.clone();
     let copy = blocking(move || {
         if is_requested {

@@ -54,7 +54,7 @@ pub(crate) mod watch;
 pub(crate) use error::ProposeError;
 pub use error::StoreError;
 pub use membership::Membership;
-pub use quarantine::{is_quarantined_copy, quarantined_raft_data};
+pub use quarantine::{is_quarantined_copy, quarantined_copies};
 pub use recovery::{OpenError, RaftStoreOptions, RaftStores};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;

@@ -126,10 +126,10 @@ pub fn list(dir: &StateDir, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
     list_in(&dir.quarantine(), kind)
 }
 
-/// Returns the copies of the raft data that this node has given up, newest first.
-pub fn quarantined_raft_data(dir: &StateDir) -> Result<Vec<PathBuf>, StateDirError> {
+/// Returns the copies of every kind, newest first.
+pub fn quarantined_copies(dir: &StateDir) -> Result<Vec<PathBuf>, StateDirError> {
     let mut copies = Vec::new();
-    for kind in [Kind::Superseded, Kind::Raft] {
+    for kind in Kind::ALL {
         let with_time = |copy: PathBuf| (kind.time_of(&copy).map(str::to_owned), copy);
         copies.extend(list(dir, kind)?.into_iter().map(with_time));
     }

@@ -235,6 +235,33 @@ fn interrupted_rejoins_do_not_evict_the_complete_copy() {
 }
 
 #[test]
+fn partial_log_of_an_abandoned_side_is_not_superseded() {
+    let mut nodes = start_managers(3);
+    // This does not fit in the first append message.
+    create_large_config(&nodes[0], "acknowledged");
+    kill_and_order_by_log(&mut nodes);
+    let mut node = nodes.remove(0);
+    set_flags(&mut nodes[1], &[FORCE]);
+    nodes[1].start_and_wait_for_socket();
+    kill_at_failpoint(&mut node, "log::after_entries", 1);
+    node.spawn();
+    node.wait_exit();
+    node.env.clear();
+    nodes[1].kill();
+
+    set_flags(&mut nodes[0], &[FORCE]);
+    nodes[0].start_and_wait_for_socket();
+    set_flags(&mut node, &["--rejoin", "--join-addr", &nodes[0].remote()]);
+    node.start_and_wait_for_socket();
+    wait_config(&node, "acknowledged");
+    let copies = quarantined_copies(&node);
+    assert_eq!(copies.len(), 2, "{copies:?}");
+    for copy in copies {
+        assert_contains(copy.to_str().unwrap(), "quarantine/raft-");
+    }
+}
+
+#[test]
 fn plan_prefers_a_successor_epoch_that_covers_the_other_logs() {
     let mut nodes = start_managers(2);
     kill_and_order_by_log(&mut nodes);

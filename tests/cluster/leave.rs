@@ -4,6 +4,7 @@ use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, create_config, start_managers, wait_applied};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, failure_stderr, wait_for, wait_for_file};
+use crate::recovery::swarm_db;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -116,6 +117,9 @@ async fn state_of_a_survivor_is_recoverable_after_a_forced_leave() {
     );
     nodes[0].wait_exit();
 
+    let plan = swarm_db("recover", &[Path::new("--plan"), &nodes[0].state_dir()]);
+    let plan = String::from_utf8_lossy(&plan.stdout);
+    assert!(plan.contains("cp -a") && plan.contains("/node-"), "{plan}");
     let mut copies = std::fs::read_dir(nodes[0].state_dir().join("quarantine")).unwrap();
     let mut recovered = Swarmd::prepare(&[NO_EXECUTOR, &["--force-new-cluster"]].concat());
     std::fs::rename(

@@ -138,6 +138,7 @@ fn plan_prefers_a_survivor_with_an_intact_database() {
     std::fs::remove_file(Path::new(corrupt).join("raft/db/1/CURRENT")).expect("remove CURRENT");
     let text = stderr(&swarm_db(&["recover", "--plan", corrupt, intact]));
     assert_contains(&text, "is unusable, but may hold later entries");
+    assert_contains(&text, &format!("plan again with only {intact}"));
     let later = temp.path().join("later");
     create_survivor(&later, 3, 60, "one");
     let later = path_text(&later);

@@ -58,11 +58,12 @@ pub enum PlanError {
     #[error("{}", .0.join("\n"))]
     NoneUsable(Vec<String>),
     #[error(
-        "{0} is unusable, but may hold later entries than any usable directory. To keep them, \
+        "{dir} is unusable, but may hold later entries than any usable directory. To keep them, \
          restore a `swarm-db backup` of it (try `--without-log` if that fails). To give them up, \
-         plan again without it"
+         plan again with only {}",
+        usable.join(" ")
     )]
-    UnusableIsLater(String),
+    UnusableIsLater { dir: String, usable: Vec<String> },
     #[error("{dir} belongs to cluster {found}, {first_dir} to cluster {first}")]
     Cluster {
         dir: String,
@@ -204,7 +205,11 @@ impl RecoveryPlan {
         };
         match skipped.into_iter().find(may_be_later) {
             Some(dir) if !plan.has_quorum() => {
-                Err(PlanError::UnusableIsLater(dir.report().state_dir))
+                let usable = plan.survivors.into_iter().map(|dir| dir.state_dir);
+                Err(PlanError::UnusableIsLater {
+                    dir: dir.report().state_dir,
+                    usable: usable.collect(),
+                })
             }
             _ => Ok(plan),
         }

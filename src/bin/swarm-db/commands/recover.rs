@@ -15,8 +15,9 @@ use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::raft::{RecoveryPlan, is_incomplete};
+use swarm_manager::storage::inspect::Part;
 use swarm_manager::storage::state_dir::StateDir;
-use swarm_manager::storage::{is_quarantined_copy, quarantined_raft_data};
+use swarm_manager::storage::{is_quarantined_copy, quarantined_copies};
 
 const COLUMNS: [&str; 6] = [
     "STATE DIRECTORY",
@@ -82,7 +83,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
 }
 
 /// Opens the given directories. For a manager that has no raft data or had not caught up, also opens
-/// the newest complete copy in its quarantine.
+/// the newest complete copy of its cluster's state in its quarantine.
 fn open_all(paths: &[PathBuf], keys: &[UnlockKey]) -> anyhow::Result<Vec<(PathBuf, Directory)>> {
     let given: Vec<PathBuf> = paths.iter().flat_map(fs::canonicalize).collect();
     let mut opened = Vec::new();
@@ -92,10 +93,13 @@ fn open_all(paths: &[PathBuf], keys: &[UnlockKey]) -> anyhow::Result<Vec<(PathBu
             continue;
         }
         let state_dir = StateDir::open_shared(path)?;
-        let copies = quarantined_raft_data(&state_dir)?;
+        let mut copies = quarantined_copies(&state_dir)?;
+        copies.retain(|copy| StateDir::open_shared(copy).is_ok_and(|copy| copy.has_raft_data()));
+        let mut cluster = None;
         if state_dir.has_raft_data() || copies.is_empty() {
             let dir = Directory::open(path, keys)?;
             let needs_copy = is_incomplete(&dir);
+            cluster = cluster_id(&dir);
             opened.push((path.clone(), dir));
             if !needs_copy {
                 continue;
@@ -107,6 +111,11 @@ fn open_all(paths: &[PathBuf], keys: &[UnlockKey]) -> anyhow::Result<Vec<(PathBu
             }
             match Directory::open(&copy, keys) {
                 Ok(dir) if is_incomplete(&dir) => {}
+                Ok(dir)
+                    if cluster
+                        .as_ref()
+                        .zip(cluster_id(&dir))
+                        .is_some_and(|(own, other)| *own != other) => {}
                 Ok(dir) => {
                     let is_usable = dir.report().startup.usable;
                     opened.push((copy, dir));
@@ -119,6 +128,13 @@ fn open_all(paths: &[PathBuf], keys: &[UnlockKey]) -> anyhow::Result<Vec<(PathBu
         }
     }
     Ok(opened)
+}
+
+fn cluster_id(dir: &Directory) -> Option<String> {
+    match dir.report().log {
+        Part::Read(log) => log.member.map(|member| member.cluster_id),
+        Part::Unreadable(_) => None,
+    }
 }
 
 fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> std::io::Result<()> {
