@@ -427,7 +427,11 @@ impl<'a> BadBatch<'a> {
             verified_size: None,
         };
         // The header's length may be the corrupt part.
-        let mut sizes = iter::once(batch.header.bytes).chain(batch.sizes_to_the_end());
+        let declared = batch.header.bytes;
+        let one_bit_off = (0..usize::BITS).map(|bit| declared ^ (1 << bit));
+        let mut sizes = iter::once(declared)
+            .chain(one_bit_off)
+            .chain(batch.sizes_to_the_end());
         batch.verified_size = sizes.find(|size| batch.items_match(*size, *size));
         Some(batch)
     }
@@ -746,7 +750,8 @@ mod tests {
     fn corrupt_batch_is_not_dropped_with_a_torn_next_one() {
         let (synced, mut next) = (batch(40, 0), batch(2000, 0));
         next[..1500].fill(0);
-        for at in [20, synced.len() - 6] {
+        // The length, the entries and the items.
+        for at in [3, 20, synced.len() - 6] {
             let mut content = [&synced[..], &next].concat();
             content[at] ^= 1;
             assert!(is_corrupt(&content, SECTOR_BYTES, 700), "byte {at}");
