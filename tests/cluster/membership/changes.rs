@@ -1,13 +1,13 @@
 //! Membership changes: concurrent promotions, replaced managers, rolled-back disks, and agreement
 //! between Raft and node objects.
 
-use super::failover::Writer;
 use crate::harness::members::{
     NO_EXECUTOR, config_count, config_spec, create_config, id_of, raft_ids, rearm, start_joiner,
     start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, scaled, short_or_full, wait_for};
+use crate::membership::failover::Writer;
 use rand::Rng as _;
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -1,11 +1,11 @@
 //! Forced recovery (`--force-new-cluster`) with a crash at each durable write.
 
-use crate::failpoints::kill_at_failpoint;
 use crate::harness::members::{
     assert_store_consistent, clone_node, config_count, create_config, id_of, rearm, start_managers,
     wait_applied, wait_converged,
 };
 use crate::harness::scaled;
+use crate::recovery::failpoints::kill_at_failpoint;
 use std::os::unix::process::ExitStatusExt as _;
 
 const FORCE: &str = "--force-new-cluster";

@@ -1,12 +1,12 @@
 //! Wall clock jumps affect neither leadership nor heartbeats, and certificates tolerate an hour of
 //! skew.
 
-use super::failover::{config_names, try_create_config};
-use super::nodes::join_worker;
 use crate::harness::group::Group;
 use crate::harness::members::NO_EXECUTOR;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
+use crate::membership::failover::{config_names, try_create_config};
+use crate::membership::nodes::join_worker;
 use std::time::{Duration, Instant};
 
 const HOUR_SECS: i64 = 3600;

@@ -8,12 +8,12 @@ use crate::harness::members::{
 use crate::harness::recipe::{self, BackgroundJobs};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, cleanup, free_port, wait_for};
-use crate::rejoin::corrupt_log;
+use crate::recovery::rejoin::corrupt_log;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-const OPERATIONS_GUIDE: &str = include_str!("../../docs/operations.md");
-const README: &str = include_str!("../../README.md");
+const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
+const README: &str = include_str!("../../../README.md");
 
 fn recipe_commands(name: &str) -> String {
     let recipes: BTreeMap<String, String> = recipe::recipes(OPERATIONS_GUIDE).into_iter().collect();
@@ -70,7 +70,11 @@ fn every_recipe_is_tested() {
         .collect();
     let blocks = OPERATIONS_GUIDE.matches("```bash").count();
     assert_eq!(names.len(), blocks, "a block of commands without a name");
-    let source = [include_str!("doc_recipes.rs"), include_str!("expired.rs")].concat();
+    let source = [
+        include_str!("doc_recipes.rs"),
+        include_str!("../security/expired.rs"),
+    ]
+    .concat();
     for name in names {
         assert!(source.contains(&format!("run_recipe(\"{name}\"")), "{name}");
     }

@@ -1,8 +1,8 @@
 //! Mixed-version clusters during a rolling upgrade.
 
-use crate::failover::{Writer, config_names};
 use crate::harness::group::Group;
 use crate::harness::{TIMEOUT, assert_within, scaled};
+use crate::membership::failover::{Writer, config_names};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListNodesRequest;

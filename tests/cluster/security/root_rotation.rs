@@ -1,9 +1,9 @@
 //! Root CA rotation with failing managers and an offline node.
 
-use super::nodes::wait_all_ready;
 use crate::harness::members::{NO_EXECUTOR, id_of, leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
+use crate::membership::nodes::wait_all_ready;
 use std::time::SystemTime;
 use swarm_manager::identity::RootCa;
 

@@ -9,7 +9,6 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::autolock::{enable_autolock, write_unlock_key};
 use crate::harness::members::{
     NO_EXECUTOR, config_count, create_config, id_of, kill_together, raft_ids, rearm,
     start_managers, status, wait_applied, wait_converged,
@@ -17,6 +16,7 @@ use crate::harness::members::{
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, free_port, output_text, scaled, wait_for};
+use crate::security::autolock::{enable_autolock, write_unlock_key};
 use swarm_manager::storage::files::disk_usage;
 
 pub const FORCE: &str = "--force-new-cluster";
@@ -280,7 +280,7 @@ fn removed_node_with_an_outdated_token_creates_no_cluster() {
         "has not joined again",
     );
     assert!(
-        crate::leave::leave(&removed_node, &["--force"])
+        crate::membership::leave::leave(&removed_node, &["--force"])
             .status
             .success()
     );

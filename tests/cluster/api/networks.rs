@@ -161,7 +161,7 @@ async fn ipam_status_is_reported_in_engine_format() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn v0_1_state_directory_gets_working_ingress() {
-    let mut manager = crate::old_versions::unpack("state");
+    let mut manager = crate::recovery::old_versions::unpack("state");
     manager.flags = vec!["--executor=sim".into()];
     manager.start_and_wait_ready();
     manager.ctl(&words(

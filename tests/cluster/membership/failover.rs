@@ -1,12 +1,12 @@
 //! Killing or stopping managers under load loses no acknowledged write, and the cluster recovers.
 
-use super::nodes::{create_sleep_service, join_worker, wait_state};
 use crate::harness::members::{
     NO_EXECUTOR, config_spec, id_of, kill_together, leader_of, reachable_voters, start_joiner,
     status, wait_acknowledged, wait_converged,
 };
 use crate::harness::swarmd::{EXIT_NO_LEADER, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, eventually, pace_writer, scaled, wait_for};
+use crate::membership::nodes::{create_sleep_service, join_worker, wait_state};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,9 +1,9 @@
 //! Cut, one-way, slow and flapping links between managers.
 
-use super::failover::{config_names, try_create_config};
 use crate::harness::group::Group;
 use crate::harness::network::Link;
 use crate::harness::{TIMEOUT, assert_within, scaled, short_or_full};
+use crate::membership::failover::{config_names, try_create_config};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListConfigsRequest;
 

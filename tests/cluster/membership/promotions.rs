@@ -1,12 +1,12 @@
 //! Concurrent promotions, including unreachable nodes.
 
-use crate::failover::{Writer, wait_next_write};
 use crate::harness::members::{
     NO_EXECUTOR, create_config, id_of, leader_of, reachable_voters, start_joiner, start_managers,
     status, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, free_port, wait_for};
+use crate::membership::failover::{Writer, wait_next_write};
 use std::time::Instant;
 
 fn join_worker(manager: &Swarmd, extra_flags: &[&str]) -> Swarmd {

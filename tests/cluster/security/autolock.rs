@@ -5,7 +5,7 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, failure_stderr, scaled, wait_for};
-use crate::leave::leave;
+use crate::membership::leave::leave;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};

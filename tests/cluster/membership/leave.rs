@@ -4,7 +4,7 @@ use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, create_config, start_managers, wait_applied};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, failure_stderr, wait_for, wait_for_file};
-use crate::recovery::swarm_db;
+use crate::recovery::mistakes::swarm_db;
 use std::path::Path;
 use std::process::{Command, Output};
 

@@ -41,7 +41,7 @@ fn manager_without_a_quorum_reports_readiness() {
 #[test]
 fn locked_manager_reports_readiness() {
     let mut node = Swarmd::start(NO_EXECUTOR);
-    crate::autolock::enable_autolock(std::slice::from_ref(&node));
+    crate::security::autolock::enable_autolock(std::slice::from_ref(&node));
     node.kill();
     assert!(start_and_wait_notified(&mut node).contains("swarmctl unlock"));
     assert_eq!(status(&node)["locked"], true);

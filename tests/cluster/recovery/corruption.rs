@@ -8,7 +8,7 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
-use crate::recovery::{
+use crate::recovery::mistakes::{
     FORCE, create_large_config, kill_and_order_by_log, quarantined_copies, set_flags,
     set_join_flags, wait_config, wait_status,
 };

@@ -1,13 +1,13 @@
 //! Recovery from expired certificates and wrong clocks. `run_recipe` runs a named block of commands
 //! from `docs/operations.md`.
 
-use super::autolock::{enable_autolock, write_unlock_key};
-use super::doc_recipes::run_recipe;
-use super::nodes::{join_worker, wait_state};
 use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, config_count, create_config, id_of};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, failure_stderr};
+use crate::membership::nodes::{join_worker, wait_state};
+use crate::recovery::doc_recipes::run_recipe;
+use crate::security::autolock::{enable_autolock, write_unlock_key};
 use std::process::Output;
 
 fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {

@@ -2,7 +2,7 @@
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
-use crate::nodes::{create_sleep_service, join_worker};
+use crate::membership::nodes::{create_sleep_service, join_worker};
 use std::collections::BTreeSet;
 
 #[test]

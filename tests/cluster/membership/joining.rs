@@ -4,7 +4,6 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::failpoints::kill_at_failpoint;
 use crate::harness::group::Group;
 use crate::harness::members::{
     NO_EXECUTOR, create_config, kill_together, start_managers, status, wait_applied, wait_converged,
@@ -12,7 +11,8 @@ use crate::harness::members::{
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, free_port, output_text, wait_for};
-use crate::recovery::{
+use crate::recovery::failpoints::kill_at_failpoint;
+use crate::recovery::mistakes::{
     FORCE, create_large_config, kill_and_order_by_log, quarantined_copies, set_flags, swarm_db,
     wait_config,
 };

@@ -15,8 +15,8 @@ use crate::harness::members::{
 use crate::harness::pair::{api_socket, configure_wait_for_init};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, wait_for};
-use crate::leave::leave;
-use crate::recovery::{
+use crate::membership::leave::leave;
+use crate::recovery::mistakes::{
     join, quarantined_copies, set_flags, set_join_flags, wait_config, wait_status,
 };
 

@@ -6,11 +6,11 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use super::autolock::{enable_autolock, write_unlock_key};
 use crate::harness::members::{NO_EXECUTOR, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, free_port, wait_for};
+use crate::security::autolock::{enable_autolock, write_unlock_key};
 
 /// The exit codes of `swarmctl doctor`.
 const EXIT_WARNING: i32 = 4;
@@ -339,7 +339,7 @@ fn exported_metrics_match_the_documentation() {
         wait_metric(&node, &format!("grpc_server_{name}{{{labels}}} 1\n"));
     }
     // In the documentation, † marks the metrics that are exported only once they have a value.
-    let docs = include_str!("../../docs/monitoring.md");
+    let docs = include_str!("../../../docs/monitoring.md");
     let rows = docs
         .lines()
         .filter(|line| line.starts_with("| `swarm_") && !line.contains('†'));

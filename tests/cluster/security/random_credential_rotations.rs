@@ -1,10 +1,10 @@
 //! No node is locked out when tokens, keys, certificates and the root CA rotate in random order
 //! while nodes are killed.
 
-use super::nodes::{join_worker, wait_all_ready};
 use crate::harness::members::{NO_EXECUTOR, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, scaled, wait_for};
+use crate::membership::nodes::{join_worker, wait_all_ready};
 use rand::Rng as _;
 use std::time::Duration;
 

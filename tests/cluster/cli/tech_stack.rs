@@ -21,7 +21,7 @@ const LOAD_SECONDS: usize = 10;
 
 /// Returns each package's versions in the lock file, a superset of what is compiled.
 fn locked_versions() -> BTreeMap<String, Vec<String>> {
-    let text = include_str!("../../Cargo.lock");
+    let text = include_str!("../../../Cargo.lock");
     let quoted = |line: &str, key: &str| {
         let value = line.strip_prefix(key)?.strip_prefix(" = \"")?;
         value.strip_suffix('"').map(str::to_owned)

@@ -6,7 +6,7 @@ use crate::harness::members::{
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, wait_for};
-use crate::recovery::set_flags;
+use crate::recovery::mistakes::set_flags;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use tonic::Code;

@@ -10,7 +10,7 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, output_text, scaled, wait_for};
-use crate::recovery::{quarantined_copies, swarm_db, wait_config, wait_status};
+use crate::recovery::mistakes::{quarantined_copies, swarm_db, wait_config, wait_status};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

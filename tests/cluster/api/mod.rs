@@ -1,0 +1,10 @@
+//! The APIs of a running manager.
+
+pub mod agent;
+pub mod docker_api;
+#[cfg(feature = "failpoints")]
+pub mod monitoring;
+pub mod networks;
+pub mod orchestrate;
+#[cfg(feature = "failpoints")]
+pub mod streams;

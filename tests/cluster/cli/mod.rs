@@ -1,0 +1,9 @@
+//! `swarmctl`, and `swarmd` as a process.
+
+pub mod explain;
+pub mod output;
+pub mod process;
+pub mod service_modes;
+pub mod services;
+pub mod systemd;
+pub mod tech_stack;

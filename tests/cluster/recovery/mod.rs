@@ -1,0 +1,18 @@
+//! Crashes, corruption, backups and forced recovery.
+
+pub mod backup;
+pub mod corruption;
+pub mod crash;
+pub mod disk_full;
+pub mod doc_recipes;
+#[cfg(feature = "failpoints")]
+pub mod failpoints;
+pub mod forced;
+#[cfg(feature = "failpoints")]
+pub mod forced_failpoints;
+pub mod mistakes;
+pub mod offline;
+#[cfg(feature = "failpoints")]
+pub mod old_versions;
+pub mod rejoin;
+pub mod split_brain;

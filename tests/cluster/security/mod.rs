@@ -1,0 +1,10 @@
+//! Authorization, autolock and the rotation of keys and certificates.
+
+pub mod authorization;
+pub mod autolock;
+pub mod data_key_rotation;
+pub mod expired;
+pub mod random_credential_rotations;
+pub mod rejections;
+pub mod root_rotation;
+pub mod secrecy;
