@@ -30,7 +30,7 @@ use swarm_manager::storage::backup;
 use swarm_manager::storage::backup::throttle::IoThrottle;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::db::{ColumnFamily, Db};
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::{By, RaftStoreOptions, RaftStores, Store, StoreError};
 
 const TASKS_PER_NODE: u64 = 100;

@@ -150,7 +150,7 @@ impl TaskDb {
                 tracing::error!(
                     %error, %moved_to, "task database is corrupt; starting with an empty one"
                 );
-                crate::storage::files::remove_directory(&quarantine)
+                crate::storage::dir::files::remove_directory(&quarantine)
                     .and_then(|()| std::fs::rename(path, &quarantine))
                     .map_err(|error| io_error("quarantine", path, &error))?;
                 TaskDb::open(path, key, on_status)

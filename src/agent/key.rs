@@ -20,7 +20,7 @@ use crate::identity::files::FileError;
 use crate::identity::keys::dek;
 use crate::identity::keys::key_file::{Kek, KekListener};
 use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
-use crate::storage::files;
+use crate::storage::dir::files;
 
 /// Version of the file format.
 const VERSION: u32 = 1;

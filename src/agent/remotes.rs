@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use crate::api::types::{Peer, WeightedPeer};
 use crate::runtime::blocking;
-use crate::storage::files;
+use crate::storage::dir::files;
 
 /// Bound on the magnitude of weights and observations.
 const WEIGHT_MAX: i64 = 256;

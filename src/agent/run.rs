@@ -21,7 +21,7 @@ use super::view::{ClusterView, NodeChanges};
 use super::worker::Worker;
 use crate::api::types::NodeTlsInfo;
 use crate::runtime::blocking;
-use crate::storage::files;
+use crate::storage::dir::files;
 
 /// Timeout for removing all tasks when the node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);

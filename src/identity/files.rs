@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-use crate::storage::files;
+use crate::storage::dir::files;
 
 pub const PRIVATE_DIR_MODE: u32 = 0o700;
 pub const PUBLIC_DIR_MODE: u32 = 0o755;

@@ -13,8 +13,8 @@ use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::Listener;
-use crate::storage::safety::OneShotFlag;
-use crate::storage::state_dir::StateDir;
+use crate::storage::dir::safety::OneShotFlag;
+use crate::storage::dir::state_dir::StateDir;
 
 /// The settings and resources of one manager.
 pub struct ManagerConfig {

@@ -8,10 +8,10 @@ use crate::services::monitor::http::BindError;
 use crate::services::server::ServeError;
 use crate::services::server::control_socket::ControlSocketError;
 use crate::storage::db::DbError;
+use crate::storage::dir::safety::OneShotFlag;
+use crate::storage::dir::state_dir::StateDirError;
 use crate::storage::failure::FailureKind;
 use crate::storage::log::LogError;
-use crate::storage::safety::OneShotFlag;
-use crate::storage::state_dir::StateDirError;
 use crate::storage::{OpenError, StoreError};
 
 /// The reason why a manager failed to start or stopped.

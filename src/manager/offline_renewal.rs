@@ -20,8 +20,8 @@ use crate::identity::pki::private_key::KeyError;
 use crate::identity::pki::root_ca::RootCaError;
 use crate::identity::{CaPassphrases, Clock, KeyFile, PrivateKey, UnlockKey, tls};
 use crate::services::ca::signer::{LoadError, load_local_signer};
+use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
-use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::{Store, StoreError};
 
 /// The result of an offline renewal. Validity periods are `(not_before, not_after)` in Unix

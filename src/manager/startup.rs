@@ -30,9 +30,9 @@ use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
 use crate::raft::transport::verify_manager;
 use crate::raft::{self, ForcePlan, Handle, ROLLBACK_MARKER, Transport};
 use crate::runtime::blocking;
+use crate::storage::dir::quarantine::{self, Kind};
+use crate::storage::dir::safety::{EpochHistory, OneShotFlag};
 use crate::storage::log::{FORCED_MARKER, Identity, RESTORED_MARKER, RaftLog};
-use crate::storage::quarantine::{self, Kind};
-use crate::storage::safety::{EpochHistory, OneShotFlag};
 use crate::storage::snapshot::Incoming;
 use crate::storage::{RaftStoreOptions, RaftStores, Store};
 

@@ -12,9 +12,9 @@ use super::config::ManagerConfig;
 use crate::identity::keys::key_file::{KeyFile, KeyFileError};
 use crate::raft::{Verify, VerifyScope};
 use crate::storage::crypto::seal::DekRing;
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::failure::FailureKind;
 use crate::storage::recovery::ReadOnlyStores;
-use crate::storage::state_dir::StateDir;
 use crate::storage::{OpenError, RaftStoreOptions, Store};
 
 /// Attempts to open the files. One may fail because the manager changes them meanwhile.

@@ -12,7 +12,7 @@ use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::{CaPassphrases, UnlockKey};
 use crate::services::admin::backups::BackupOptions;
-use crate::storage::safety::OneShotFlag;
+use crate::storage::dir::safety::OneShotFlag;
 
 /// The configuration of a node.
 #[derive(Clone)]

@@ -11,7 +11,7 @@ use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::ConnectError;
 use crate::manager::ManagerError;
 use crate::services::server::ServeError;
-use crate::storage::state_dir::StateDirError;
+use crate::storage::dir::state_dir::StateDirError;
 
 /// An error that prevents a node from starting or stops it.
 #[derive(Debug, thiserror::Error)]

@@ -31,7 +31,7 @@ use crate::docker_api::lifecycle::{Command, Lifecycle};
 use crate::identity::SecurityConfig;
 use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
-use crate::storage::state_dir::StateDir;
+use crate::storage::dir::state_dir::StateDir;
 
 /// Name of the socket in the state directory.
 const SOCKET: &str = "node.sock";

@@ -34,9 +34,9 @@ use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
-use crate::storage::files::disk_usage;
-use crate::storage::quarantine::{self, Kind};
-use crate::storage::state_dir::StateDir;
+use crate::storage::dir::files::disk_usage;
+use crate::storage::dir::quarantine::{self, Kind};
+use crate::storage::dir::state_dir::StateDir;
 
 const LOCKED_MESSAGE: &str =
     "node is locked, and needs a valid unlock key; give it with `swarmctl unlock`";

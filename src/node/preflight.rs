@@ -17,11 +17,13 @@ use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::manager::ManagerError;
 use crate::storage::RaftStoreOptions;
+use crate::storage::dir::quarantine::{self, Kind};
+use crate::storage::dir::safety::{FlagState, OneShotFlag};
+use crate::storage::dir::state_dir::{
+    FILE_MODE, StateDir, StateDirError, create_dir, write_atomic,
+};
 use crate::storage::log::{LogError, Overlay, RaftLog};
-use crate::storage::quarantine::{self, Kind};
 use crate::storage::recovery::ReadOnlyStores;
-use crate::storage::safety::{FlagState, OneShotFlag};
-use crate::storage::state_dir::{FILE_MODE, StateDir, StateDirError, create_dir, write_atomic};
 
 /// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -24,8 +24,8 @@ use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, 
 use crate::identity::keys::quarantined::QuarantinedKeys;
 use crate::identity::{JoinToken, SecurityConfig, files};
 use crate::runtime::blocking;
-use crate::storage::quarantine;
-use crate::storage::state_dir::{StateDir, create_dir};
+use crate::storage::dir::quarantine;
+use crate::storage::dir::state_dir::{StateDir, create_dir};
 
 /// A running node: its agent, and its manager while it has that role.
 pub struct Node {

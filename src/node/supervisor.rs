@@ -34,9 +34,9 @@ use crate::runtime::{Backoff, blocking};
 use crate::services::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
-use crate::storage::quarantine::{self, Kind};
-use crate::storage::safety::EpochHistory;
-use crate::storage::state_dir::StateDir;
+use crate::storage::dir::quarantine::{self, Kind};
+use crate::storage::dir::safety::EpochHistory;
+use crate::storage::dir::state_dir::StateDir;
 
 /// The timeout of each renewal by which a removed member checks whether it was demoted.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(16);

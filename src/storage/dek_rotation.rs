@@ -21,10 +21,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::crypto::seal::{DekRing, KeyId, SealError};
+use crate::storage::StoreError;
 use crate::storage::db::{Changes, ColumnFamily, Db, DbError, meta};
+use crate::storage::dir::files;
 use crate::storage::store::Store;
 use crate::storage::tables::{Table, records, rows};
-use crate::storage::{StoreError, files};
 
 /// Maximum rows resealed per step. A step blocks the apply thread for a few milliseconds.
 const STEP_RESEALED_MAX: usize = 256;

@@ -17,8 +17,7 @@
 //!
 //! The main modules, from the bottom up:
 //!
-//! * [`files`], [`state_dir`], [`codec`], [`crypto`]: atomic file writes, directory layout, local
-//!   record encoding and encryption at rest.
+//! * [`dir`], [`codec`], [`crypto`]: the state directory, local record encoding and encryption.
 //! * [`db`], [`log`]: wrappers for RocksDB and raft-engine.
 //! * [`tables`]: object schemas and the row and index formats.
 //! * [`watch`], [`store`]: events, transactions and the apply path.
@@ -31,18 +30,15 @@ pub(crate) mod codec;
 pub mod crypto;
 pub mod db;
 pub mod dek_rotation;
+pub mod dir;
 pub(crate) mod error;
 pub(crate) mod failure;
-pub mod files;
 pub mod inspect;
 pub mod log;
 mod membership;
 pub(crate) mod metrics;
-pub(crate) mod quarantine;
 pub(crate) mod recovery;
-pub mod safety;
 pub mod snapshot;
-pub mod state_dir;
 pub mod store;
 pub(crate) mod tables;
 #[cfg(test)]
@@ -51,10 +47,10 @@ mod tests;
 pub(crate) mod testutil;
 pub(crate) mod watch;
 
+pub use dir::quarantine::{is_quarantined_copy, quarantined_copies};
 pub(crate) use error::ProposeError;
 pub use error::StoreError;
 pub use membership::Membership;
-pub use quarantine::{is_quarantined_copy, quarantined_copies};
 pub use recovery::{OpenError, RaftStoreOptions, RaftStores};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use swarm_manager::api::types::Service;
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::check::check_store;
-use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{RaftStoreOptions, Table};
 
 /// Environment variable with the child process's state directory.

@@ -17,9 +17,9 @@ use swarm_manager::api::types::{
 use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot};
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dek_rotation::{Phase, rotate};
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::check::check_store;
 use swarm_manager::storage::snapshot::{Incoming, SnapshotError};
-use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, Payload, RaftStoreOptions, RaftStores, Table};
 
 /// The size of each config's incompressible data.

@@ -8,7 +8,7 @@ use crate::tools::{
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output};
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 fn inspect(arguments: &[&str], dir: &Path) -> Output {
     swarm_db("inspect", dir, arguments)

@@ -16,8 +16,8 @@ use swarm_manager::identity::pki::issue::NodeNames;
 use swarm_manager::identity::pki::private_key::PrivateKey;
 use swarm_manager::identity::{Kek, KeyFile, RootCa, tls};
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::log::{Identity, RaftLog};
-use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{
     CommittedEntry, Membership, Payload, RaftStoreOptions, RaftStores, Store,
 };

@@ -5,8 +5,8 @@ use crate::tools::{assert_contains, path_text, stderr, stdout, swarm_db};
 use std::path::Path;
 use swarm_manager::api::raftpb::ConfState;
 use swarm_manager::api::types::RaftMember;
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::log::Identity;
-use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, Membership, Payload};
 
 /// Creates a stopped member of a five-member group, whose log ends at `last_index`.

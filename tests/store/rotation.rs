@@ -13,9 +13,9 @@ use swarm_manager::storage::crypto::seal::{Dek, DekRing, KeyId};
 use swarm_manager::storage::dek_rotation::{
     LogKeys, Phase, RotationError, RotationProgress, rotate,
 };
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::check::check_store;
 use swarm_manager::storage::log::RaftLog;
-use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// Environment variable with the child process's state directory.

@@ -24,7 +24,7 @@ use swarm_manager::api::types::{
     StoreAction, StoreActionKind,
 };
 use swarm_manager::storage::crypto::seal::DekRing;
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 /// The exit code of `swarm-db` for corrupt data.
 pub const EXIT_CORRUPT: i32 = 2;

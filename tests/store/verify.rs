@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::db::ColumnFamily;
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::inspect::verify::{Part, Verification};
-use swarm_manager::storage::state_dir::StateDir;
 
 /// Creates a stopped member with SST files, a RocksDB WAL and a partly compacted raft log.
 fn create_member(dir: &Path) -> DekRing {

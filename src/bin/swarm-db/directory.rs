@@ -12,8 +12,8 @@ use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::storage::RaftStoreOptions;
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
-use swarm_manager::storage::state_dir::StateDir;
 
 /// The arguments that the read-only commands share.
 #[derive(clap::Args)]

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 use swarm_manager::identity::{DekHeaders, Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use swarm_manager::storage::crypto::seal::DekRing;
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 /// The data keys of a stopped node.
 pub struct NodeKeys {

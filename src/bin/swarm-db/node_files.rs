@@ -10,8 +10,8 @@ use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Expiry;
 use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, RootCa, UnlockKey, tls};
+use swarm_manager::storage::dir::safety::EpochHistory;
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
-use swarm_manager::storage::safety::EpochHistory;
 
 /// Checks the certificate chain, the keys, the history of forced recoveries and the manager list,
 /// and that the raft data belongs to the node in the certificate.

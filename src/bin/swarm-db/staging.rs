@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 
-use swarm_manager::storage::{files, state_dir};
+use swarm_manager::storage::dir::{files, state_dir};
 
 const STAGING_DIR: &str = ".importing";
 /// The top-level files and directories that an import creates.

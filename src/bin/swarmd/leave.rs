@@ -11,7 +11,7 @@ use swarm_manager::api::admin::node_client::NodeClient;
 use swarm_manager::cli::connect;
 use swarm_manager::node::leave::socket_path;
 use swarm_manager::node::locked;
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 

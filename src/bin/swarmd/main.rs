@@ -33,7 +33,7 @@ use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::daemon::{Daemon, DaemonConfig, claim_flag};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::BackupOptions;
-use swarm_manager::storage::safety::OneShotFlag;
+use swarm_manager::storage::dir::safety::OneShotFlag;
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
 const EXIT_USAGE: u8 = 2;

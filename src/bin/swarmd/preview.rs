@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::args::{KeyFlags, NodeFlags};
 use swarm_manager::manager::recovery;
-use swarm_manager::storage::safety::OneShotFlag;
+use swarm_manager::storage::dir::safety::OneShotFlag;
 
 pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
     let preview = recovery::preview(&flags.state_dir, flags.discard_uncommitted, &keys.read()?)?;

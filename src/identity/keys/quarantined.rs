@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use super::key_file::{Kek, KekListener, KeyFile, KeyFileError};
 use crate::identity::files::FileError;
-use crate::storage::quarantine::{self, Kind};
-use crate::storage::state_dir::StateDir;
+use crate::storage::dir::quarantine::{self, Kind};
+use crate::storage::dir::state_dir::StateDir;
 
 /// The key files under a quarantine directory.
 pub(crate) struct QuarantinedKeys {

@@ -10,9 +10,10 @@ use crate::api::types::node_status::State;
 use crate::api::types::{Node, NodeRole};
 use crate::identity::enroll::join::JoinStage;
 use crate::runtime::blocking;
+use crate::storage::Store;
+use crate::storage::dir::quarantine;
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::snapshot::Incoming;
-use crate::storage::state_dir::StateDir;
-use crate::storage::{Store, quarantine};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);

@@ -12,10 +12,10 @@ use crate::api::types::{Node, RaftMember};
 use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
+use crate::storage::dir::safety::OneShotFlag;
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::FORCED_MARKER;
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
-use crate::storage::safety::OneShotFlag;
-use crate::storage::state_dir::StateDir;
 use crate::storage::{Store, Table};
 
 /// The result of `--force-new-cluster --dry-run`.

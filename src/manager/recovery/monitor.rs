@@ -19,8 +19,8 @@ use crate::raft::membership::start_mode::{
 };
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Status};
+use crate::storage::dir::safety::EpochHistory;
 use crate::storage::log::LogPosition;
-use crate::storage::safety::EpochHistory;
 
 /// The interval between probe rounds.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use crate::identity::JoinToken;
 use crate::identity::tls::connect::{NotServing, claimed_subject};
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_socket_addr};
-use crate::storage::safety::OneShotFlag;
+use crate::storage::dir::safety::OneShotFlag;
 
 /// Docker clients send this when the user gives no listen address.
 const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =

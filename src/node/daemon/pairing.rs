@@ -37,7 +37,7 @@ use crate::identity::{SecurityConfig, UnlockKey};
 use crate::node::NodeConfig;
 use crate::node::control::{get_node, update_node};
 use crate::services::server::bind_remote;
-use crate::storage::state_dir::StateDir;
+use crate::storage::dir::state_dir::StateDir;
 
 /// An event stream that is held open only to notice the Engine's exit. The filter selects the rare
 /// `daemon` events.

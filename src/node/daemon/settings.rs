@@ -6,8 +6,8 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 use crate::node::NodeConfig;
-use crate::storage::files;
-use crate::storage::state_dir::{FILE_MODE, StateDir, write_atomic};
+use crate::storage::dir::files;
+use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 
 /// The contents of `node.json`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

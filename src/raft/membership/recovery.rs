@@ -220,7 +220,7 @@ mod tests {
     use raft::eraftpb::HardState;
 
     use super::*;
-    use crate::storage::state_dir::StateDir;
+    use crate::storage::dir::state_dir::StateDir;
     use crate::storage::{RaftStoreOptions, RaftStores, testutil};
 
     fn open(dir: &StateDir) -> RaftLog {

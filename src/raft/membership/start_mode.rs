@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use super::epoch::Epoch;
 use super::quorum;
 use crate::raft::storage::TermStarts;
+use crate::storage::dir::safety::EpochHistory;
 use crate::storage::log::LogPosition;
-use crate::storage::safety::EpochHistory;
 
 /// The recovery that the operator requested. A flag that has already been used counts as `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,8 @@
 //! instead, and is replaced after an election timeout.
 
 use crate::raft::inbox::{ApplyProgress, Restriction};
-use crate::storage::{ProposeError, files};
+use crate::storage::ProposeError;
+use crate::storage::dir::files;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 

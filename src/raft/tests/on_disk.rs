@@ -17,7 +17,7 @@ use crate::api::types::{
 };
 use crate::raft::bootstrap;
 use crate::storage::crypto::seal::{Dek, DekRing};
-use crate::storage::state_dir::StateDir;
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{RaftStoreOptions, RaftStores, Store, StoreError, Table};
 

@@ -38,7 +38,7 @@ use crate::storage::backup::{
     BackupError, BackupHeader, BackupStatus, ListedBackup, Manifest, Passphrase,
 };
 use crate::storage::dek_rotation::RotationProgress;
-use crate::storage::files::disk_usage;
+use crate::storage::dir::files::disk_usage;
 use crate::storage::{Store, Table};
 use backups::{BackupFailure, Backups};
 use consistency::ConsistencyCheck;

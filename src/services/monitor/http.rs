@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::gauges::Gauges;
 use super::{Collector, page};
 use crate::runtime::blocking;
-use crate::storage::files::disk_usage;
+use crate::storage::dir::files::disk_usage;
 use crate::storage::metrics::registered;
 
 /// Maximum number of connections per port. Clients are not authenticated, so they must not be able

@@ -14,7 +14,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::identity::files::{self, FileError};
-use crate::storage::files::{if_exists, parent_of};
+use crate::storage::dir::files::{if_exists, parent_of};
 
 /// Maximum length of a Unix socket path on Linux.
 const PATH_BYTES_MAX: usize = 107;

@@ -26,9 +26,10 @@ use serde::{Deserialize, Serialize};
 use super::error::BackupError;
 use super::write::{open_checkpoint, read_checkpoint_info};
 use crate::storage::db::active;
-use crate::storage::state_dir::{self, CHECKPOINT_FILE, FILE_MODE, StateDir, StateDirError};
+use crate::storage::dir::files;
+use crate::storage::dir::state_dir::{self, CHECKPOINT_FILE, FILE_MODE, StateDir, StateDirError};
+use crate::storage::recovery;
 use crate::storage::store::Store;
-use crate::storage::{files, recovery};
 
 /// Upper limit on retained checkpoints, regardless of the cluster setting.
 pub const KEPT_MAX: u64 = 100;

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use super::error::BackupError;
 use crate::storage::crypto::seal::KeyLength;
-use crate::storage::state_dir::BACKUP_FILE;
+use crate::storage::dir::state_dir::BACKUP_FILE;
 
 /// PBKDF2 iterations, and the minimum accepted from a backup.
 const ROUNDS: u32 = 600_000;

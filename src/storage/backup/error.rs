@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::storage::db::DbError;
+use crate::storage::dir::state_dir::StateDirError;
 use crate::storage::log::LogError;
-use crate::storage::state_dir::StateDirError;
 use crate::storage::{OpenError, StoreError};
 
 /// A backup or restore error.

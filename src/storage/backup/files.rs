@@ -13,8 +13,8 @@ use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
 use super::error::BackupError;
 use super::manifest::FileEntry;
 use super::progress::ProgressMeter;
-use crate::storage::files::{free_bytes, if_exists};
-use crate::storage::state_dir::FILE_MODE;
+use crate::storage::dir::files::{free_bytes, if_exists};
+use crate::storage::dir::state_dir::FILE_MODE;
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
 /// after a full disk, plus headroom for writes during the backup.

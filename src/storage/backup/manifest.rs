@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::cipher::{ChunkPosition, Cipher, CipherParams, Passphrase};
 use super::error::BackupError;
 use super::name::BackupName;
+use crate::storage::dir::state_dir::BACKUP_FILE;
 use crate::storage::membership::GroupMember;
-use crate::storage::state_dir::BACKUP_FILE;
 
 /// The backup format version. Increment it for changes that older releases cannot read.
 pub const FORMAT_VERSION: u32 = 1;
@@ -51,7 +51,7 @@ pub struct BackupHeader {
 pub struct Manifest {
     /// The source member's raft ID. A restored member gets a new one.
     pub raft_id: u64,
-    /// The ID of the recovery epoch (see `storage::safety`), or 0 if swarmd 0.1 wrote the backup.
+    /// The ID of the recovery epoch (see `storage::dir::safety`), or 0 if swarmd 0.1 wrote the backup.
     #[serde(default)]
     pub epoch: u64,
     pub address: String,

@@ -11,7 +11,7 @@ use super::files;
 use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile};
 use super::name::BackupName;
 use super::progress::{Observer, ProgressMeter, Step};
-use crate::storage::files::if_exists;
+use crate::storage::dir::files::if_exists;
 
 /// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;

@@ -15,9 +15,9 @@ use super::write::linked_rocksdb_version;
 use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
-use crate::storage::files;
+use crate::storage::dir::files;
+use crate::storage::dir::state_dir::{self, StateDir};
 use crate::storage::log::{Identity, LogOptions, RaftLog};
-use crate::storage::state_dir::{self, StateDir};
 
 const STAGING: &str = ".restoring";
 /// Present in the root of an otherwise empty file system.

@@ -7,7 +7,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::error::BackupError;
 use super::read::list;
-use crate::storage::{files, state_dir};
+use crate::storage::dir::{files, state_dir};
 
 /// A lock that protects a partial backup from removal while it is being written.
 pub struct PartialLock {

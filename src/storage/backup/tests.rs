@@ -12,10 +12,10 @@ use super::*;
 use crate::api::types::{Annotations, Node, NodeSpec};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::DbError;
+use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir};
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::RESTORED_MARKER;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
-use crate::storage::state_dir::{BACKUP_FILE, StateDir};
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::{StoreError, Table};
 

@@ -18,12 +18,13 @@ use super::read::Backup;
 use super::retention::PartialLock;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
+use crate::storage::dir::files;
+use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE};
 use crate::storage::log::LogPosition;
 use crate::storage::membership::GroupMember;
-use crate::storage::state_dir::{self, BACKUP_FILE, FILE_MODE};
 use crate::storage::store::summary;
 use crate::storage::tables::{Table, rows};
-use crate::storage::{AnyObject, StoreError, files};
+use crate::storage::{AnyObject, StoreError};
 
 /// Limits on the files outside the database, such as certificates, which are read into memory.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -49,7 +50,7 @@ pub struct SourceInfo {
     pub cluster_id: String,
     pub node_id: String,
     pub raft_id: u64,
-    /// The ID of the recovery epoch (see `storage::safety`).
+    /// The ID of the recovery epoch (see `storage::dir::safety`).
     pub epoch: u64,
     pub address: String,
     /// The hard state's term.

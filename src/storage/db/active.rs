@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use crate::storage::files::if_exists;
-use crate::storage::state_dir::{self, FILE_MODE, StateDir, StateDirError};
+use crate::storage::dir::files::if_exists;
+use crate::storage::dir::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
 /// The first database's number. Installing a snapshot creates a database with the next number.
 pub const FIRST_NUMBER: u64 = 1;

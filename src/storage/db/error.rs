@@ -6,8 +6,8 @@ use rocksdb::ErrorKind;
 
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
+use crate::storage::dir::state_dir::StateDirError;
 use crate::storage::failure::FailureKind;
-use crate::storage::state_dir::StateDirError;
 
 /// A database error, with the operation, path and remedy.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -39,9 +39,9 @@ use tempfile::TempDir;
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
+use super::dir::{files, state_dir};
 use super::failure::FailureKind;
 use super::log::LogPosition;
-use super::{files, state_dir};
 use error::rocksdb_error;
 use lease::PathLease;
 use options::{database_options, family_descriptors, new_cache, temp_file_error};

@@ -23,11 +23,11 @@ use raft::eraftpb::Entry;
 
 use super::crypto::seal::DekRing;
 use super::db::{Db, View};
+use super::dir::state_dir::StateDir;
 use super::log::{LogError, Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
 use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot::{self, OutgoingSnapshot};
-use super::state_dir::StateDir;
 use super::tables::diff::diff_table;
 use super::tables::keys::Index;
 use super::tables::rows;
@@ -114,7 +114,7 @@ impl Inspection {
         warnings
     }
 
-    /// Returns the ID of the recovery epoch (see `storage::safety`), if the log is readable.
+    /// Returns the ID of the recovery epoch (see `storage::dir::safety`), if the log is readable.
     pub fn epoch(&self) -> Option<u64> {
         Some(self.stores.log.as_ref().ok()?.epoch().ok()?.id)
     }

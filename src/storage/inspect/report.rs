@@ -8,12 +8,12 @@ use crate::api::time::rfc3339_secs;
 use crate::storage::StoreError;
 use crate::storage::backup::checkpoints::{self, CheckpointMetadata};
 use crate::storage::db::Db;
-use crate::storage::files::total_file_bytes;
+use crate::storage::dir::files::total_file_bytes;
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::scan;
 use crate::storage::log::{Overlay, RaftLog};
 use crate::storage::membership::GroupMember;
 use crate::storage::recovery::ReadOnlyStores;
-use crate::storage::state_dir::StateDir;
 use crate::storage::tables::rows;
 
 /// A summary of a state directory, excluding its objects.

@@ -11,9 +11,9 @@ use serde::Serialize;
 use super::entries;
 use crate::storage::StoreError;
 use crate::storage::db::{ColumnFamily, Db};
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::{Overlay, RaftLog};
 use crate::storage::recovery::{self, ReadOnlyStores};
-use crate::storage::state_dir::StateDir;
 use crate::storage::store::proposal;
 use crate::storage::tables::{Table, rows};
 

@@ -10,8 +10,8 @@ use raft_engine::{Config, Engine, ReadableSize, RecoveryMode};
 
 use super::error::{ADVICE_CORRUPT, ADVICE_DISK, LogError};
 use super::scan::{self, Queue};
+use crate::storage::dir::state_dir;
 use crate::storage::failure::FailureKind;
-use crate::storage::state_dir;
 
 /// Sizes of the log's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use fail::fail_point;
 use parking_lot::RwLock;
 use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
-use crate::storage::state_dir::FILE_MODE;
+use crate::storage::dir::state_dir::FILE_MODE;
 
 /// The block of zeros with which preallocated space is filled.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];

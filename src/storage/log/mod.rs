@@ -37,8 +37,8 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt};
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{DekRing, KeyId, Sealer, new_salt};
+use super::dir::state_dir::StateDir;
 use super::failure::FailureKind;
-use super::state_dir::StateDir;
 use crate::api::admin::Epoch;
 use block_cache::CacheScope;
 use engine::{open_engine, remove_all_but_newest};
@@ -269,7 +269,7 @@ impl<F: FileSystem> RaftLog<F> {
 
     /// Returns the total size of the log files.
     pub fn size_bytes(&self) -> u64 {
-        super::files::total_file_bytes(&self.dir, "")
+        super::dir::files::total_file_bytes(&self.dir, "")
     }
 
     /// Returns the term of an entry or of the last compacted entry.

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::storage::db::{Db, meta};
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
-use crate::storage::state_dir::StateDir;
 use crate::storage::tests::support::scaled;
 use crate::storage::testutil::ring;
 

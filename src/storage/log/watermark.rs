@@ -13,8 +13,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::records::LogPosition;
+use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 use crate::storage::failure::FailureKind;
-use crate::storage::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Bytes of one slot. A slot never crosses a disk sector.
 const SLOT_BYTES: usize = 64;

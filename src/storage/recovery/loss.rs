@@ -8,11 +8,11 @@ use std::{fmt, io};
 use raft::eraftpb::Entry;
 
 use super::{OpenError, ValidationError};
-use crate::storage::files::if_exists;
+use crate::storage::dir::files::if_exists;
+use crate::storage::dir::quarantine::CORRUPT_LOG_PREFIX;
+use crate::storage::dir::state_dir::{self, StateDirError};
 use crate::storage::log::scan::{self, Corruption, Queue};
 use crate::storage::log::{LogError, LogPosition, RaftLog};
-use crate::storage::quarantine::CORRUPT_LOG_PREFIX;
-use crate::storage::state_dir::{self, StateDirError};
 
 /// Exclusive upper bound on the number of preserved copies of corrupt logs.
 const COPIES_MAX: u32 = 10_000;

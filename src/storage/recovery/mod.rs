@@ -24,14 +24,14 @@ use super::StoreError;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Db, DbError, DbOptions, meta};
-use super::files::{children, total_file_bytes};
+use super::dir::files::{children, total_file_bytes};
+use super::dir::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
 use super::log::scan::{self, Corruption, Scan};
 use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, RaftLog, STARTUP_REWRITE_BYTES_MAX,
     Watermark, WatermarkFile,
 };
 use super::snapshot::{self, SnapshotError};
-use super::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
 use super::tables::rows;
 use crate::storage::failure::FailureKind;
 use validate::{DiskState, RecoveryAction, validate};

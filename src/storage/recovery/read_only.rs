@@ -17,9 +17,9 @@ use super::{
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::Db;
+use crate::storage::dir::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 use crate::storage::log::scan;
 use crate::storage::log::{LogPosition, Overlay, RaftLog, Watermark};
-use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
 /// The read-only database and log, and the predicted outcome of starting the node.
 pub struct ReadOnlyStores {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::storage::StoreError;
 use crate::storage::db::DbError;
-use crate::storage::state_dir::StateDirError;
+use crate::storage::dir::state_dir::StateDirError;
 
 /// An error receiving or installing a snapshot.
 #[derive(Debug, thiserror::Error)]

@@ -31,12 +31,13 @@ use prost::encoding::encoded_len_varint;
 
 use super::crypto::seal::{DekRing, Sealer};
 use super::db::{ColumnFamily, Db, DbOptions, View, active, meta};
+use super::dir::files;
+use super::dir::state_dir::{self, FILE_MODE, StateDir};
 use super::log::LogPosition;
-use super::state_dir::{self, FILE_MODE, StateDir};
 use super::store::apply::{CommittedEntry, Payload};
 use super::store::proposal;
 use super::tables::{Action, Table, rows};
-use super::{Membership, Store, StoreError, files};
+use super::{Membership, Store, StoreError};
 use crate::api::raftpb;
 use crate::api::types::{ClusterSnapshot, Snapshot};
 use decode::{CHUNK_BYTES_MAX, Decoder, FIELD_STORE, field_of};

@@ -17,7 +17,7 @@ use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, free_port, output_text, scaled, wait_for};
 use crate::security::autolock::{enable_autolock, write_unlock_key};
-use swarm_manager::storage::files::disk_usage;
+use swarm_manager::storage::dir::files::disk_usage;
 
 pub const FORCE: &str = "--force-new-cluster";
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use swarm_manager::api::admin::{DataKeyRotation, RotateDataKeyRequest, StatusRequest};
 use swarm_manager::api::types::*;
 use swarm_manager::identity::{Kek, KeyFile};
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 const CONFIG_COUNT: usize = 200;
 

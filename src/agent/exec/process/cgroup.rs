@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use rustix::process::{Pid, Signal};
 
-use crate::storage::files;
+use crate::storage::dir::files;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// The parent cgroup of all tasks.

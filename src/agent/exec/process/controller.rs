@@ -30,7 +30,7 @@ use crate::agent::exec::{Controller, TaskError};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{ContainerStatus, PortConfig, PortStatus, Task};
 use crate::runtime::blocking;
-use crate::storage::files;
+use crate::storage::dir::files;
 
 /// Background work that continues even if its caller is cancelled.
 type InFlight<T> = Shared<BoxFuture<'static, Result<T, TaskError>>>;

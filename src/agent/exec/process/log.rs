@@ -25,7 +25,7 @@ use crate::agent::exec::{LogCursor, LogEntry};
 use crate::api::time;
 use crate::api::types::LogStream;
 use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
-use crate::storage::files;
+use crate::storage::dir::files;
 
 /// Maximum text per entry. Longer lines are split, with `partial` set on all but the last piece.
 const ENTRY_BYTES_MAX: usize = 16 << 10;

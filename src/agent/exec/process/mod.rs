@@ -43,7 +43,7 @@ use crate::agent::host;
 use crate::agent::key::WorkerKey;
 use crate::api::types::{GenericResource, NodeDescription, Task};
 use crate::runtime::blocking;
-use crate::storage::files;
+use crate::storage::dir::files;
 use controller::ProcessController;
 use error::fatal;
 use workspace::RootDirs;

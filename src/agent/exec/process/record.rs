@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::storage::files;
+use crate::storage::dir::files;
 
 /// Preallocated size of `exit.json`, which is padded with spaces.
 const EXIT_BYTES: usize = 512;

@@ -14,7 +14,7 @@ use super::error::{io_error, temporary};
 use super::record::{ControlDir, ExitRecord, ProcessHandle, ShimRecord};
 use crate::agent::exec::TaskError;
 use crate::runtime::blocking;
-use crate::storage::files;
+use crate::storage::dir::files;
 
 /// Poll interval while a shim holds the task's lock but has not written its record yet.
 const SHIM_START_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -16,7 +16,7 @@ use super::{Outcome, continue_if};
 use crate::directory::ReadArgs;
 use crate::print::{self, Format};
 use swarm_manager::raft::convert::entry_to_wire;
-use swarm_manager::storage::files::{parent_of, sync_directory};
+use swarm_manager::storage::dir::files::{parent_of, sync_directory};
 use swarm_manager::storage::inspect::Inspection;
 
 /// File names in the output of `decrypt`.

@@ -21,7 +21,7 @@ use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{KeyFile, RootCa, tls};
 use swarm_manager::raft::quorum;
-use swarm_manager::storage::state_dir::{FILE_MODE, write_atomic};
+use swarm_manager::storage::dir::state_dir::{FILE_MODE, write_atomic};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::Outcome;
-use swarm_manager::storage::safety::OneShotFlag;
-use swarm_manager::storage::state_dir::StateDir;
+use swarm_manager::storage::dir::safety::OneShotFlag;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 #[derive(clap::Args)]
 pub struct Args {

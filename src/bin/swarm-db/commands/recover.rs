@@ -15,8 +15,8 @@ use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::raft::{RecoveryPlan, is_incomplete};
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Part;
-use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{is_quarantined_copy, quarantined_copies};
 
 const COLUMNS: [&str; 6] = [

@@ -22,10 +22,10 @@ use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::identity::{Dek, DekHeaders};
 use swarm_manager::raft::{ForcePlan, replay};
 use swarm_manager::storage::crypto::seal::DekRing;
+use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::log::{FORCED_MARKER, RaftLog};
 use swarm_manager::storage::snapshot::Incoming;
-use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store, StoreOptions};
 
 /// Bytes of snapshot or log that are written at a time.

@@ -32,8 +32,8 @@ use crate::raft::storage::LogView;
 use crate::raft::transport::admission::{JoinPlan, plan_join};
 use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
-use crate::storage::quarantine::COPIES_MAX;
-use crate::storage::safety::{EpochHistory, FlagState};
+use crate::storage::dir::quarantine::COPIES_MAX;
+use crate::storage::dir::safety::{EpochHistory, FlagState};
 use crate::storage::{Proposal, Proposer as _};
 
 /// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.

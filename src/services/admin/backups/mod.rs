@@ -29,8 +29,9 @@ use crate::storage::backup::{
     SourceInfo, Step,
 };
 use crate::storage::db::DbError;
-use crate::storage::state_dir::{StateDir, create_dir};
-use crate::storage::{Store, Table, files};
+use crate::storage::dir::files;
+use crate::storage::dir::state_dir::{StateDir, create_dir};
+use crate::storage::{Store, Table};
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
 

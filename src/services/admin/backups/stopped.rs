@@ -13,15 +13,16 @@ use time::{Duration, OffsetDateTime};
 use super::{BackupFailure, require_outside};
 use crate::identity::pki::cert::Certificate;
 use crate::raft;
+use crate::storage::Store;
 use crate::storage::backup::{
     self, BackupError, BackupName, CompletedBackup, Observer, PartialLock, Passphrase, Plan,
     SourceInfo,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
+use crate::storage::dir::files;
+use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
-use crate::storage::state_dir::{StateDir, create_dir};
-use crate::storage::{Store, files};
 
 /// Options for [`back_up_stopped`].
 pub struct OfflineBackupOptions<'a> {

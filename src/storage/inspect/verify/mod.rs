@@ -18,10 +18,10 @@ use serde::Serialize;
 use super::entries;
 use crate::storage::db::table_file::{self, CorruptRegion};
 use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
-use crate::storage::files::total_file_bytes;
+use crate::storage::dir::files::total_file_bytes;
+use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::log::{LogPosition, WatermarkFile, scan, without_remedy};
 use crate::storage::recovery::ReadOnlyStores;
-use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::tables::{records, rows};
 use crate::storage::{OpenError, StoreError, recovery};
 
