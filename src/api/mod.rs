@@ -8,7 +8,7 @@
 //! * [`ids`], [`naming`], [`time`]: object IDs, names and timestamps.
 //! * [`constraint`], [`generic`], [`image_ref`], [`template`]: placement constraints, generic
 //!   resources, image references and templates.
-//! * [`failures`]: the causes of task exits.
+//! * [`task`], [`failures`]: task states, and the causes of task exits.
 //! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
 //! * [`validate`], [`defaults`]: field validation and default values.
 //!
@@ -29,6 +29,7 @@ pub mod naming;
 pub mod network;
 pub mod pair;
 pub mod roles;
+pub mod task;
 pub mod template;
 pub mod time;
 pub mod unknown;

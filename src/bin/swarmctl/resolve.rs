@@ -9,8 +9,8 @@ use futures::TryStreamExt as _;
 use crate::context::Context;
 use swarm_manager::api::list::ListRequest;
 use swarm_manager::api::network;
+use swarm_manager::api::task::is_down;
 use swarm_manager::api::types::*;
-use swarm_manager::services::orchestrator::task::is_down;
 use swarm_manager::storage::StoreObject;
 
 pub use swarm_manager::api::naming::node_name;

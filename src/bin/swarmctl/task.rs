@@ -12,14 +12,12 @@ use crate::resolve::{self, Names};
 use crate::view::{self, InspectArgs, ListArgs, ListRow, capitalize};
 use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::short_task_name;
+use swarm_manager::api::task::{is_completed_job_task, is_terminal, slot_order_key};
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Row, print_line};
 use swarm_manager::cli::units::age;
-use swarm_manager::services::orchestrator::task::{
-    is_completed_job_task, is_terminal, slot_order_key,
-};
 
 #[derive(Subcommand)]
 pub enum Command {

@@ -11,7 +11,7 @@ use crate::api::types::{
 };
 use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _};
-use crate::services::orchestrator::task::{IdSource, TaskFactory};
+use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use super::ipam::{Holder, Ipam, parse_address};
 use super::ports::{Port, Ports, published_port};
 use crate::api::network::{self, OVERLAY_DRIVER, is_ingress_port};
+use crate::api::task::{self, ASSIGNED, COMPLETE};
 use crate::api::types::{Network, NetworkAttachment, Service, Task};
-use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE};
 use crate::storage::AnyObject;
 use crate::storage::tables::Schema as _;
 

@@ -19,8 +19,8 @@ use super::queue::{Key, Queue, Wait};
 use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key, awaits_start};
 use crate::api::admin::NetworkStatus;
 use crate::api::network;
+use crate::api::task::RUNNING;
 use crate::api::types::{Cluster, Network, Node, Service};
-use crate::services::orchestrator::task::RUNNING;
 use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObject};
 
 /// Maximum number of objects per plan, which bounds its memory and the time to compute it.

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
+use crate::api::task::{self, COMPLETE, NEW, PENDING, RUNNING};
 use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Service,
     Task, TaskState, TaskStatus,
 };
-use crate::services::orchestrator::task::{self, COMPLETE, NEW, PENDING, RUNNING};
+use crate::services::orchestrator::lifecycle;
 use crate::storage::tables::Schema as _;
 use crate::storage::{StoreError, Tx};
 
@@ -225,14 +226,14 @@ impl Update {
                 tx.update(task)?;
             }
             Update::StartTask { id } => {
-                task::edit(tx, id, |task| {
+                lifecycle::edit(tx, id, |task| {
                     let should_start = awaits_start(task);
                     task.desired_state = RUNNING;
                     should_start
                 })?;
             }
             Update::TaskError { id, error } => {
-                task::edit(tx, id, |task| {
+                lifecycle::edit(tx, id, |task| {
                     let status = task.status.get_or_insert_default();
                     let previous = std::mem::replace(&mut status.err, error.clone());
                     status.timestamp = Some(now);

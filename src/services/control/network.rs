@@ -15,10 +15,10 @@ use crate::api::admin::SubnetStatus;
 use crate::api::network::{
     self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
 };
+use crate::api::task::{self, COMPLETE};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::allocator::{AddressSpace, Allocator, validate_ipam_config};
-use crate::services::orchestrator::task::{self, COMPLETE};
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.

@@ -25,6 +25,7 @@ use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
+use crate::api::task::{is_completed_job_task, is_runnable, is_terminal};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
@@ -33,7 +34,6 @@ use crate::api::types::{
     TaskState,
 };
 use crate::runtime::blocking;
-use crate::services::orchestrator::task::{is_completed_job_task, is_runnable, is_terminal};
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
 };

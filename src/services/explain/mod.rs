@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use super::bootstrap::default_cluster;
 use super::control::{self, ControlError, ControlResult, fetch, required};
 use super::leader::reconcile::Now;
-use super::orchestrator::task::{IdSource, TaskFactory};
+use super::orchestrator::lifecycle::{IdSource, TaskFactory};
 use super::orchestrator::updater::records;
 use super::scheduler::SchedulerView;
 use super::scheduler::requirements::Requirements;

@@ -12,13 +12,14 @@ use super::task::{Stage, explain as explain_task};
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::short_task_name;
+use crate::api::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task};
 use crate::services::control::ControlResult;
 use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::history::has_exited;
-use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
+use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::updater::{describe_skipped_nodes, is_paused};
 use crate::storage::By;
 

@@ -6,14 +6,15 @@ use std::time::Duration;
 use super::{ExplainContext, text};
 use crate::api::admin::TaskExplanation;
 use crate::api::failures::{self, Failures};
+use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Service, Task, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator;
 use crate::services::control::ControlResult;
 use crate::services::orchestrator::history::has_exited;
+use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
-use crate::services::orchestrator::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, SlotKey};
 use crate::services::scheduler::requirements::rejection::Reason;
 
 /// Time that a starting task may stay in one state before the user is pointed to the node's log.

@@ -9,15 +9,14 @@ use ipnet::Ipv4Net;
 
 use crate::api::failures::{self, Failures};
 use crate::api::network::DEFAULT_ADDRESS_POOL;
+use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Network, Node, Service, Task, TaskState};
 use crate::api::{naming, pair};
 use crate::services::bootstrap::default_cluster;
-use crate::services::orchestrator::task::{
-    self, COMPLETE, FAILED, NEW, REJECTED, RUNNING, SlotKey,
-};
+use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::updater::is_outdated;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};

@@ -3,9 +3,9 @@
 //! A node's *executor* runs its tasks: as containers on a Docker Engine, or as host processes on a
 //! `swarmd` node. The scheduler uses the same executor check for all tasks, global or not.
 
-use super::task;
 use crate::api::constraint::{self, Constraint};
 use crate::api::naming::is_host_image;
+use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, TaskSpec, node_status};
 

@@ -8,7 +8,8 @@ use std::collections::{HashMap, VecDeque};
 
 use prost_types::Timestamp;
 
-use super::task::{self, SlotKey, was_evicted};
+use super::lifecycle::SlotKey;
+use crate::api::task::{self, was_evicted};
 use crate::api::time::{duration_nanos, timestamp_nanos};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Task, Version};

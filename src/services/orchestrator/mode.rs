@@ -8,10 +8,11 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::history::RestartHistory;
+use super::lifecycle::TaskFactory;
 use super::restart::{RestartContext, restart};
 use super::start::{DelayedStart, DueStart};
-use super::task::{self, TaskFactory};
 use super::updater::{PlannedStep, UpdateResults};
+use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::read;
 use crate::storage::{Action, Batch, By, Store, StoreError, Tx};

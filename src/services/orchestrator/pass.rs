@@ -8,12 +8,13 @@
 
 use tracing::{debug, info};
 
+use super::lifecycle::{self, TaskFactory};
 use super::mode::{Pass, ServiceMode};
 use super::restart::RestartContext;
 use super::start::{self, DelayedStart};
 use super::stop::StopReason;
-use super::task::{self, REMOVE, TaskFactory};
 use super::{rebalance, updater};
+use crate::api::task::{self, REMOVE};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, skip_object_error, update_items};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
@@ -78,7 +79,9 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
         update_items(&mut batch, action, &ids, |tx, id| {
             match tx.get::<Task>(id)? {
                 Some(task) if task::is_inactive(&task) => tx.delete::<Task>(id),
-                _ => task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(drop),
+                _ => {
+                    lifecycle::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(drop)
+                }
             }
         })
         .await?;
@@ -136,7 +139,7 @@ fn remove_if_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
         info!(task = id, service, "deleting a task whose service is gone");
         tx.delete::<Task>(id)
     } else {
-        task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(|_| ())
+        lifecycle::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(|_| ())
     }
 }
 
@@ -189,7 +192,7 @@ fn repair_if_needed<M: ServiceMode>(
     let slot = task.slot;
     debug!(task = id, service = service.id, slot, "replacing task");
     if task::is_stale_iteration(&task, &service) {
-        return task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
+        return lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
     }
     M::repair_task(tx, &task, &service, context)
 }

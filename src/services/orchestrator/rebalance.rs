@@ -5,10 +5,11 @@
 //! name the old one, so any leader can finish the move. If the new task fails while the old one
 //! still runs, the move is abandoned and the old task stays.
 
+use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::slots::{MOVED_TASK_LABEL, moved_task_id};
 use super::stop::StopReason;
-use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
 use super::updater::{has_unfinished_update, is_outdated};
+use crate::api::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
 
@@ -56,7 +57,7 @@ pub fn begin(
     }
     tx.create(new)?;
     if stop_first {
-        task::raise_desired(tx, task_id, SHUTDOWN, &StopReason::Rebalance)?;
+        lifecycle::raise_desired(tx, task_id, SHUTDOWN, &StopReason::Rebalance)?;
     }
     Ok(true)
 }
@@ -86,11 +87,11 @@ pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let node = tx.get::<Node>(&new.node_id)?;
     let must_leave_node = !new.node_id.is_empty() && task::must_leave(new, node.as_deref());
     if task::observed_state(new) == RUNNING && !must_leave_node {
-        task::raise_desired(tx, &old.id, SHUTDOWN, &StopReason::Rebalance)?;
+        lifecycle::raise_desired(tx, &old.id, SHUTDOWN, &StopReason::Rebalance)?;
     } else {
         let reason = match new.node_id.as_str() {
             "" => StopReason::Surplus,
-            _ => task::stop_reason(tx, new)?,
+            _ => lifecycle::stop_reason(tx, new)?,
         };
         // A task that no agent is running is marked for removal instead of being shut down.
         let desired = if task::is_inactive(new) {
@@ -98,7 +99,7 @@ pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
         } else {
             SHUTDOWN
         };
-        task::raise_desired(tx, &new.id, desired, &reason)?;
+        lifecycle::raise_desired(tx, &new.id, desired, &reason)?;
     }
     Ok(true)
 }

@@ -11,11 +11,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::history::RestartHistory;
+use super::lifecycle::{IdSource, TaskFactory};
 use super::mode::{Pass, Pending, ServiceMode};
 use super::start::{DelayedStart, DelayedStarts};
-use super::task::{self, ASSIGNED, IdSource, READY, TaskFactory};
 use super::updater::{UpdateResults, Updates};
 use super::{pass, rebalance, resume};
+use crate::api::task::{self, ASSIGNED, READY};
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::leader::reconcile::{Now, Reconciler};

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use tracing::info;
 
+use super::lifecycle;
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, create_in_slots};
 use super::reconciler::Orchestrator;
@@ -16,8 +17,8 @@ use super::restart::keeps_slot;
 use super::slots::{self, Slots};
 use super::steady::SteadyCheck;
 use super::stop::StopReason;
-use super::task::{self, REMOVE};
 use super::updater::is_in_progress;
+use crate::api::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
@@ -207,7 +208,7 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
     update_items(batch, action, &ids, |tx, id| match tx.get::<Task>(id)? {
         Some(task) if task::is_runnable(&task) => Ok(()),
         Some(task) if task::is_inactive(&task) && !task::has_failed(&task) => tx.delete::<Task>(id),
-        _ => task::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(drop),
+        _ => lifecycle::raise_desired(tx, id, REMOVE, &StopReason::Scale).map(drop),
     })
     .await?;
     Ok(())
@@ -225,7 +226,7 @@ async fn scale_down(
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
     update_items(batch, "remove a task", &ids, |tx, id| {
-        task::raise_desired(tx, id, REMOVE, &StopReason::Scale)
+        lifecycle::raise_desired(tx, id, REMOVE, &StopReason::Scale)
     })
     .await?;
     Ok(())

@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use super::history::{RestartHistory, has_exited};
+use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::start::DelayedStart;
-use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
 use super::updater::{self, is_outdated};
 use crate::api::failures::Failures;
+use crate::api::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
@@ -42,8 +43,8 @@ pub fn restart(
     if !task::is_runnable(task) {
         return Ok(None);
     }
-    let reason = task::stop_reason(tx, task)?;
-    task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
+    let reason = lifecycle::stop_reason(tx, task)?;
+    lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
 
     let node = tx.get::<Node>(&task.node_id)?;
     // A task that its node did not accept before disconnecting is replaced regardless of the

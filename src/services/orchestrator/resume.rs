@@ -7,11 +7,12 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::history::{RestartHistory, RestartRecord};
+use super::lifecycle::SlotKey;
 use super::mode::{Pending, ServiceMode};
 use super::start::DelayedStart;
 use super::steady::SteadyCheck;
-use super::task::{self, COMPLETE, READY, SlotKey};
 use super::updater::slot::{Vacancy, vacancy_reason};
+use crate::api::task::{self, COMPLETE, READY};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
 use crate::storage::{By, ReadTx, StoreError};

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::task::{self, RUNNING};
+use super::lifecycle;
+use crate::api::task::{self, RUNNING};
 use crate::api::types::Task;
 
 /// The tasks of a service by slot number.
@@ -21,7 +22,7 @@ pub struct Slots {
 /// Groups a service's tasks by slot. `keeps_slot` is passed on to [`occupants`].
 pub fn group(tasks: Vec<Arc<Task>>, mut keeps_slot: impl FnMut(&Task) -> bool) -> Slots {
     let mut slots = Slots::default();
-    for (slot, tasks) in task::group_by(tasks, |task| task.slot) {
+    for (slot, tasks) in lifecycle::group_by(tasks, |task| task.slot) {
         let occupants = occupants(&tasks, &mut keeps_slot);
         if occupants.is_empty() {
             slots.unused.insert(slot, tasks);
@@ -99,11 +100,11 @@ pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::task::{COMPLETE, FAILED, NEW, REMOVE, SHUTDOWN};
     use crate::api::types::update_status::UpdateState;
     use crate::api::types::{RestartPolicy, Service, TaskStatus};
     use crate::services::orchestrator::history::RestartHistory;
     use crate::services::orchestrator::restart::keeps_slot;
-    use crate::services::orchestrator::task::{COMPLETE, FAILED, NEW, REMOVE, SHUTDOWN};
 
     const STARTING: i32 = crate::api::types::TaskState::Starting as i32;
 

@@ -19,9 +19,10 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
+use super::lifecycle::{self, SlotKey};
 use super::rebalance;
-use super::task::{self, READY, SlotKey, was_evicted};
 use super::updater::is_start_first;
+use crate::api::task::{self, READY, was_evicted};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{defaults, time};
 use crate::storage::{StoreError, Tx};
@@ -71,7 +72,7 @@ pub fn try_start(
             return Ok(Some(DelayedStart { task_id, until }));
         }
     }
-    task::start_now(tx, id).map(|_| None)
+    lifecycle::start_now(tx, id).map(|_| None)
 }
 
 /// Stores a new task, unless its `slot` is occupied by a runnable task (for a job, one of the

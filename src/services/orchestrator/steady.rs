@@ -3,8 +3,8 @@
 //! Such a service is called *steady*, and most services are. The check keeps only each task's slot
 //! (replica number), whereas a full reconciliation holds all of the service's tasks in memory.
 
-use super::task;
 use super::updater::{is_in_progress, is_outdated};
+use crate::api::task;
 use crate::api::types::{Service, Task};
 
 /// The check for one service. Its tasks can be added in any order.

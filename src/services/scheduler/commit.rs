@@ -9,9 +9,10 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use super::requirements::Requirements;
+use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus};
 use crate::services::leader::reconcile::update_in_batches;
-use crate::services::orchestrator::task::{self, ASSIGNED, EditOutcome, PENDING, SHUTDOWN};
+use crate::services::orchestrator::lifecycle::{self, EditOutcome};
 use crate::storage::{Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
@@ -124,7 +125,7 @@ fn edit_pending(
     node_id: &str,
     change: impl FnOnce(&mut Task) -> bool,
 ) -> Result<EditOutcome, StoreError> {
-    task::edit(tx, id, |task| {
+    lifecycle::edit(tx, id, |task| {
         task::observed_state(task) == PENDING && task.node_id == node_id && change(task)
     })
 }

@@ -39,8 +39,8 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::leader::reconcile::{Now, Reconciler};
+use crate::api::task::{PENDING, RUNNING};
 use crate::api::types::{Node, Service};
-use crate::services::orchestrator::task::{PENDING, RUNNING};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
 use nodes::Nodes;

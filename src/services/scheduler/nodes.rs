@@ -13,9 +13,9 @@ use std::sync::{Arc, LazyLock};
 
 use super::order::IdOrder;
 use crate::api::generic;
+use crate::api::task::{COMPLETE, reservations};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{GenericResource, Node, Resources, Task};
-use crate::services::orchestrator::task::{COMPLETE, reservations};
 
 /// The position of a node in `Nodes`. It is reused once the node is removed and its tasks have
 /// terminated.

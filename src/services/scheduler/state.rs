@@ -17,8 +17,8 @@ use super::failures::RecentFailures;
 use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
+use crate::api::task::{self, PENDING, RUNNING};
 use crate::api::types::{GenericResource, Node, Service, Task};
-use crate::services::orchestrator::task::{self, PENDING, RUNNING};
 use crate::storage::{Action, AnyObject, Change};
 
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.

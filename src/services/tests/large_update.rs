@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::api::defaults::update_config;
+use crate::api::task;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedService, UpdateConfig};
-use crate::services::orchestrator::task;
 use crate::services::testutil::World;
 use crate::services::testutil::objects::service;
 

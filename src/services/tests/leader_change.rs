@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::task::{self, COMPLETE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::service_spec::Mode;
@@ -13,7 +14,6 @@ use crate::api::types::{
     ContainerSpec, GlobalJob, GlobalService, JobStatus, Node, ReplicatedJob, ReplicatedService,
     Service, Task, TaskSpec, Version,
 };
-use crate::services::orchestrator::task::{self, COMPLETE, RUNNING};
 use crate::services::testutil::World;
 use crate::services::testutil::objects::{node, service};
 

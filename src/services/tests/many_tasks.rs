@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::api::task::{self, COMPLETE, NEW};
 use crate::api::time;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
@@ -13,7 +14,6 @@ use crate::api::types::{
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
-use crate::services::orchestrator::task::{self, COMPLETE, NEW};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{NEXT_TASK_ID, ReconcilerDriver, SimulatedService, World, scaled};
 use crate::storage::testutil::TestStore;

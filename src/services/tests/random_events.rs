@@ -8,6 +8,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::script::ALL_LEADER_SERVICES;
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::service_spec::Mode;
@@ -17,7 +18,6 @@ use crate::api::types::{
     TaskState, Version,
 };
 use crate::services::control::service::update::{replace_spec, rerun_if_job};
-use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{ReconcilerDriver, World, scaled};

@@ -7,13 +7,13 @@ use tonic::Request;
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{RebalanceRequest, RebalanceResponse};
 use crate::api::defaults::update_config;
+use crate::api::task::{self, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, ReplicatedService, Service, UpdateConfig};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::stop::reason_of;
-use crate::services::orchestrator::task::{self, RUNNING};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Agents, World};
 

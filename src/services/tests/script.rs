@@ -45,7 +45,7 @@ use crate::api::{generic, time};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{replace_spec, roll_back};
 use crate::services::explain::Explainer;
-use crate::services::orchestrator::task::{IdSource, TaskFactory};
+use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,
 };

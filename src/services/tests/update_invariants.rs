@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::api::defaults::update_config;
+use crate::api::task::{self, ASSIGNED, FAILED, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -20,7 +21,7 @@ use crate::api::types::{
     GlobalService, Node, ReplicatedService, Service, Task, UpdateConfig, Version,
 };
 use crate::services::control::service::update::roll_back;
-use crate::services::orchestrator::task::{self, ASSIGNED, FAILED, RUNNING, SHUTDOWN, SlotKey};
+use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::updater::{is_outdated, is_paused};
 use crate::services::testutil::{Agents, World, objects, scaled};
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::api::defaults::update_config;
+use crate::api::task::{self, RUNNING};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
@@ -13,7 +14,6 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
     ContainerSpec, ReplicatedService, RestartPolicy, Service, TaskSpec, UpdateConfig, Version,
 };
-use crate::services::orchestrator::task::{self, RUNNING};
 use crate::services::testutil::objects::service;
 use crate::services::testutil::{World, image};
 

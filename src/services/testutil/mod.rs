@@ -22,13 +22,12 @@ use super::leader::reconcile::{Now, Reconciler};
 use super::orchestrator::enforcer::Enforcer;
 use super::orchestrator::global::GlobalOrchestrator;
 use super::orchestrator::jobs::JobOrchestrator;
+use super::orchestrator::lifecycle::IdSource;
 use super::orchestrator::reaper::Reaper;
 use super::orchestrator::replicated::ReplicatedOrchestrator;
 use super::orchestrator::stop::reason_of;
-use super::orchestrator::task::{
-    self, ASSIGNED, COMPLETE, FAILED, IdSource, READY, RUNNING, SHUTDOWN,
-};
 use super::scheduler::{SchedulerLoop, SchedulerView};
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, READY, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::task_spec::Runtime as TaskRuntime;
 use crate::api::types::{Node, Service, Task, TaskStatus, node_status};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use goldenscript::{Argument, ArgumentConsumer};
 
 use crate::api::defaults::update_config;
+use crate::api::task;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::mount::{Type as MountType, VolumeOptions};
 use crate::api::types::node_spec::Availability;
@@ -22,7 +23,6 @@ use crate::api::types::{
     SpreadOver, TaskSpec, TaskState, UpdateConfig, Version, node_status, placement_preference,
 };
 use crate::api::{generic, time};
-use crate::services::orchestrator::task;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 

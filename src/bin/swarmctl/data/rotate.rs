@@ -15,10 +15,10 @@ use crate::errors::error_line;
 use crate::resolve::{self, service_name};
 use crate::service::convergence::update_state;
 use crate::service::{self, flags::container_mut, wait::WaitOptions};
+use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::{Service, ServiceSpec};
 use swarm_manager::cli::output::print_line;
-use swarm_manager::services::orchestrator::task::is_job;
 
 /// The label that holds the base name, which is the name of the first version.
 const VERSION_OF_LABEL: &str = "swarmmanager.version-of";

@@ -9,10 +9,10 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use serde::Serialize;
 use swarm_manager::api::naming::{is_host_image, node_name};
 use swarm_manager::api::pair::{self, ENGINE_PORT};
+use swarm_manager::api::task::is_down;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::{Cluster, Node, Service};
-use swarm_manager::services::orchestrator::task::is_down;
 
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 

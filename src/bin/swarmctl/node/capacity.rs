@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 
 use swarm_manager::api::naming::short_task_name;
+use swarm_manager::api::task::reservations;
 use swarm_manager::api::types::{Node, Resources, Task, TaskState};
 use swarm_manager::services::explain::amount;
-use swarm_manager::services::orchestrator::task::reservations;
 use swarm_manager::services::scheduler::requirements::rejection::Resource;
 
 /// Maximum number of tasks listed, largest reservation first.

@@ -19,12 +19,12 @@ use crate::service::rebalance;
 use swarm_manager::api::admin::RebalanceRequest;
 use swarm_manager::api::failures::{self, Failures};
 use swarm_manager::api::naming::short_task_name;
-use swarm_manager::api::types::node_spec::Availability;
-use swarm_manager::api::types::*;
-use swarm_manager::services::orchestrator::task::{
+use swarm_manager::api::task::{
     is_completed_job_task, is_down, is_drained, is_inactive, is_runnable, is_terminal,
     slot_order_key,
 };
+use swarm_manager::api::types::node_spec::Availability;
+use swarm_manager::api::types::*;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -20,6 +20,7 @@ use crate::service::flags::merge_map;
 use crate::task;
 use crate::view::{InspectArgs, ListArgs, ListRow, capitalize};
 use spec::{set_availability, update_and_print};
+use swarm_manager::api::task::is_down;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
@@ -27,7 +28,6 @@ use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_text};
 use swarm_manager::services::ca::history::certificate_not_after;
 use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_READ};
-use swarm_manager::services::orchestrator::task::is_down;
 use swarm_manager::services::server::proxy::READ_LOCAL;
 
 #[derive(Subcommand)]

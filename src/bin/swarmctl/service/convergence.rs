@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use swarm_manager::api::naming::{node_name, short_task_name};
+use swarm_manager::api::task;
 use swarm_manager::api::types::restart_policy::RestartCondition;
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::api::{defaults, time};
 use swarm_manager::services::orchestrator::eligibility::{Eligibility, NodeRequirements};
-use swarm_manager::services::orchestrator::task;
 use swarm_manager::services::orchestrator::updater::is_outdated;
 
 /// Number of restarts of one slot during the wait that counts as a crash loop.

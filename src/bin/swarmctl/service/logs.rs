@@ -6,13 +6,13 @@ use std::time::SystemTime;
 
 use prost_types::Timestamp;
 use swarm_manager::api::naming::short_task_name;
+use swarm_manager::api::task::{is_placed, is_runnable};
 use swarm_manager::api::time;
 use swarm_manager::api::types::{
     LogContext, LogMessage, LogSelector, LogStream, LogSubscriptionOptions,
 };
 use swarm_manager::cli::output::Format;
 use swarm_manager::services::logbroker::LogReader;
-use swarm_manager::services::orchestrator::task::{is_placed, is_runnable};
 
 use crate::context::Context;
 use crate::resolve;

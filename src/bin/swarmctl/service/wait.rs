@@ -12,10 +12,10 @@ use crate::context::Context;
 use crate::errors::{RETRY_TIMEOUT, retry_transient};
 use crate::progress::Progress;
 use crate::resolve;
+use swarm_manager::api::task::is_job;
 use swarm_manager::api::time;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
-use swarm_manager::services::orchestrator::task::is_job;
 
 /// Interval for polling the manager.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -7,12 +7,12 @@ use std::collections::hash_map::Entry;
 
 use tonic::Response;
 
+use crate::api::task::{COMPLETE, RUNNING, is_job};
 use crate::api::types::list_service_statuses_response::ServiceStatus;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
 use crate::services::control::ControlService;
 use crate::services::control::error::ControlResult;
-use crate::services::orchestrator::task::{COMPLETE, RUNNING, is_job};
 use crate::storage::{By, ReadTx};
 
 impl ControlService {

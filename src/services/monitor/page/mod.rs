@@ -11,8 +11,8 @@ use super::checks::{self, format_duration};
 use super::facts::{Facts, Manager};
 use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
+use crate::api::task::{ASSIGNED, COMPLETE, FAILED, REJECTED, RUNNING};
 use crate::api::types::{Node, Task};
-use crate::services::orchestrator::task::{ASSIGNED, COMPLETE, FAILED, REJECTED, RUNNING};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The path, content type and content of each asset.

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use crate::api::constraint::{self, Constraint};
 use crate::api::generic;
+use crate::api::task::{self, ASSIGNED, COMPLETE, reservations};
 use crate::api::types::{Node, Resources, Service, Task};
-use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, reservations};
 use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::storage::{By, ReadTx, StoreError};
 

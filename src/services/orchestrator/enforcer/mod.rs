@@ -13,7 +13,8 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::info;
 
-use super::task::{self, COMPLETE, REJECTED};
+use super::lifecycle;
+use crate::api::task::{self, COMPLETE, REJECTED};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
@@ -134,7 +135,7 @@ impl Reconciler for Enforcer {
 
 /// Marks a task as rejected, unless it has terminated or is already shutting down.
 fn reject(tx: &mut Tx, id: &str, pass: &Pass) -> Result<(), StoreError> {
-    task::edit(tx, id, |task: &mut Task| {
+    lifecycle::edit(tx, id, |task: &mut Task| {
         if !task::is_runnable(task) || task::observed_state(task) >= COMPLETE {
             return false;
         }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::eviction::Evictor;
 use crate::api::generic;
+use crate::api::task::{COMPLETE, PENDING, RUNNING};
 use crate::api::types::{
     GenericResource, Meta, Node, ResourceRequirements, Resources, Task, TaskSpec, TaskStatus,
 };
-use crate::services::orchestrator::task::{COMPLETE, PENDING, RUNNING};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{StoreError, Tx};

@@ -19,14 +19,15 @@ use tracing::info;
 
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use super::jobs::slot_state;
+use super::lifecycle::{self, TaskFactory};
 use super::mode::{Pass, ServiceMode, read_node_and_tasks};
 use super::reconciler::Orchestrator;
 use super::restart::{RestartContext, keeps_slot, restart};
 use super::start::DelayedStart;
 use super::stop::StopReason;
-use super::task::{self, REMOVE, SHUTDOWN, TaskFactory};
 use super::updater::{is_in_progress, is_outdated};
 use super::{slots, start};
+use crate::api::task::{self, REMOVE, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
@@ -62,8 +63,8 @@ impl ServiceMode for GlobalMode {
         if node.is_some_and(|node| is_eligible(service, &node)) {
             return restart(tx, task, service, context);
         }
-        let reason = task::stop_reason(tx, task)?;
-        task::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
+        let reason = lifecycle::stop_reason(tx, task)?;
+        lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
     }
 
     /// Creates missing tasks on the nodes and queues the tasks of down, drained or removed nodes
@@ -88,7 +89,7 @@ impl ServiceMode for GlobalMode {
                 delete_tasks_of_removed_node(store, tasks, &services).await?;
                 continue;
             };
-            let mut by_service = task::group_by(tasks, |task| task.service_id.clone());
+            let mut by_service = lifecycle::group_by(tasks, |task| task.service_id.clone());
             let mut vacant_slots = Vec::new();
             for (service, requirements) in services.values() {
                 let tasks = by_service.remove(&service.id).unwrap_or_default();
@@ -149,12 +150,12 @@ impl ServiceMode for GlobalMode {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
-            let reason = task::stop_reason(tx, &task)?;
-            task::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
+            let reason = lifecycle::stop_reason(tx, &task)?;
+            lifecycle::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
         })
         .await?;
         update_in_batches(store, plan.tasks_to_remove, "remove a task", |tx, id| {
-            task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
+            lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;
         Ok(())
@@ -186,7 +187,7 @@ fn plan(
     stale.retain(|task| task.desired_state < REMOVE);
     plan.tasks_to_remove
         .extend(stale.iter().map(|task| task.id.clone()));
-    let mut by_node = task::group_by(current, |task| task.node_id.clone());
+    let mut by_node = lifecycle::group_by(current, |task| task.node_id.clone());
     let requirements = NodeRequirements::of(service);
     for node in nodes {
         let tasks = by_node.remove(&node.id).unwrap_or_default();
@@ -310,7 +311,7 @@ fn create_chunk(
     vacant_slots: &[(String, String)],
 ) -> Result<(), StoreError> {
     let tasks = tx.find::<Task>(scope)?;
-    let mut slots = task::group_by(tasks, |task| {
+    let mut slots = lifecycle::group_by(tasks, |task| {
         (task.service_id.clone(), task.node_id.clone())
     });
     for (service_id, node_id) in vacant_slots {

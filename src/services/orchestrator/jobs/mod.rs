@@ -16,11 +16,12 @@ use std::sync::Arc;
 
 use tracing::{error, info};
 
+use super::lifecycle;
 use super::mode::{Pass, Pending, ServiceMode};
 use super::pass::{CREATIONS_MAX, create_in_slots};
 use super::reconciler::Orchestrator;
 use super::stop::StopReason;
-use super::task::{self, REMOVE};
+use crate::api::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
@@ -106,7 +107,7 @@ async fn load_iteration(
         );
         let action = "remove a task of another iteration";
         update_in_batches(store, stale_task_ids, action, |tx, id| {
-            task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
+            lifecycle::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;
     }

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::api::task::{self, COMPLETE, FAILED};
 use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::orchestrator::history::RestartHistory;
-use crate::services::orchestrator::task::{self, COMPLETE, FAILED, SlotKey};
+use crate::services::orchestrator::lifecycle::SlotKey;
 
 /// The state of an occupied slot. If several variants apply to the slot's tasks, the one listed
 /// last takes precedence.

@@ -3,15 +3,13 @@
 use std::sync::Arc;
 
 use super::{JobProgress, SlotState, slot_state};
+use crate::api::task::{COMPLETE, FAILED, NEW, READY, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
     JobStatus, Meta, ReplicatedJob, RestartPolicy, Task, TaskSpec, TaskStatus, Version,
 };
 use crate::services::orchestrator::history::RestartHistory;
-use crate::services::orchestrator::task::{
-    COMPLETE, FAILED, NEW, READY, REJECTED, RUNNING, SHUTDOWN,
-};
 
 fn job(max_concurrent: u64, total_completions: u64) -> ReplicatedJob {
     ReplicatedJob {

@@ -19,7 +19,8 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::history::RestartHistory;
-use super::task::{self, ASSIGNED, COMPLETE, ORPHANED, REMOVE, SlotKey};
+use super::lifecycle::{self, SlotKey};
+use crate::api::task::{self, ASSIGNED, COMPLETE, ORPHANED, REMOVE};
 use crate::api::time;
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::bootstrap::default_cluster;
@@ -469,7 +470,7 @@ fn tasks_of_each_slot(
     let service_tasks = view.task_counts_of_service(&service.id).total();
     if task::is_global(service) && service_tasks <= (slots.len() * TASKS_PER_NODE_ESTIMATE) as u64 {
         let tasks = view.find::<Task>(By::ServiceId(service.id.clone()))?;
-        let mut by_node = task::group_by(tasks, |task| task.node_id.clone());
+        let mut by_node = lifecycle::group_by(tasks, |task| task.node_id.clone());
         let tasks = slots.iter().map(|slot| by_node.remove(&slot.node_id));
         return Ok(tasks.map(Option::unwrap_or_default).collect());
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{BATCH_ENTRIES_MAX, BATCH_INTERVAL, Reaper};
+use crate::api::task::{RUNNING, SHUTDOWN};
 use crate::api::types::{Service, Task, TaskState, TaskStatus};
 use crate::services::leader::reconcile::{Now, Reconciler};
-use crate::services::orchestrator::task::{RUNNING, SHUTDOWN};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{Action, Change, EventBatch, StoreError, StoreObject, Tx};

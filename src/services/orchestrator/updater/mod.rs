@@ -37,8 +37,9 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::task::{self, RUNNING, TaskFactory};
+use super::lifecycle::TaskFactory;
 use crate::api::naming::node_name;
+use crate::api::task::{self, RUNNING};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{Now, read, update_in_batches};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::services::orchestrator::task::SlotKey;
+use crate::services::orchestrator::lifecycle::SlotKey;
 
 /// The monitored tasks and slot results of one update.
 #[derive(Debug, Default)]

@@ -4,9 +4,9 @@
 //! policies and cluster defaults are not.
 
 use crate::api::constraint;
+use crate::api::task::{self, READY, RUNNING};
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Node, Service, Task, TaskSpec};
-use crate::services::orchestrator::task::{self, READY, RUNNING};
 
 /// Returns true if an update must replace the task. `node` is the task's node, if known. If only
 /// the placement has changed and that node satisfies the new constraints, the task can stay.
@@ -72,12 +72,13 @@ fn ignore_pull_options(actual: &mut TaskSpec, desired: &TaskSpec) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::task::SHUTDOWN;
     use crate::api::types::container_spec::PullOptions;
     use crate::api::types::{
         Annotations, ContainerSpec, Endpoint, EndpointSpec, Placement, ServiceSpec, TaskState,
         TaskStatus, Version,
     };
-    use crate::services::orchestrator::task::{IdSource, SHUTDOWN, TaskFactory};
+    use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
     use crate::services::testutil::objects;
 
     const PREPARING: i32 = TaskState::Preparing as i32;

@@ -24,11 +24,12 @@ use super::policy::{self, Policy};
 use super::slot::Progress;
 use super::status::StatusChange;
 use super::survey::Survey;
+use crate::api::task::{self, RUNNING};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
 use crate::services::orchestrator::history::has_exited;
-use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
+use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::storage::Action;
 
 /// Interval at which an update without progress logs a warning.

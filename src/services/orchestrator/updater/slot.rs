@@ -7,12 +7,11 @@ use std::sync::Arc;
 
 use super::outdated::is_outdated;
 use super::policy::is_rolling_back;
+use crate::api::task::{self, ORPHANED, READY, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::eligibility::is_eligible;
+use crate::services::orchestrator::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::orchestrator::stop::StopReason;
-use crate::services::orchestrator::task::{
-    self, ORPHANED, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory,
-};
 use crate::storage::{ReadTx, StoreError, Tx};
 
 /// The state of a slot after a step.
@@ -180,7 +179,7 @@ fn shut_down(
         } else {
             StopReason::Update
         };
-        task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
+        lifecycle::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
     }
     Ok(())
 }

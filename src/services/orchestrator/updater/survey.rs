@@ -11,11 +11,12 @@ use super::outdated::is_outdated;
 use super::policy;
 use super::slot::{Vacancy, vacancy_reason};
 use crate::api::failures::Failures;
+use crate::api::task::{self, RUNNING};
 use crate::api::time::timestamp_nanos;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::history::has_exited;
+use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::slots::without_move_target;
-use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
 use crate::storage::{ReadTx, StoreError};
 
 /// The state of a service's slots relative to its spec. The pairs are (task ID, slot).

@@ -18,13 +18,13 @@ use super::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
 use crate::api::constraint::label_after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
+use crate::api::task::reservations;
 use crate::api::types::generic_resource::Resource;
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::{GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status};
 use crate::services::orchestrator::eligibility::{has_executor, is_process};
-use crate::services::orchestrator::task::reservations;
 
 /// Maximum number of spread preferences that are applied. A spec may list any number, and each
 /// costs memory per node.

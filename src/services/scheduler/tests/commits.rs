@@ -5,10 +5,10 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{node, state, task};
+use crate::api::task::{ASSIGNED, PENDING, SHUTDOWN, observed_state};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
 use crate::services::leader::reconcile::{Now, Reconciler as _};
-use crate::services::orchestrator::task::{ASSIGNED, PENDING, SHUTDOWN, observed_state};
 use crate::services::scheduler::commit::{self, CommitResult};
 use crate::services::scheduler::state::State;
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};

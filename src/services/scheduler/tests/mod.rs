@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 use super::commit::{Decision, DecisionKind};
 use super::state::State;
+use crate::api::task::{PENDING, RUNNING};
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::{
     Node, Placement, PlacementPreference, ResourceRequirements, Resources, SpreadOver, Task,
     TaskSpec, TaskStatus, Version,
 };
-use crate::services::orchestrator::task::{PENDING, RUNNING};
 use crate::services::testutil::objects;
 
 /// One CPU in nano-CPUs.

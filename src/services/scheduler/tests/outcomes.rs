@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{count_per_node, node, running, state, summarize, task};
+use crate::api::task::{FAILED, SHUTDOWN};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Platform, Service, Task, Version, node_status};
-use crate::services::orchestrator::task::{FAILED, SHUTDOWN};
 use crate::services::scheduler::commit::DecisionKind;
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;

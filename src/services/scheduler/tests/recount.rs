@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 use super::{node, task};
 use crate::api::generic;
-use crate::api::types::port_config::PublishMode;
-use crate::api::types::{Endpoint, Node, PortConfig, Task, node_status};
-use crate::services::orchestrator::task::{
+use crate::api::task::{
     self as tasks, ASSIGNED, COMPLETE, FAILED, PENDING, REMOVE, RUNNING, SHUTDOWN,
 };
+use crate::api::types::port_config::PublishMode;
+use crate::api::types::{Endpoint, Node, PortConfig, Task, node_status};
 use crate::services::scheduler::commit::{Decision, DecisionKind};
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;

@@ -1,0 +1,320 @@
+//! Task states, and predicates on tasks, services and nodes.
+//!
+//! States are compared as integers, so that unknown states from newer agents keep their order. A
+//! task's service, slot, spec and iteration never change, its node is set once, and its desired and
+//! observed states only increase.
+//!
+//! A task is *runnable* until it is told to stop, whatever its observed state. Its *slot* is the
+//! replica that it stands for. A job's *iteration* is a counter that increases
+//! each time the job is run again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use crate::api::types::node_spec::Availability;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{Node, Resources, Service, Task, TaskState, Version, node_status};
+use crate::api::{defaults, time};
+
+pub const NEW: i32 = TaskState::New as i32;
+pub(crate) const PENDING: i32 = TaskState::Pending as i32;
+pub(crate) const ASSIGNED: i32 = TaskState::Assigned as i32;
+pub(crate) const READY: i32 = TaskState::Ready as i32;
+pub(crate) const RUNNING: i32 = TaskState::Running as i32;
+pub(crate) const COMPLETE: i32 = TaskState::Complete as i32;
+pub(crate) const SHUTDOWN: i32 = TaskState::Shutdown as i32;
+pub(crate) const FAILED: i32 = TaskState::Failed as i32;
+pub(crate) const REJECTED: i32 = TaskState::Rejected as i32;
+pub const REMOVE: i32 = TaskState::Remove as i32;
+pub(crate) const ORPHANED: i32 = TaskState::Orphaned as i32;
+
+/// Returns the last reported state.
+pub fn observed_state(task: &Task) -> i32 {
+    task.status.as_ref().map_or(NEW, |status| status.state)
+}
+
+/// Returns true if the observed state is past RUNNING.
+pub fn is_terminal(task: &Task) -> bool {
+    observed_state(task) > RUNNING
+}
+
+/// Status message of an evicted task, as in SwarmKit.
+pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
+
+/// Returns true if the constraint enforcer evicted the task because it no longer fits its node. An
+/// eviction does not count as a failure.
+pub fn was_evicted(task: &Task) -> bool {
+    observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE
+}
+
+pub fn reservations(task: &Task) -> &Resources {
+    task.spec().resources().reservations()
+}
+
+/// Returns true if the task has not been told to stop. A job's task runs with desired state
+/// COMPLETE.
+pub fn is_runnable(task: &Task) -> bool {
+    task.desired_state <= COMPLETE
+}
+
+/// Returns true if the task failed or was rejected, even by an eviction.
+pub fn has_failed(task: &Task) -> bool {
+    matches!(observed_state(task), FAILED | REJECTED)
+}
+
+/// Returns true for a job task that has completed.
+pub fn is_completed_job_task(task: &Task) -> bool {
+    task.job_iteration.is_some() && observed_state(task) == COMPLETE
+}
+
+/// Returns true if the task must be stopped and perhaps replaced: it is runnable, but has
+/// terminated or must leave its node. This never applies to a completed job task.
+pub(crate) fn needs_repair(task: &Task, must_leave_node: bool) -> bool {
+    is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
+}
+
+/// Returns true if no agent runs the task: it has terminated or was never assigned.
+pub fn is_inactive(task: &Task) -> bool {
+    is_terminal(task) || observed_state(task) < ASSIGNED
+}
+
+/// Returns true if the task is running, or may have started without the manager knowing yet. A task
+/// that was told to stop does not count if its node is down or removed (`None`).
+pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
+    if is_runnable(task) {
+        return task.desired_state > READY && !is_terminal(task);
+    }
+    !is_inactive(task) && node.is_some_and(|node| !is_down(node))
+}
+
+/// Returns true if the scheduler has assigned the task. A global task has a node ID before that.
+pub fn is_placed(task: &Task) -> bool {
+    !task.node_id.is_empty() && observed_state(task) >= ASSIGNED
+}
+
+/// Returns the time of the last status as a sort key, in Unix nanoseconds.
+pub fn status_time_key(task: &Task) -> Option<i128> {
+    status_time(task).as_ref().map(time::timestamp_nanos)
+}
+
+/// Returns the time at which the manager stored the last status, or else the status's own time.
+pub(crate) fn status_time(task: &Task) -> Option<Timestamp> {
+    let status = task.status.as_ref()?;
+    status.applied_at.or(status.timestamp)
+}
+
+/// Returns the time since the last status, or zero if clock skew puts it in the future.
+pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
+    let since = status_time(task).unwrap_or_default();
+    time::to_std(&time::between(&since, &now)).unwrap_or_default()
+}
+
+/// Returns the creation time as a sort key, in Unix nanoseconds.
+pub(crate) fn creation_key(task: &Task) -> Option<i128> {
+    task.meta().created_at.as_ref().map(time::timestamp_nanos)
+}
+
+/// Returns a key that sorts the tasks of a slot from oldest to newest. Status time only breaks
+/// ties, because an older task may report last when its node reconnects.
+pub fn slot_order_key(task: &Task) -> [Option<i128>; 2] {
+    [creation_key(task), status_time_key(task)]
+}
+
+/// Returns the newest of a slot's tasks that is not marked for removal.
+pub(crate) fn last_in_slot(tasks: &[Arc<Task>]) -> Option<&Arc<Task>> {
+    let tasks = tasks.iter().filter(|task| task.desired_state < REMOVE);
+    tasks.max_by_key(|task| slot_order_key(task))
+}
+
+pub fn mode(service: &Service) -> Option<&Mode> {
+    service.spec.as_ref()?.mode.as_ref()
+}
+
+/// Returns true for a replicated service that is not a job.
+pub(crate) fn is_replicated(service: &Service) -> bool {
+    matches!(mode(service), Some(Mode::Replicated(_)))
+}
+
+/// Returns true for a replicated or global job.
+pub fn is_job(service: &Service) -> bool {
+    let mode = mode(service);
+    matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
+}
+
+/// Returns true for a global service or job.
+pub fn is_global(service: &Service) -> bool {
+    matches!(mode(service), Some(Mode::Global(_) | Mode::GlobalJob(_)))
+}
+
+/// Returns a job's current iteration, or `None` for other modes.
+pub fn iteration(service: &Service) -> Option<Version> {
+    let iteration = service.job_status().job_iteration;
+    is_job(service).then(|| iteration.unwrap_or_default())
+}
+
+/// Returns true if the task does not belong to its job's current iteration.
+pub fn is_stale_iteration(task: &Task, service: &Service) -> bool {
+    task.job_iteration != iteration(service)
+}
+
+/// Returns the replica count of a replicated service, or 0 for other modes.
+pub fn replicas(service: &Service) -> u64 {
+    match mode(service) {
+        Some(Mode::Replicated(replicated)) => replicated.replicas,
+        _ => 0,
+    }
+}
+
+/// Returns true if the node (`None` if removed) loses its tasks. Paused, unknown and disconnected
+/// nodes keep theirs.
+pub(crate) fn is_down_drained_or_removed(node: Option<&Node>) -> bool {
+    node.is_none_or(|node| is_down(node) || is_drained(node))
+}
+
+/// Returns true if the task's node is down, drained or removed, or if the node disconnected before
+/// it accepted the task.
+pub(crate) fn must_leave(task: &Task, node: Option<&Node>) -> bool {
+    is_down_drained_or_removed(node) || is_unaccepted_on_disconnected_node(task, node)
+}
+
+pub(crate) fn is_unaccepted_on_disconnected_node(task: &Task, node: Option<&Node>) -> bool {
+    observed_state(task) == ASSIGNED && node.is_some_and(is_disconnected)
+}
+
+/// Returns true if the node has missed a heartbeat but is not down yet.
+pub(crate) fn is_disconnected(node: &Node) -> bool {
+    node.status().state == node_status::State::Disconnected as i32
+}
+
+pub fn is_down(node: &Node) -> bool {
+    node.status().state == node_status::State::Down as i32
+}
+
+pub fn is_drained(node: &Node) -> bool {
+    node.spec().availability == Availability::Drain as i32
+}
+
+pub(crate) fn is_paused(node: &Node) -> bool {
+    node.spec().availability == Availability::Pause as i32
+}
+
+/// Returns true if a node's state or scheduling attributes changed.
+pub(crate) fn eligibility_changed(old: &Node, new: &Node) -> bool {
+    let state = |node: &Node| node.status.as_ref().map(|status| status.state);
+    state(old) != state(new) || attributes_changed(old, new)
+}
+
+/// Returns true if the nodes differ in a field that constraints or reservations depend on.
+pub(crate) fn attributes_changed(old: &Node, new: &Node) -> bool {
+    old.status().addr != new.status().addr
+        || old.role != new.role
+        || old.spec != new.spec
+        || old.description != new.description
+}
+
+/// Returns the restart condition. A missing policy or an unknown condition means `Any`.
+pub fn restart_condition(task: &Task) -> RestartCondition {
+    let policy = task.spec().restart.as_ref();
+    let condition = policy.and_then(|policy| policy.condition.try_into().ok());
+    condition.unwrap_or(RestartCondition::Any)
+}
+
+/// Returns the policy's restart delay, or the default if it is absent or negative.
+pub fn restart_delay(task: &Task) -> Duration {
+    let delay = task.spec().restart().delay.as_ref().and_then(time::to_std);
+    delay.unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
+}
+
+/// The label that holds a replacement task's backoff, which overrides the policy's restart delay.
+pub(crate) const DELAY_LABEL: &str = "swarmmanager.restart-delay";
+
+/// Returns the delay before this replacement task starts.
+pub(crate) fn start_delay(task: &Task) -> Duration {
+    backoff(task).unwrap_or_else(|| restart_delay(task))
+}
+
+/// Returns the backoff stored in [`DELAY_LABEL`], if the task has one.
+pub(crate) fn backoff(task: &Task) -> Option<Duration> {
+    time::duration_label(task.annotations.as_ref(), DELAY_LABEL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::{NodeSpec, NodeStatus, RestartPolicy, TaskStatus};
+
+    #[test]
+    fn removed_down_and_drained_nodes_lose_their_tasks() {
+        let node = |state: node_status::State, availability: Availability| Node {
+            status: Some(NodeStatus {
+                state: state as i32,
+                ..NodeStatus::default()
+            }),
+            spec: Some(NodeSpec {
+                availability: availability as i32,
+                ..NodeSpec::default()
+            }),
+            ..Node::default()
+        };
+        use node_status::State;
+        assert!(is_down_drained_or_removed(None));
+        assert!(is_down_drained_or_removed(Some(&node(
+            State::Down,
+            Availability::Active
+        ))));
+        assert!(is_down_drained_or_removed(Some(&node(
+            State::Ready,
+            Availability::Drain
+        ))));
+        for state in [State::Ready, State::Unknown, State::Disconnected] {
+            for availability in [Availability::Active, Availability::Pause] {
+                let node = node(state, availability);
+                assert!(!is_down_drained_or_removed(Some(&node)));
+            }
+        }
+    }
+
+    #[test]
+    fn restart_condition_and_delay_defaults() {
+        let mut task = Task::default();
+        assert_eq!(restart_condition(&task), RestartCondition::Any);
+        assert_eq!(restart_delay(&task), Duration::from_secs(5));
+        let policy = |delay| RestartPolicy {
+            delay,
+            ..RestartPolicy::default()
+        };
+        let spec = task.spec.get_or_insert_default();
+        spec.restart = Some(policy(Some(prost_types::Duration {
+            seconds: -1,
+            nanos: 0,
+        })));
+        // The policy's default condition is `RestartCondition::None`. A negative delay is ignored.
+        assert_eq!(restart_condition(&task), RestartCondition::None);
+        assert_eq!(restart_delay(&task), Duration::from_secs(5));
+        task.spec.get_or_insert_default().restart = Some(policy(Some(prost_types::Duration {
+            seconds: 0,
+            nanos: 0,
+        })));
+        assert_eq!(restart_delay(&task), Duration::ZERO);
+    }
+
+    #[test]
+    fn status_time_prefers_manager_clock_and_missing_sorts_first() {
+        let key = |applied: Option<i64>, reported: Option<i64>| {
+            let at = |seconds| Timestamp { seconds, nanos: 0 };
+            status_time_key(&Task {
+                status: Some(TaskStatus {
+                    applied_at: applied.map(at),
+                    timestamp: reported.map(at),
+                    ..TaskStatus::default()
+                }),
+                ..Task::default()
+            })
+        };
+        assert!(key(None, None) < key(None, Some(i64::MIN)));
+        assert!(key(Some(5), Some(1)) > key(None, Some(4)));
+    }
+}
