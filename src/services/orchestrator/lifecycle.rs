@@ -236,6 +236,7 @@ fn describe_outage(node: &Node) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::task::{READY, REMOVE, SHUTDOWN, status_time};
     use crate::api::types::{
         Annotations, ClusterSpec, Driver, EndpointSpec, TaskDefaults, Version,
     };

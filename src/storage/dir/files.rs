@@ -52,7 +52,7 @@ pub fn sync_directory(directory: &Path) -> io::Result<()> {
 }
 
 /// Lists a directory without `lost+found`. The list is empty if `path` is not a directory.
-pub(super) fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
+pub(in crate::storage) fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(Vec::new());
     }
@@ -104,7 +104,7 @@ pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
 
 /// Returns the total length of the files directly in `dir` whose names end with `suffix`, which may
 /// be empty. Skips any that are unreadable.
-pub(super) fn total_file_bytes(dir: &Path, suffix: &str) -> u64 {
+pub(in crate::storage) fn total_file_bytes(dir: &Path, suffix: &str) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let matching = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(suffix));
     let metadata = matching.filter_map(|entry| entry.metadata().ok().filter(fs::Metadata::is_file));

@@ -25,7 +25,7 @@ pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL_SUFFIX: &str = ".partial";
 /// The name prefix of the raft log copies that `--accept-log-loss` leaves in `raft/`.
-pub(super) const CORRUPT_LOG_PREFIX: &str = "log-damaged-";
+pub(in crate::storage) const CORRUPT_LOG_PREFIX: &str = "log-damaged-";
 /// The other entries of `raft/` that this program creates.
 const RAFT_ENTRIES: [&str; 7] = [
     "log",

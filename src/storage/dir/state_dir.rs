@@ -92,16 +92,20 @@ impl StateDirError {
         }
     }
 
-    pub(super) fn read(path: &Path, error: io::Error) -> StateDirError {
+    pub(in crate::storage) fn read(path: &Path, error: io::Error) -> StateDirError {
         StateDirError::io("read", path, error)
     }
 
-    pub(super) fn unsuitable(path: &Path, reason: String) -> StateDirError {
+    pub(in crate::storage) fn unsuitable(path: &Path, reason: String) -> StateDirError {
         let path = path.display().to_string();
         StateDirError::Unsuitable { path, reason }
     }
 
-    pub(super) fn io(operation: &'static str, path: &Path, error: io::Error) -> StateDirError {
+    pub(in crate::storage) fn io(
+        operation: &'static str,
+        path: &Path,
+        error: io::Error,
+    ) -> StateDirError {
         let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => "; run as the user who owns the state directory",
             io::ErrorKind::StorageFull => "; free space on this file system",
