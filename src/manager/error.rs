@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_disk_during_the_layout_upgrade_is_not_corruption() {
+    fn full_disk_is_not_corruption() {
         let error = DbError::RocksDb {
             operation: "write to".into(),
             path: "raft/db/1".into(),

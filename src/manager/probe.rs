@@ -20,21 +20,17 @@ use crate::storage::log::LogPosition;
 
 /// The most addresses taken from one peer's response.
 const PEER_ADDRS_MAX: usize = 64;
-/// The first feature level (peer protocol version) with epochs and the [`handshake`].
-const HANDSHAKE_LEVEL: u32 = 2;
 
 /// The managers that responded to a round of probes.
 #[derive(Default)]
 pub struct Responses {
     pub peers: Vec<PeerReport>,
-    /// The managers whose logs cannot be compared with ours, by address. Those that run version 0.1
-    /// are also in `peers`.
+    /// The managers whose logs cannot be compared with ours, by address.
     pub opaque: BTreeMap<String, OpaquePeer>,
 }
 
 enum Response {
     Report(PeerReport),
-    OldVersion(PeerReport),
     Opaque(OpaquePeer),
 }
 
@@ -52,10 +48,6 @@ pub async fn probe_all(
     for (addr, response) in collect_within(timeout, probes.collect()).await {
         match response {
             Response::Report(report) => responses.peers.push(report),
-            Response::OldVersion(report) => {
-                responses.peers.push(report);
-                responses.opaque.insert(addr, OpaquePeer::OldVersion);
-            }
             Response::Opaque(peer) => {
                 responses.opaque.insert(addr, peer);
             }
@@ -111,7 +103,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     if peer.last_index == 0 || peer.instance == handshake::instance_id() {
         return None;
     }
-    let report = PeerReport {
+    Some(Response::Report(PeerReport {
         addr: addr.to_owned(),
         epoch: peer.epoch.unwrap_or_default(),
         raft_id: peer.raft_id,
@@ -126,12 +118,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
         } else {
             Removal::None
         },
-    };
-    Some(if peer.feature_level < HANDSHAKE_LEVEL {
-        Response::OldVersion(report)
-    } else {
-        Response::Report(report)
-    })
+    }))
 }
 
 /// Checks whether a manager runs at an address where mutual TLS has failed: one that says why it

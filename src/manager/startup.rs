@@ -2,7 +2,7 @@
 //!
 //! Startup opens the local data, probes the known managers, lets [`start_mode::choose`] pick a
 //! mode, and runs the function for that mode. A refused start leaves the raft data unchanged. The
-//! glossary in `ARCHITECTURE.md` defines epoch, fork point, quarantine, rollback and version 0.1.
+//! glossary in `ARCHITECTURE.md` defines epoch, fork point, quarantine and rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,8 +47,6 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rounds over the known managers before a rejoin fails.
 const REJOIN_ROUNDS: usize = 2;
-/// The log marker with which version 0.1 recorded `--rejoin`.
-const REJOINED_MARKER: &str = "rejoined";
 
 /// A running raft member and its state.
 pub struct StartedMember {
@@ -126,8 +124,6 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
     if mode != StartMode::Bootstrap {
         log_ignored_bootstrap_flags(config);
     }
-    let store = data.store.clone();
-    blocking(move || store.upgrade_layout()).await?;
     let joined = matches!(mode, StartMode::Join(_) | StartMode::Rejoin(_));
     let started = launch(config, data, joined, covered_copy).await?;
     if let StartMode::Force { .. } = mode {
@@ -221,7 +217,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
         {
             return Err(ManagerError::DataOfOtherNode(owner.node_id.clone()));
         }
-        let store = Store::load(db, &Default::default())?;
+        let store = Store::open(db)?;
         let members = members_at(&log, &store.membership(), store.applied(), log.last_index())?;
         Ok(OpenData {
             log,
@@ -262,31 +258,22 @@ fn requested_recovery(
     })
 }
 
-/// Moves records of used flags from the log, where they are written atomically with their effect,
-/// to the `safety/` directory, which outlives the log. Returns those flags.
+/// Moves the record of a used `--force-new-cluster` from the log, where it is written atomically
+/// with its effect, to the `safety/` directory, which outlives the log. Returns the flag if it did.
 fn move_used_flag_markers(
     config: &ManagerConfig,
     log: &mut RaftLog,
 ) -> Result<Vec<OneShotFlag>, ManagerError> {
-    let mut used = Vec::new();
-    for (marker, flag, is_given) in [
-        (
-            FORCED_MARKER,
-            OneShotFlag::ForceNewCluster,
-            config.force_new_cluster,
-        ),
-        (REJOINED_MARKER, OneShotFlag::Rejoin, config.rejoin),
-    ] {
-        if log.marker(marker)?.is_some() {
-            flag.mark_used(&config.state_dir)?;
-            if !is_given {
-                flag.mark_omitted(&config.state_dir)?;
-            }
-            log.set_marker(marker, None)?;
-            used.push(flag);
-        }
+    if log.marker(FORCED_MARKER)?.is_none() {
+        return Ok(Vec::new());
     }
-    Ok(used)
+    let flag = OneShotFlag::ForceNewCluster;
+    flag.mark_used(&config.state_dir)?;
+    if !config.force_new_cluster {
+        flag.mark_omitted(&config.state_dir)?;
+    }
+    log.set_marker(FORCED_MARKER, None)?;
+    Ok(vec![flag])
 }
 
 /// Returns the condition of the raft data and the addresses to probe.
@@ -481,7 +468,7 @@ async fn rejoin(
         }) => {
             store.close();
             id_policy.previous = id_policy.previous.or(log.identity().map(|own| own.raft_id));
-            // If the data is from a backup or from version 0.1, the history lacks its epoch.
+            // If the data is from a backup, the history lacks its epoch.
             if history.current().is_none() {
                 EpochHistory::record_epoch(&config.state_dir, log.epoch()?.id, None)?;
             }
@@ -686,7 +673,7 @@ async fn launch(
         config.advertise.to_string(),
     ));
     config.security.set_epoch(Some(directory.epoch().id));
-    // Engines and version 0.1 do not announce their address, so start with the listed ones.
+    // Engines do not announce their address, so start with the listed ones.
     for member in &members {
         directory.record_address(member.raft_id, &member.addr);
     }

@@ -18,8 +18,7 @@ const FORKS_MAX: usize = 16;
 /// Maximum former members (managers that a recovery removed) per epoch. The oldest are dropped.
 const FORMER_MEMBERS_MAX: usize = 16;
 
-/// Returns a random epoch ID. It is never 0, which denotes a group created by `swarmd` 0.1, before
-/// epochs existed.
+/// Returns a random epoch ID. It is never 0, which denotes a group that Docker Engines created.
 pub fn new_epoch_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }

@@ -87,8 +87,6 @@ impl PeerReport {
 pub enum OpaquePeer {
     /// A Docker Engine.
     Engine,
-    /// Version 0.1, which has no epochs and would let a forced manager overwrite its data.
-    OldVersion,
     /// A manager that waits for its unlock key.
     Locked,
     /// A manager that waits for disk space before it can start.
@@ -227,12 +225,6 @@ pub enum StartError {
          `swarmctl cluster status` there. To give up its data, stop it first"
     )]
     PeerUntrusted(String),
-    /// `--force-new-cluster` although version 0.1 runs at this address.
-    #[error(
-        "cannot force a new cluster (raft data unchanged): the manager at {0} runs version 0.1; \
-         stop it first, and upgrade it before it starts again"
-    )]
-    PeerTooOld(String),
     /// `--force-new-cluster` although the manager at this address has a more up-to-date log.
     #[error(
         "cannot force a new cluster (raft data unchanged): the manager at {0} has entries that \
@@ -321,7 +313,6 @@ pub fn check_force_against_opaque(
     let has_quorum = opaque.len() + facts.peers.len() >= quorum(members);
     let obstacle = opaque.iter().find_map(|(addr, peer)| match peer {
         OpaquePeer::Engine => has_quorum.then(|| StartError::EngineQuorum(addr.clone())),
-        OpaquePeer::OldVersion => Some(StartError::PeerTooOld(addr.clone())),
         OpaquePeer::Locked => Some(StartError::PeerLocked(addr.clone())),
         OpaquePeer::DiskFull => Some(StartError::PeerDiskFull(addr.clone())),
         OpaquePeer::Untrusted => Some(StartError::PeerUntrusted(addr.clone())),

@@ -93,7 +93,7 @@ impl RollbackGuard {
     /// Marks this member, which leads as the sole voter, as diverged if `message` is a heartbeat
     /// from another leader. Its disk then dates from before the group grew. Heartbeats without
     /// [`attach_history`](Self::attach_history)'s commit index are ignored: they come from Docker
-    /// Engines or version 0.1, which may belong to another recovery epoch.
+    /// Engines, which may belong to another recovery epoch.
     pub fn check_no_other_leader(&mut self, message: &Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.index != 0 {
             self.lost = DIVERGED;
@@ -142,7 +142,7 @@ impl RollbackGuard {
                 }
             }
             MessageType::MsgSnapshot => {
-                // Engines and version 0.1 send no `TermStarts`.
+                // Engines send no `TermStarts`.
                 let mut starts: TermStarts =
                     serde_json::from_slice(&message.context).unwrap_or_default();
                 let metadata = message.get_snapshot().get_metadata();

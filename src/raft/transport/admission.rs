@@ -32,8 +32,6 @@ pub const METADATA_NO_RETRY: &str = "swarm-no-retry";
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for probing a member's previous address.
 const DUPLICATE_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The feature level that introduced learners.
-const LEARNER_FEATURE_LEVEL: u32 = 2;
 /// SwarmKit's error text for an unreachable joiner.
 const UNREACHABLE: &str =
     "could not connect to prospective new cluster member using its advertised address";
@@ -144,22 +142,6 @@ pub fn plan_join(
         .collect();
     changes.push((ChangeKind::AddLearner, RaftMember { raft_id, ..joiner }));
     JoinPlan { raft_id, changes }
-}
-
-/// Fails if the joiner or another member runs a release that rejects learner entries.
-fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<(), Status> {
-    let peers = views.iter().filter(|view| view.node_id != joiner.node_id);
-    let mut all = peers
-        .filter_map(|view| view.capabilities.as_deref())
-        .chain([joiner]);
-    match all.find(|manager| manager.feature_level < LEARNER_FEATURE_LEVEL) {
-        Some(old) => Err(permanent_rejection(format!(
-            "cannot add a manager: node {} runs version {}, which does not support learners; \
-             upgrade it first",
-            old.node_id, old.version
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// Fails if the join would replace an existing member's raft ID at an unsafe time. `runs_raft` is
@@ -478,7 +460,6 @@ impl RaftMembership for MembershipService {
             .iter()
             .any(|(kind, _)| *kind == ChangeKind::AddLearner)
         {
-            check_learner_support(&capabilities, &views)?;
             let runs_raft = Hello::from_request(&request)?.is_some_and(|hello| hello.raft_id != 0);
             check_replacement(&views, &capabilities, runs_raft)?;
             if has_engine {
@@ -600,12 +581,12 @@ mod tests {
     }
 
     #[test]
-    fn older_peers_get_no_learner_entries() {
+    fn peer_without_capabilities_may_be_an_engine() {
         let level = |feature_level| Capabilities {
             feature_level,
             ..Default::default()
         };
-        // `capabilities` is the peer's feature level; learners need 2. An Engine reports none.
+        // `capabilities` is the peer's feature level. An Engine reports none.
         let peer = |reachable, capabilities: Option<u32>| {
             let capabilities = capabilities.map(level).map(Arc::new);
             [MemberView {
@@ -621,9 +602,6 @@ mod tests {
         assert!(may_have_engine(&peer(false, None), true));
         assert!(!may_have_engine(&peer(false, None), false));
         assert!(!may_have_engine(&peer(true, Some(2)), true));
-        assert!(check_learner_support(&level(2), &peer(true, Some(2))).is_ok());
-        assert!(check_learner_support(&level(2), &peer(true, Some(1))).is_err());
-        assert!(check_learner_support(&level(1), &peer(true, Some(2))).is_err());
     }
 
     #[test]

@@ -53,8 +53,8 @@ impl Hello {
         request
     }
 
-    /// Returns the handshake of a request. Docker Engines and swarmd 0.1 send none, and a joining
-    /// manager sends only the epoch.
+    /// Returns the handshake of a request. Docker Engines send none, and a joining manager sends
+    /// only the epoch.
     pub fn from_request<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
         let Some(value) = request.metadata().get_bin(METADATA_HELLO) else {
             return Ok(None);
@@ -100,7 +100,7 @@ pub(super) fn removal_notice(term_starts: &TermStarts) -> Status {
     status
 }
 
-/// Returns the term starts of a [`removal_notice`]. Engines and version 0.1 send none.
+/// Returns the term starts of a [`removal_notice`]. Engines send none.
 pub(super) fn term_starts_of(notice: &Status) -> TermStarts {
     let json = notice.metadata().get(METADATA_TERM_STARTS);
     json.and_then(|json| serde_json::from_slice(json.as_bytes()).ok())

@@ -280,7 +280,7 @@ impl Outbox for Transport {
 }
 
 /// Has the manager at `addr` verify its files, and returns the reason if that fails. Docker Engines
-/// and version 0.1 cannot verify their files, and always pass.
+/// cannot verify their files, and always pass.
 pub(crate) async fn verify_manager(
     security: &SecurityConfig,
     addr: &str,

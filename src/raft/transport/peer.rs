@@ -235,7 +235,7 @@ impl PeerTask {
         ))
         .await
         {
-            // swarmd 0.1 reports raft ID 0 while it is joining.
+            // A manager without raft data reports raft ID 0.
             Ok(Some(capabilities))
                 if capabilities.raft_id != 0 && capabilities.raft_id != raft_id =>
             {

@@ -51,7 +51,7 @@ pub struct BackupHeader {
 pub struct Manifest {
     /// The source member's raft ID. A restored member gets a new one.
     pub raft_id: u64,
-    /// The ID of the recovery epoch (see `storage::dir::safety`), or 0 if swarmd 0.1 wrote the backup.
+    /// The ID of the recovery epoch (see `storage::dir::safety`).
     #[serde(default)]
     pub epoch: u64,
     pub address: String,

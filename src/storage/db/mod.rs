@@ -76,11 +76,11 @@ pub mod meta {
 /// change.
 const SCHEMA_VERSION: u32 = 3;
 
+/// The layout of the development builds that preceded the first release.
+const UNRELEASED_SCHEMA_VERSION: u32 = 2;
+
 /// The associated data of the sealed [`meta::INDEX_KEY`].
 const INDEX_KEY_CONTEXT: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
-
-/// The oldest format version that can be opened.
-const SCHEMA_VERSION_MIN: u32 = 2;
 
 /// A column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::IntoStaticStr)]
@@ -176,7 +176,10 @@ impl Settings {
     fn read(db: &DB, path: &Path, ring: &DekRing) -> Result<Settings, DbError> {
         let read = |key| required_meta(db, path, key);
         let schema: Schema = decode_record(path, meta::SCHEMA, &read(meta::SCHEMA)?)?;
-        if !(SCHEMA_VERSION_MIN..=SCHEMA_VERSION).contains(&schema.version) {
+        if schema.version == UNRELEASED_SCHEMA_VERSION {
+            return Err(DbError::UnreleasedVersion(path.display().to_string()));
+        }
+        if schema.version != SCHEMA_VERSION {
             return Err(DbError::UnsupportedVersion {
                 path: path.display().to_string(),
                 found: schema.version,
@@ -326,7 +329,6 @@ impl Db {
         if numbers.len() > 1 {
             return Err(DbError::LostWrites(self.path.display().to_string()));
         }
-        // Version 0.1 did not number its batches.
         Ok(numbers.pop().unwrap_or(0))
     }
 
@@ -338,20 +340,6 @@ impl Db {
         matches!(self.mode, OpenMode::ReadOnly { .. })
     }
 
-    /// Durably records the current format version, after which older releases refuse the database.
-    pub(crate) fn upgrade_schema_version(&self) -> Result<(), DbError> {
-        if self.schema().version == SCHEMA_VERSION {
-            return Ok(());
-        }
-        let schema = Schema {
-            version: SCHEMA_VERSION,
-            ..self.schema().clone()
-        };
-        let mut changes = self.changes();
-        changes.put_record(meta::SCHEMA, &schema)?;
-        changes.commit_synced()
-    }
-
     /// Deletes the [`meta::INSTALLING`] record. Call it once the raft log is durably reset.
     pub(super) fn finish_install(&self) -> Result<(), DbError> {
         let mut changes = self.changes();
@@ -359,7 +347,7 @@ impl Db {
         changes.commit_synced()
     }
 
-    /// Returns the schema as it was when the database was opened.
+    /// Returns the schema with which the database was created.
     pub fn schema(&self) -> &Schema {
         &self.settings.schema
     }
@@ -661,11 +649,6 @@ impl<'a> Changes<'a> {
 
     pub fn is_empty(&self) -> bool {
         self.batch.is_empty()
-    }
-
-    /// Returns the number of changes.
-    pub fn len(&self) -> usize {
-        self.batch.len()
     }
 
     /// Writes the batch. It survives a process crash, and a power loss after the next sync.

@@ -156,8 +156,6 @@ pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
     for path in list(dir, Kind::Superseded)? {
         erase(&path)?;
     }
-    // swarmd 0.1 leaves this directory behind if it is interrupted while erasing raft data.
-    erase(&dir.path().join("raft.discarded"))?;
     remove_if_empty(&dir.quarantine());
     Ok(())
 }

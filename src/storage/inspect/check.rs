@@ -16,7 +16,6 @@ use crate::storage::db::{ColumnFamily, View};
 use crate::storage::store::summary;
 use crate::storage::tables::counts::{ServiceTasks, TableCounts};
 use crate::storage::tables::keys::{self, DiskEncoding, Index, KeyRef, take_text};
-use crate::storage::tables::upgrade::is_obsolete;
 use crate::storage::tables::{AnyObject, Table, records, rows};
 use crate::storage::{Store, StoreError};
 
@@ -174,9 +173,6 @@ fn read_stored(
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[]);
         while let Some((key, value)) = entries.next_row()? {
-            if is_obsolete(key) {
-                continue;
-            }
             report.index_entries += u64::from(!records::is_record(key));
             if index_id(family, key) == RESOURCE_NAMES {
                 let owner = String::from_utf8_lossy(value).into_owned();
@@ -320,7 +316,7 @@ fn locate_faults(view: &View, index: IndexId, report: &mut Report) -> Result<(),
     let mut entries = view.rows_with_prefix(family, &[table_number, kind]);
     while let Some((key, value)) = entries.next_row()? {
         let id = entry_owner(family, kind, key, value);
-        if !is_obsolete(key) && !is_expected_entry(view, table, &id, family, key)? {
+        if !is_expected_entry(view, table, &id, family, key)? {
             report.add(table, &id, name, FaultKind::Unexpected);
         }
     }

@@ -386,7 +386,7 @@ impl<F: FileSystem> RaftLog<F> {
         Ok(())
     }
 
-    /// Returns the recovery epoch. A log written by swarmd 0.1 has epoch 0.
+    /// Returns the recovery epoch, which is 0 if none has been stored.
     pub fn epoch(&self) -> Result<Epoch, LogError> {
         let bytes = self.engine.get(GROUP, key::EPOCH).unwrap_or_default();
         Epoch::decode(bytes.as_slice())

@@ -34,7 +34,6 @@ use super::crypto::seal::DekRing;
 use super::db::{Db, DbError};
 use super::log::LogPosition;
 use super::membership::Membership;
-use super::tables::upgrade::upgrade;
 use super::tables::{Table, records, rows};
 use super::watch::{Interest, Registry, Subscription};
 use super::{ProposeError, StoreError, metrics};
@@ -123,15 +122,8 @@ impl Store {
         Store::open_with(db, &StoreOptions::default())
     }
 
-    /// Opens a store and upgrades an old layout (database format). Loads the names and counts of
-    /// objects, but not the objects themselves.
+    /// Opens a store. Loads the names and counts of objects, but not the objects themselves.
     pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
-        upgrade(&db)?;
-        Store::load(db, options)
-    }
-
-    /// Opens a store without the irreversible layout upgrade. Call `upgrade_layout` before writing.
-    pub(crate) fn load(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         let state = State::load(&db, options.object_cache_bytes)?;
         let membership = rows::read_membership(&state.view)?;
         Ok(Store {
@@ -551,11 +543,6 @@ impl Store {
     /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.inner.state.load().applied.index
-    }
-
-    /// Upgrades the layout of a store that was opened with [`Store::load`]. Blocks.
-    pub(crate) fn upgrade_layout(&self) -> Result<(), StoreError> {
-        upgrade(&self.db())
     }
 
     /// Returns the active database. Unlike a view, it does not keep deleted rows alive.

@@ -12,7 +12,6 @@ pub(super) mod rows;
 mod schemas;
 mod selector;
 mod table;
-pub(super) mod upgrade;
 
 pub use object::{Action, AnyObject, StoreObject};
 pub use schemas::{Schema, service_name};

@@ -158,7 +158,6 @@ pub fn open_names(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<Key>, StoreE
 /// Checks that a record decodes, or that an index entry has an empty value.
 pub fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     match key.get(1) {
-        _ if super::upgrade::is_obsolete(key) => Ok(()),
         Some(&NAMES) => open_names(db, key, value).map(drop),
         Some(&SERVICE_TASKS) => open_service_tasks(db, key, value).map(drop),
         _ if value.is_empty() => Ok(()),

@@ -157,29 +157,3 @@ async fn ipam_status_is_reported_in_engine_format() {
         [10, 12, 10, 5, 10, 0, 0, 0, 24, 16, 4, 24, 252, 1]
     );
 }
-
-#[cfg(feature = "failpoints")]
-#[test]
-fn v0_1_state_directory_gets_working_ingress() {
-    let mut manager = crate::recovery::old_versions::unpack("state");
-    manager.flags = vec!["--executor=sim".into()];
-    manager.start_and_wait_ready();
-    manager.ctl(&words(
-        "service create --name api -p 8080:80 --update-monitor=1ms x",
-    ));
-    // Network, broadcast, gateway, VIP, task and node addresses.
-    let ingress = wait_addresses_used(&manager, "ingress", 6);
-    assert_eq!(ingress["ipam"]["configs"][0]["gateway"], "10.0.0.1");
-    wait_json(
-        &manager,
-        "node inspect --raw self",
-        "/attachments/0/addresses/0",
-        "10.0.0.2/24",
-    );
-    wait_json(
-        &manager,
-        "network inspect --raw host",
-        "/driverState/name",
-        "host",
-    );
-}

@@ -12,7 +12,5 @@ pub mod forced;
 pub mod forced_failpoints;
 pub mod mistakes;
 pub mod offline;
-#[cfg(feature = "failpoints")]
-pub mod old_versions;
 pub mod rejoin;
 pub mod split_brain;

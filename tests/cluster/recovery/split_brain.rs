@@ -182,20 +182,13 @@ fn manager_that_missed_a_root_rotation_cannot_force_while_its_cluster_runs() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test hooks")]
-async fn forced_start_is_refused_if_a_peer_runs_an_old_version_or_tls_fails() {
+async fn forced_start_is_refused_if_tls_with_a_peer_fails() {
     let mut nodes = start_managers(3);
     nodes[1].kill();
     create_config(&nodes[0], "later").await;
     kill_together(&mut nodes);
-    // This manager reports version 0.1.0 and feature level 1.
-    nodes[1]
-        .env
-        .push(("SWARM_TEST_RELEASE".into(), "0.1.0:1".into()));
     nodes[1].start_and_wait_for_socket();
     set_flags(&mut nodes[0], &[FORCE]);
-    assert_contains(&nodes[0].start_expecting_failure(), "runs version 0.1");
-
-    rearm(&nodes[0], "force-new-cluster");
     // After 100 days, the 90-day certificates have expired.
     nodes[0].enable_test_clock();
     nodes[0].set_clock(100 * DAY_SECS);

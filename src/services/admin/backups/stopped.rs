@@ -153,7 +153,7 @@ fn source_info(
         node_id: subject.node_id,
         raft_id: 0,
         // The recovery epoch, which identifies the cluster's raft history, is unknown. A random one
-        // matches no running manager, whereas 0 would match clusters created by swarmd 0.1.
+        // matches no running manager, whereas 0 would match groups that Docker Engines created.
         epoch: raft::membership::epoch::new_epoch_id(),
         address: String::new(),
         term: 0,

@@ -157,8 +157,14 @@ fn database_is_preserved_when_log_and_active_file_are_missing() {
 fn unsupported_schema_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(create_member(temp.path(), 5));
-    // Schema versions 2 and 3 are supported. The error calls them layouts.
-    for version in [1, 4] {
+    // The errors call schema versions layouts.
+    for (version, expected) in [
+        (2, "has layout 2, from a development build of version 0.1"),
+        (
+            4,
+            "has layout 4, this release knows layout 3; start the release that wrote it",
+        ),
+    ] {
         let path = temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
         let schema = Schema {
@@ -170,9 +176,7 @@ fn unsupported_schema_is_rejected() {
         changes.commit_synced().unwrap();
         drop(db);
         let error = open(temp.path(), &options()).err().unwrap().to_string();
-        let expected = format!("has layout {version}, this release knows layout 3");
-        assert!(error.contains(&expected), "{error}");
-        assert!(error.contains("start the release that wrote it"), "{error}");
+        assert!(error.contains(expected), "{error}");
         // Restore the schema, bypassing the version check.
         put_supported_schema(&path);
         assert!(open(temp.path(), &options()).is_ok());
@@ -183,7 +187,7 @@ fn unsupported_schema_is_rejected() {
 fn put_supported_schema(path: &Path) {
     use crate::storage::codec;
     let schema = Schema {
-        version: 2,
+        version: 3,
         created_by: "0.0.9".into(),
     };
     let names = std::iter::once("default").chain(ColumnFamily::ALL.map(ColumnFamily::name));
