@@ -29,7 +29,6 @@ use crate::raft::membership::start_mode::StartError;
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, QuorumStatus, RaftError};
 use crate::services::admin::backups::{BackupParts, Backups};
-use crate::services::admin::checkpoints::CheckpointKeeper;
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::reclaim;
 use crate::services::control::{DirectReader, removed_node_predicate};
@@ -40,10 +39,9 @@ use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService, Liveness};
 use crate::services::server::proxy::{LeaderLookup, Proxy};
 use crate::services::server::{self, Listener};
-use crate::storage::backup::checkpoints::Checkpoints;
+use crate::storage::Store;
 use crate::storage::dir::safety::{EpochHistory, OneShotFlag};
 use crate::storage::inspect::state_hash::{StateHasher, StateHashes};
-use crate::storage::{OpenError, Store};
 use join::progress::JoinProgress;
 use recovery::monitor::{MembershipLoss, PeerMonitor};
 use startup::{StartedMember, start_member};
@@ -69,7 +67,6 @@ pub struct Manager {
     store: Store,
     dek_rotator: DekRotator,
     backups: Backups,
-    checkpoints: CheckpointKeeper,
     state_hasher: StateHasher,
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
@@ -105,14 +102,6 @@ impl Manager {
             joined,
             covered_copy,
         } = start_member(&config).await?;
-        let checkpoints = match Checkpoints::open(&config.state_dir) {
-            Ok(checkpoints) => Arc::new(checkpoints),
-            Err(error) => {
-                let _ = member.stop().await;
-                store.close();
-                return Err(OpenError::from(error).into());
-            }
-        };
         let stop_serving = CancellationToken::new();
         if joined {
             let progress = JoinProgress {
@@ -135,10 +124,7 @@ impl Manager {
             config.security.key_file().clone(),
             store.clone(),
             member.clone(),
-            checkpoints.clone(),
         );
-        let state_dir = config.state_dir.path().to_owned();
-        let checkpoints = CheckpointKeeper::start(checkpoints, store.clone(), state_dir);
         let backups = Backups::start(BackupParts {
             options: config.backups.clone(),
             epoch: directory.epoch().id,
@@ -251,7 +237,6 @@ impl Manager {
             store,
             dek_rotator,
             backups,
-            checkpoints,
             state_hasher,
             control_socket: config.control_socket,
             proxy,
@@ -337,7 +322,6 @@ impl Manager {
         self.stop_terms.cancel();
         self.dek_rotator.stop();
         self.backups.stop().await;
-        self.checkpoints.stop().await;
         self.state_hasher.stop().await;
         if let Err(error) = self.terms.await {
             tracing::error!(%error, "term loop panicked");

@@ -48,8 +48,7 @@ Exit status:
   2  corrupt or unreadable data (inspect: a manager would refuse to start)
   3  the directories differ (diff)
 
-A backup without a passphrase or a checkpoint under raft/checkpoints (even of a running node) can
-be used in place of a state directory, but has no raft log.
+A backup without a passphrase can be used in place of a state directory, but has no raft log.
 
 A copy of /var/lib/docker/swarm can be read too. It is converted in $TMPDIR, which needs 100 MiB
 plus three times the size of the data.

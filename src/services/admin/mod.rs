@@ -4,7 +4,6 @@
 //! thread, so it works during an outage.
 
 pub mod backups;
-pub(crate) mod checkpoints;
 pub(crate) mod consistency;
 pub(crate) mod diagnostics;
 pub(crate) mod reclaim;

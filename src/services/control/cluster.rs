@@ -91,6 +91,7 @@ impl ControlService {
                     abort_rotation(&mut cluster, spec.ca_config().force_rotate);
                 }
                 warn_if_heartbeat_reset(&cluster, &spec);
+                warn_if_snapshots_requested(&cluster, &spec);
                 cluster.spec = Some(without_signing_ca(spec));
                 purge_expired_revocations(tx, &mut cluster)?;
                 rotate_requested_tokens(tx, &mut cluster, &rotation)?;
@@ -132,6 +133,17 @@ fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
     };
     if let (Some(previous), None) = (custom_period(cluster.spec()), custom_period(spec)) {
         tracing::warn!(?previous, "cluster update resets the heartbeat period");
+    }
+}
+
+/// Warns if `spec` asks to keep another number of old snapshots. The setting is only stored.
+fn warn_if_snapshots_requested(cluster: &Cluster, spec: &ClusterSpec) {
+    let count = spec.raft().keep_old_snapshots;
+    if count != 0 && count != cluster.spec().raft().keep_old_snapshots {
+        tracing::warn!(
+            count,
+            "KeepOldSnapshots has no effect; use swarmd --backup-dir instead"
+        );
     }
 }
 

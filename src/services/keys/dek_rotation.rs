@@ -16,7 +16,6 @@ use crate::identity::KeyFile;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::raft::Handle;
 use crate::storage::Store;
-use crate::storage::backup::checkpoints::Checkpoints;
 use crate::storage::dek_rotation::{self, Phase, RotationError, RotationProgress};
 
 /// Interval between checks, and between retries of a failed rotation.
@@ -33,23 +32,15 @@ pub struct DekRotator {
 
 struct Shared {
     keys: Arc<KeyFile>,
-    /// Local checkpoints of the store. A rotation deletes them, since they need the old key.
-    checkpoints: Arc<Checkpoints>,
     progress: watch::Sender<RotationProgress>,
     stopped: AtomicBool,
 }
 
 impl DekRotator {
     /// Starts the thread. If it cannot be spawned, rotations wait until the next restart.
-    pub fn start(
-        keys: Arc<KeyFile>,
-        store: Store,
-        raft: Handle,
-        checkpoints: Arc<Checkpoints>,
-    ) -> DekRotator {
+    pub fn start(keys: Arc<KeyFile>, store: Store, raft: Handle) -> DekRotator {
         let shared = Arc::new(Shared {
             keys,
-            checkpoints,
             progress: watch::Sender::default(),
             stopped: AtomicBool::new(false),
         });
@@ -110,15 +101,6 @@ impl Shared {
         }
     }
 
-    /// Deletes all checkpoints, which may need the old key. Returns whether it succeeded.
-    fn delete_checkpoints(&self) -> bool {
-        let removed = self.checkpoints.keep_newest(0);
-        if let Err(error) = &removed {
-            tracing::error!(%error, "failed to remove checkpoints sealed with the old data key");
-        }
-        removed.is_ok()
-    }
-
     fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
@@ -132,10 +114,7 @@ impl Shared {
                 log_progress(progress);
             }
             self.progress.send_replace(progress.clone());
-            // The `Finishing` phase discards the old key. Earlier checkpoints may need that key, so
-            // the rotation continues only once they are deleted.
-            let delete_failed = progress.phase == Phase::Finishing && !self.delete_checkpoints();
-            if self.is_stopped() || delete_failed {
+            if self.is_stopped() {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())

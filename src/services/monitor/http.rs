@@ -38,7 +38,7 @@ const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
 static STATE_BYTES: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_manager_state_bytes",
-        "Disk usage of the state directory: raft log, database and checkpoints"
+        "Disk usage of the state directory: raft log and database"
     ))
 });
 

@@ -20,7 +20,6 @@
 //!
 //! Callers supply the data keys; this module does not parse key files.
 
-pub(crate) mod checkpoints;
 mod cipher;
 mod error;
 mod files;

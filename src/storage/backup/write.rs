@@ -303,12 +303,12 @@ fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
 }
 
 /// Metadata read from a checkpoint.
-pub(super) struct CheckpointInfo {
-    pub applied: LogPosition,
+struct CheckpointInfo {
+    applied: LogPosition,
     members: Vec<GroupMember>,
     ca_key_encrypted: bool,
     /// Number of objects by table.
-    pub objects: std::collections::BTreeMap<String, u64>,
+    objects: std::collections::BTreeMap<String, u64>,
 }
 
 /// Verifies a checkpoint's table files and returns its metadata. The manifest's hashes only show
@@ -330,7 +330,7 @@ fn verify_checkpoint(
 }
 
 /// Opens a checkpoint for reading, which also proves that `ring` decrypts it.
-pub(super) fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>, BackupError> {
+fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>, BackupError> {
     let options = DbOptions {
         block_cache_bytes: READ_CACHE_BYTES,
         ..DbOptions::default()
@@ -338,7 +338,7 @@ pub(super) fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>
     Ok(Arc::new(Db::open_read_only(database, ring, &options)?))
 }
 
-pub(super) fn read_checkpoint_info(db: &Arc<Db>) -> Result<CheckpointInfo, BackupError> {
+fn read_checkpoint_info(db: &Arc<Db>) -> Result<CheckpointInfo, BackupError> {
     let applied = db.applied()?;
     let membership = rows::read_membership(&db.view())?;
     let counts = summary::Summary::load(&db.view())?;

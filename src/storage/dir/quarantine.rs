@@ -27,15 +27,7 @@ const PARTIAL_SUFFIX: &str = ".partial";
 /// The name prefix of the raft log copies that `--accept-log-loss` leaves in `raft/`.
 pub(in crate::storage) const CORRUPT_LOG_PREFIX: &str = "log-damaged-";
 /// The other entries of `raft/` that this program creates.
-const RAFT_ENTRIES: [&str; 7] = [
-    "log",
-    "db",
-    "incoming",
-    "checkpoints",
-    "backup",
-    "MARK",
-    "FORMAT",
-];
+const RAFT_ENTRIES: [&str; 6] = ["log", "db", "incoming", "backup", "MARK", "FORMAT"];
 
 /// The contents of a quarantined copy. Every kind includes the keys that open its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,7 +11,6 @@
 //! raft/db/ACTIVE             number of the active database
 //! raft/db/<n>/               RocksDB database
 //! raft/incoming/             snapshots being received
-//! raft/checkpoints/<index>/  retained checkpoints
 //! raft/backup/               checkpoint of a backup in progress
 //! worker/                    agent key and tasks
 //! safety/                    records of forced recoveries and rejoins; see `safety`
@@ -38,8 +37,6 @@ const DIR_MODE: u32 = 0o700;
 pub const FILE_MODE: u32 = 0o600;
 /// Name of the file that makes a directory a backup.
 pub(crate) const BACKUP_FILE: &str = "BACKUP";
-/// Name of the file that makes a directory a checkpoint.
-pub(crate) const CHECKPOINT_FILE: &str = "CHECKPOINT";
 /// Time to wait for the lock. A killed process may still hold it when its successor starts.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -276,10 +273,6 @@ impl StateDir {
 
     pub(crate) fn raft_incoming(&self) -> PathBuf {
         self.raft().join("incoming")
-    }
-
-    pub(crate) fn raft_checkpoints(&self) -> PathBuf {
-        self.raft().join("checkpoints")
     }
 
     /// Returns the bytes available on the directory's file system.

@@ -40,9 +40,7 @@ pub use super::tables::diff::{DiffSummary, Difference, Side};
 pub use entries::{EntryLine, MemberChange};
 pub use listing::{ObjectLine, line};
 pub use lookup::{check_lookup, index_by_name};
-pub use report::{
-    CheckpointReport, DbReport, LogReport, MemberReport, Part, Report, StartupStatus,
-};
+pub use report::{DbReport, LogReport, MemberReport, Part, Report, StartupStatus};
 pub use stats::Stats;
 
 /// A state directory opened read-only.
@@ -90,7 +88,7 @@ impl Inspection {
         self.stores.log.as_ref().ok()?.term(index).ok()
     }
 
-    /// Returns whether this is a backup, a checkpoint, or a restored backup that was never started.
+    /// Returns whether this is a backup, or a restored backup that was never started.
     pub fn is_backup(&self) -> bool {
         let is_restored = |log: &RaftLog<_>| matches!(log.marker(RESTORED_MARKER), Ok(Some(_)));
         recovery::missing_log_reason(&self.dir).is_some() || self.log().is_ok_and(is_restored)

@@ -6,7 +6,6 @@ use serde::Serialize;
 
 use crate::api::time::rfc3339_secs;
 use crate::storage::StoreError;
-use crate::storage::backup::checkpoints::{self, CheckpointMetadata};
 use crate::storage::db::Db;
 use crate::storage::dir::files::total_file_bytes;
 use crate::storage::dir::state_dir::StateDir;
@@ -23,18 +22,6 @@ pub struct Report {
     pub startup: StartupStatus,
     pub log: Part<LogReport>,
     pub database: Part<DbReport>,
-    /// Retained checkpoints, oldest first.
-    pub checkpoints: Vec<CheckpointReport>,
-}
-
-/// A retained checkpoint. Its path can be inspected like a state directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct CheckpointReport {
-    pub path: String,
-    /// RFC 3339.
-    pub created: String,
-    #[serde(flatten)]
-    pub label: CheckpointMetadata,
 }
 
 /// The predicted outcome of starting a manager on the directory.
@@ -99,13 +86,6 @@ pub struct DbReport {
 }
 
 pub fn build(dir: &StateDir, stores: &ReadOnlyStores) -> Report {
-    // `Report::startup` already reports an unreadable directory.
-    let checkpoints = checkpoints::list(dir).unwrap_or_default().into_iter();
-    let checkpoints = checkpoints.map(|(path, label)| CheckpointReport {
-        path: path.display().to_string(),
-        created: rfc3339_secs(i64::try_from(label.created_unix_s).unwrap_or_default()),
-        label,
-    });
     Report {
         state_dir: dir.path().display().to_string(),
         startup: startup_status(stores),
@@ -118,7 +98,6 @@ pub fn build(dir: &StateDir, stores: &ReadOnlyStores) -> Report {
             Ok(Err(error)) => Part::Unreadable(error.to_string()),
             Err(error) => Part::Unreadable(error.to_string()),
         },
-        checkpoints: checkpoints.collect(),
     }
 }
 

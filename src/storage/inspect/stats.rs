@@ -250,8 +250,6 @@ fn kind_of(path: &Path) -> &'static str {
         () if is_below("certificates") => "certificates and keys",
         () if is_below("worker") => "worker",
         () if is_below("incoming") => "incoming snapshots",
-        // Includes hard links to live SST files.
-        () if is_below("checkpoints") => "checkpoints",
         () if ends(".raftlog") => LOG_FILES,
         () if ends(".rewrite") => REWRITTEN_LOG_FILES,
         () if ends(".sst") => "table files",

@@ -468,7 +468,7 @@ fn prepare_raft_dir(dir: &StateDir) -> Result<(), OpenError> {
 }
 
 /// Returns the contents of `FORMAT`.
-pub(super) fn format_text() -> String {
+fn format_text() -> String {
     format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n")
 }
 

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::Db;
-use crate::storage::dir::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
+use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir, StateDirError};
 use crate::storage::log::scan;
 use crate::storage::log::{LogPosition, Overlay, RaftLog, Watermark};
 
@@ -111,16 +111,11 @@ fn open_log(
     Ok(log)
 }
 
-/// Explains why the directory has no raft log, if it is a backup or a checkpoint.
+/// Explains why the directory has no raft log, if it is a backup.
 pub fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
-    if dir.path().join(BACKUP_FILE).exists() {
-        return Some(
-            "a backup, which has no log; use `swarm-db restore` to create a state directory",
-        );
-    }
-    dir.path().join(CHECKPOINT_FILE).exists().then_some(
-        "a checkpoint, which has no log; use `swarm-db backup` to create a restorable backup",
-    )
+    let is_backup = dir.path().join(BACKUP_FILE).exists();
+    is_backup
+        .then_some("a backup, which has no log; use `swarm-db restore` to create a state directory")
 }
 
 /// Runs the startup checks and applies any resulting log reset in memory.

@@ -30,7 +30,6 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use prost::bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 
-use super::crypto::seal::DekRing;
 use super::db::{Db, DbError};
 use super::log::LogPosition;
 use super::membership::Membership;
@@ -548,11 +547,6 @@ impl Store {
     /// Returns the active database. Unlike a view, it does not keep deleted rows alive.
     pub(crate) fn db(&self) -> Arc<Db> {
         self.inner.state.load().view.db().clone()
-    }
-
-    /// Returns the database's current key ring.
-    pub(crate) fn data_keys(&self) -> DekRing {
-        self.db().sealer().keys()
     }
 
     /// Creates a checkpoint in the new directory `target`. It includes every applied entry.

@@ -165,7 +165,7 @@ async fn view_that_outlives_its_data_key_is_not_corruption() {
     let old_view = store.view(|tx| tx.clone());
     // A rotation keeps the previous key in memory, so it takes two to drop the view's key.
     for _ in 0..2 {
-        let previous = store.data_keys().current().clone();
+        let previous = store.db().sealer().keys().current().clone();
         let keys = MemoryKeys(DekRing::new(Dek::generate().unwrap(), vec![previous]));
         rotate(&keys, &store, &NoLog, &mut |_| ControlFlow::Continue(())).unwrap();
     }

@@ -113,19 +113,6 @@ fn print_text(
         let columns = ["RAFT ID", "NODE ID", "ADDRESS", "ROLE"];
         write!(out, "\nMembers\n{}", table(&columns, rows))?;
     }
-    if !report.checkpoints.is_empty() {
-        let rows = report.checkpoints.iter().map(|checkpoint| {
-            cells![
-                checkpoint.label.index,
-                checkpoint.label.term,
-                checkpoint.created,
-                checkpoint.label.objects.values().sum::<u64>(),
-                checkpoint.path
-            ]
-        });
-        let columns = ["CHECKPOINT", "TERM", "CREATED", "OBJECTS", "PATH"];
-        write!(out, "\n{}", table(&columns, rows))?;
-    }
     let count_rows = |kind| inspection.count(kind).map_err(|error| error.to_string());
     let counts = Table::ALL.map(|kind| (kind, count_rows(kind)));
     let rows = counts.iter().map(|(kind, count)| {

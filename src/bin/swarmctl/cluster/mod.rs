@@ -86,12 +86,9 @@ pub struct UpdateArgs {
     /// Heartbeat period of the nodes
     #[arg(long, value_parser = parse_duration)]
     dispatcher_heartbeat: Option<prost_types::Duration>,
-    /// Compact the raft log and take a checkpoint after this many raft entries
+    /// Compact the raft log after this many raft entries
     #[arg(long)]
     snapshot_interval: Option<u64>,
-    /// Number of checkpoints (local copies of the store) that each manager keeps for `swarm-db`
-    #[arg(long)]
-    max_snapshots: Option<u64>,
     /// Default log driver of tasks
     #[arg(long)]
     log_driver: Option<String>,
@@ -447,9 +444,6 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     }
     if let Some(interval) = args.snapshot_interval {
         spec.raft.get_or_insert_default().snapshot_interval = interval;
-    }
-    if let Some(count) = args.max_snapshots {
-        spec.raft.get_or_insert_default().keep_old_snapshots = count;
     }
     if args.log_driver.is_some() || !args.log_opt.is_empty() {
         let task_defaults = spec.task_defaults.get_or_insert_default();
