@@ -1,6 +1,8 @@
 # `make demo` runs the demo and `make test` runs every test. On Debian, both install dependencies.
 
 CARGO ?= cargo
+# The programs that users run. Only the benchmarks build swarm-bench.
+PROGRAMS = --bin swarmd --bin swarmctl --bin swarm-db
 TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
@@ -29,7 +31,7 @@ deps-test:
 	@scripts/deps test
 
 build: deps
-	$(CARGO) build --locked
+	$(CARGO) build --locked $(PROGRAMS)
 
 demo: build
 	@scripts/demo
@@ -40,8 +42,9 @@ demo-engine: deps-test build
 test: deps-test
 	@CARGO="$(CARGO)" scripts/test
 
-test-compat: build
+test-compat:
 	@scripts/deps compat
+	$(CARGO) build --locked
 	@failed=; for script in scripts/compat/*; do \
 		[ -f $$script ] && [ -x $$script ] || continue; \
 		echo "== $$script"; $$script || failed="$$failed $$script"; \
@@ -75,7 +78,7 @@ release: deps
 # Fewer codegen units duplicate less generic code, which keeps swarmd under 50 MB.
 dist:
 	@scripts/deps dist
-	$(CARGO) build --locked --release --features static-rocksdb \
+	$(CARGO) build --locked --release $(PROGRAMS) --features static-rocksdb \
 		--config profile.release.package.swarm-manager.codegen-units=2
 	@scripts/dist
 

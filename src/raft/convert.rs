@@ -188,7 +188,7 @@ pub(crate) fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::M
 }
 
 /// Converts an outgoing entry.
-pub fn entry_to_wire(entry: eraftpb::Entry) -> raftpb::Entry {
+fn entry_to_wire(entry: eraftpb::Entry) -> raftpb::Entry {
     raftpb::Entry {
         term: Some(entry.term),
         index: Some(entry.index),

@@ -214,10 +214,10 @@ pub async fn config_count(node: &Swarmd) -> usize {
     response.await.into_inner().configs.len()
 }
 
-/// Asserts that `swarm-db check` accepts the state of a stopped node.
+/// Asserts that `swarm-db verify --index` accepts the state of a stopped node.
 pub fn assert_store_consistent(node: &Swarmd, context: &str) {
     let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
-        .arg("check")
+        .args(["verify", "--index"])
         .arg(node.state_dir())
         .output()
         .expect("swarm-db runs");

@@ -1,13 +1,11 @@
-//! `swarm-db log`, `ls`, `diff`, `stats`, `export` and `decrypt`, and the helpers that run
-//! `swarm-db` for the other tests.
+//! `swarm-db log`, `ls`, `diff`, `stats` and `export`, and the helpers that run `swarm-db` for
+//! the other tests.
 //!
 //! `Member::create_service` appends a raft log entry N that creates the service `needle-service-N`.
 //! Entry 1 holds such a request too, but is applied as the initial membership instead: raft ID
 //! 0xabc is the only member, and 0xdead is removed.
 
-use crate::member::{
-    Member, apply_to, create_node_key, read_files, request, service, service_name,
-};
+use crate::member::{Member, apply_to, create_node_key, read_files, service, service_name};
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use serde_json::Value;
@@ -16,7 +14,7 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use swarm_manager::api::raftpb::{self, ConfChange, ConfChangeType};
+use swarm_manager::api::raftpb::{ConfChange, ConfChangeType};
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{
@@ -251,7 +249,7 @@ fn commands_print_yaml() {
         "{text}"
     );
     assert!(text.contains("\n  task:\n    objects: []\n"), "{text}");
-    let text = stdout(&swarm_db(&["check", dir, "--format", "yaml"]));
+    let text = stdout(&swarm_db(&["verify", "--index", dir, "--format", "yaml"]));
     assert!(text.contains("clean: true\n"), "{text}");
 }
 
@@ -269,7 +267,7 @@ fn the_unlock_key_may_come_from_a_file() {
     let output = swarm_db(&["log", dir, "--unlock-key-file", path_text(&file)]);
     assert!(output.status.success(), "{}", stderr(&output));
 
-    let mut child = command(&["check", dir, "--unlock-key-file", "-"])
+    let mut child = command(&["verify", "--index", dir, "--unlock-key-file", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()
@@ -299,17 +297,18 @@ fn unlock_key_flag_overrides_environment() {
     std::fs::write(&file, UNLOCK_KEY).expect("write succeeds");
     let other_key = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&[7; 32]));
     for (key_in_env, arguments) in [
-        (UNLOCK_KEY, &["check", path_text(&locked)][..]),
+        (UNLOCK_KEY, &["verify", "--index", path_text(&locked)][..]),
         (
             other_key.as_str(),
             &[
-                "check",
+                "verify",
+                "--index",
                 path_text(&locked),
                 "--unlock-key-file",
                 path_text(&file),
             ],
         ),
-        ("", &["check", path_text(&unlocked)]),
+        ("", &["verify", "--index", path_text(&unlocked)]),
     ] {
         let output = command(arguments)
             .env("SWARM_UNLOCK_KEY", key_in_env)
@@ -579,15 +578,6 @@ fn statistics_add_up() {
 }
 
 /// Decodes length-prefixed entries.
-fn decode_entries(mut content: &[u8]) -> Vec<raftpb::Entry> {
-    let mut entries = Vec::new();
-    while !content.is_empty() {
-        entries
-            .push(raftpb::Entry::decode_length_delimited(&mut content).expect("the entry decodes"));
-    }
-    entries
-}
-
 fn mode_of(file: &Path) -> u32 {
     std::fs::metadata(file).expect("the file exists").mode() & 0o777
 }
@@ -651,69 +641,6 @@ fn export_writes_swarmkit_snapshot() {
         UNLOCK_KEY,
     ]);
     assert_contains(&stderr(&output), "is inside the state directory");
-    assert!(read_files(&state) == before, "the directory was modified");
-}
-
-#[test]
-fn state_and_log_are_decrypted() {
-    let temp = tempfile::tempdir().expect("create a temporary directory");
-    let state = temp.path().join("state");
-    create_stopped_manager(&state, 5, Some(&kek()));
-    let before = read_files(&state);
-    let plain = temp.path().join("plain");
-    let (dir, out) = (path_text(&state), path_text(&plain));
-    // Without the unlock key, the command fails and creates no output directory.
-    assert_eq!(swarm_db(&["decrypt", dir, out]).status.code(), Some(1));
-    assert_eq!(
-        std::fs::read_dir(temp.path())
-            .expect("list the directory")
-            .count(),
-        1
-    );
-
-    let arguments = [
-        "decrypt",
-        dir,
-        out,
-        "--unlock-key",
-        UNLOCK_KEY,
-        "--format",
-        "json",
-    ];
-    let output = swarm_db(&arguments);
-    assert!(output.status.success(), "{}", stderr(&output));
-    let summary: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
-    assert_eq!(
-        (&summary["applied"], &summary["log"]["entries"]),
-        (&5.into(), &7.into())
-    );
-    assert_eq!(summary["log"]["known_committed"], 6);
-    assert_eq!(mode_of(&plain), 0o700);
-    let read = |name: &str| {
-        let file = plain.join(name);
-        assert_eq!(mode_of(&file), 0o600);
-        std::fs::read(&file).expect("the file exists")
-    };
-    let snapshot = Snapshot::decode(read("snapshot.pb").as_slice()).expect("the snapshot decodes");
-    // Every applied entry but the first created a service.
-    assert_eq!(service_names(&snapshot).len(), 4);
-    let entries = decode_entries(&read("entries.pb"));
-    let indexes: Vec<u64> = entries.iter().map(|entry| entry.index()).collect();
-    assert_eq!(indexes, (1..=7).collect::<Vec<_>>());
-    assert_eq!(entries[2].data(), request(3));
-    let change = ConfChange::decode(entries[6].data()).expect("the change decodes");
-    assert_eq!(change.node_id(), 0xbee);
-    assert_eq!(
-        swarm_db(&arguments).status.code(),
-        Some(1),
-        "must not overwrite"
-    );
-    assert_eq!(
-        std::fs::read_dir(temp.path())
-            .expect("list the directory")
-            .count(),
-        2
-    );
     assert!(read_files(&state) == before, "the directory was modified");
 }
 

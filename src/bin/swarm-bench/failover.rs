@@ -70,6 +70,6 @@ async fn measure_outage(cluster: &mut Cluster) -> anyhow::Result<Duration> {
         .await
         .context("cannot write after the leader was killed")?;
     let outage = killed_at.elapsed();
-    cluster.managers[leader].spawn(&[])?;
+    cluster.managers[leader].spawn()?;
     Ok(outage)
 }

@@ -7,11 +7,9 @@ mod agents;
 mod churn;
 mod cluster;
 mod disk;
-mod elections;
 mod failover;
 mod join;
 mod orchestrate;
-mod recovery;
 mod requests;
 mod services;
 mod testbed;
@@ -37,8 +35,6 @@ Examples:
   swarm-bench writes --callers 64 --count 20000
   swarm-bench writes --managers 3 --callers 64
   swarm-bench failover --managers 3 --runs 20
-  swarm-bench elections --duration 30m
-  swarm-bench recovery --objects 100000
   swarm-bench join --state-mb 150 --mbit 50
   swarm-bench agents 1000
   swarm-bench orchestrate --work mix --engine
@@ -68,10 +64,6 @@ enum Command {
     Writes(writes::WritesArgs),
     /// Measure write unavailability after killing the leader of a temporary cluster
     Failover(failover::FailoverArgs),
-    /// Count spurious elections in a temporary cluster under CPU and write load
-    Elections(elections::ElectionsArgs),
-    /// Measure the time from --force-new-cluster to the first acknowledged write
-    Recovery(recovery::RecoveryArgs),
     /// Measure write latency while a manager joins over a slow link, is killed or is frozen
     Join(join::JoinArgs),
     /// Join simulated nodes to a running manager
@@ -138,8 +130,6 @@ async fn run(Cli { format, command }: Cli, stop: &CancellationToken) -> anyhow::
         }
         Command::Writes(args) => writes::run(format, args, stop).await,
         Command::Failover(args) => failover::run(format, args).await,
-        Command::Elections(args) => elections::run(format, args).await,
-        Command::Recovery(args) => recovery::run(format, args).await,
         Command::Join(args) => join::run(format, args).await,
         Command::Agents(args) => agents::run(format, args, shutdown_signal()).await,
         Command::Orchestrate(args) => orchestrate::run(format, args).await,

@@ -73,7 +73,7 @@ impl Testbed {
     pub async fn restart_leader(&mut self) -> anyhow::Result<()> {
         let leader = &mut self.cluster.managers[self.leader_position];
         leader.kill();
-        leader.spawn(&[])?;
+        leader.spawn()?;
         self.connect_to_leader(self.cluster.managers.len()).await
     }
 

@@ -17,8 +17,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
-    Outcome, backup, check, diff, export, import, inspect, log, objects, rearm, recover,
-    renew_certs, restore, stats, verify,
+    Outcome, backup, diff, export, import, inspect, log, objects, rearm, recover, renew_certs,
+    restore, stats, verify,
 };
 use swarm_manager::cli::output::{error_chain, print_completion};
 
@@ -26,7 +26,6 @@ const EXAMPLES: &str = "\
 Examples:
   swarm-db inspect /var/lib/swarmd
   swarm-db inspect /var/lib/swarmd --limit 0 --format json
-  swarm-db check /var/lib/swarmd
   swarm-db verify /var/lib/swarmd --index
   swarm-db ls /var/lib/swarmd service --prefix web
   swarm-db get /var/lib/swarmd service web --format yaml
@@ -39,7 +38,6 @@ Examples:
   swarm-db stats /var/lib/swarmd
   swarm-db diff /var/lib/swarmd /mnt/restored
   swarm-db export /var/lib/swarmd state.pb
-  swarm-db decrypt /var/lib/swarmd plain/
   swarm-db completion bash
 
 Exit status:
@@ -67,8 +65,6 @@ struct Cli {
 enum Command {
     /// Summarize the directory and report whether a manager can start from it
     Inspect(inspect::Args),
-    /// Check the indexes against the objects
-    Check(directory::ReadArgs),
     /// Verify the checksums and authentication tags of every file
     Verify(verify::Args),
     /// List the objects in a table
@@ -94,9 +90,7 @@ enum Command {
     /// Compare the objects in two directories
     Diff(diff::Args),
     /// Export the state as an unencrypted SwarmKit snapshot
-    Export(export::ExportArgs),
-    /// Export the state and the raft log, unencrypted
-    Decrypt(export::DecryptArgs),
+    Export(export::Args),
     /// Print a completion script for a shell
     Completion { shell: clap_complete::Shell },
     /// Write the man pages into a directory
@@ -115,7 +109,6 @@ fn main() -> ExitCode {
     };
     let outcome = match cli.command {
         Command::Inspect(args) => inspect::run(&args),
-        Command::Check(args) => check::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Ls(args) => objects::list(&args),
         Command::Get(args) => objects::get(&args),
@@ -128,8 +121,7 @@ fn main() -> ExitCode {
         Command::RenewCerts(args) => renew_certs::run(&args),
         Command::Stats(args) => stats::run(&args),
         Command::Diff(args) => diff::run(&args),
-        Command::Export(args) => export::export(&args),
-        Command::Decrypt(args) => export::decrypt(&args),
+        Command::Export(args) => export::run(&args),
         Command::ManPages { dir } => clap_mangen::generate_to(Cli::command(), dir)
             .map(|()| Outcome::Success)
             .map_err(anyhow::Error::from),

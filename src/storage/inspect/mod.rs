@@ -19,12 +19,10 @@ pub mod verify;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
-use raft::eraftpb::Entry;
-
 use super::crypto::seal::DekRing;
 use super::db::{Db, View};
 use super::dir::state_dir::StateDir;
-use super::log::{LogError, Overlay, RESTORED_MARKER, RaftLog};
+use super::log::{Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
 use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot::{self, OutgoingSnapshot};
@@ -146,11 +144,6 @@ impl Inspection {
         Ok(log.first_index()..=log.last_index())
     }
 
-    /// Returns the persisted commit index, a lower bound on the actual one.
-    pub fn commit_index(&self) -> Result<u64, OpenError> {
-        Ok(self.log()?.hard_state().commit)
-    }
-
     /// Calls `f` with each retained entry in `range`, in order.
     pub fn each_entry(
         &self,
@@ -159,15 +152,6 @@ impl Inspection {
     ) -> Result<(), OpenError> {
         let applied = recovery::applied_position(self.stores.db.as_ref().ok());
         entries::each_line(self.log()?, range, applied.unwrap_or_default().index, f);
-        Ok(())
-    }
-
-    /// Calls `f` with each decrypted entry or its read error, in order.
-    pub fn each_raw_entry(
-        &self,
-        f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
-    ) -> Result<(), OpenError> {
-        entries::each_raw(self.log()?, f);
         Ok(())
     }
 

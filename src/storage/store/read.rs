@@ -168,7 +168,7 @@ impl Reader<'_> {
         };
         for ids in ids.chunks(chunk_rows) {
             let objects = self.multi_get(table, ids, fill_cache)?;
-            // Skip dangling index entries; `swarm-db check` reports them as corruption.
+            // Skip dangling index entries; `swarm-db verify --index` reports them as corruption.
             objects.into_iter().flatten().try_for_each(&mut *f)?;
         }
         Ok(())

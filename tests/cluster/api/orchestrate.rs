@@ -75,7 +75,7 @@ fn churn_cycles_complete() {
 fn interrupted_benchmark_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let child = bench()
-        .args(["elections", "--managers", "1", "--busy", "0", "--dir"])
+        .args(["churn", "--stacks", "1", "--nodes", "1", "--dir"])
         .arg(dir.path())
         .stderr(Stdio::piped())
         .spawn()

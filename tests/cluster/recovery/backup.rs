@@ -217,7 +217,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     }
     assert_eq!(original_status["term"], status["term"]);
     restored.stop();
-    let check = swarm_db(&["check", path_text(&restored.state_dir())]);
+    let check = swarm_db(&["verify", "--index", path_text(&restored.state_dir())]);
     assert!(check.status.success(), "{}", output_text(&check));
 }
 
@@ -238,7 +238,7 @@ async fn backups_stay_readable_during_data_key_rotation() {
     assert_eq!(listing.len(), short_or_full(3, 50));
     for info in listing {
         let backup = info["path"].as_str().expect("path is a string");
-        let check = swarm_db(&["check", backup]);
+        let check = swarm_db(&["verify", "--index", backup]);
         assert!(check.status.success(), "{backup}: {}", output_text(&check));
     }
     // A backup can be inspected like a state directory.
@@ -515,7 +515,7 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
             "a raft ID was reused: {status}"
         );
         restored.stop();
-        let check = swarm_db(&["check", path_text(&restored.state_dir())]);
+        let check = swarm_db(&["verify", "--index", path_text(&restored.state_dir())]);
         assert!(check.status.success(), "{}", output_text(&check));
     }
 }

@@ -79,7 +79,6 @@ fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
     let stdout_only = [
         &["inspect"][..],
         &["inspect", "--format", "yaml"],
-        &["check"],
         &["verify", "--index"],
         &["ls", "config"],
         &["ls", "config", "--index", "name"],
@@ -98,7 +97,6 @@ fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
     let args = |args: &[&str]| args.iter().map(|word| word.to_string()).collect();
     subcommands.push(args(&["diff", dir, dir]));
     subcommands.push(args(&["export", dir, &output_path("state.pb")]));
-    subcommands.push(args(&["decrypt", dir, &output_path("plain")]));
     subcommands.push(args(&["backup", dir, &output_path("backups")]));
     subcommands
 }

@@ -61,7 +61,7 @@ impl Manager {
             Manager::swarmd(args.swarmd.as_deref(), state_dir, join.as_ref())?
         };
         manager.flags.extend_from_slice(&args.flags);
-        manager.spawn(&[])?;
+        manager.spawn()?;
         if let Program::Engine(host) = &manager.program {
             let result = match join {
                 Some(join) => {
@@ -123,8 +123,8 @@ impl Manager {
         })
     }
 
-    /// Starts the process, with `extra_flags` for this start only. The manager must not be running.
-    pub fn spawn(&mut self, extra_flags: &[&str]) -> anyhow::Result<()> {
+    /// Starts the process. The manager must not be running.
+    pub fn spawn(&mut self) -> anyhow::Result<()> {
         let mut command = match &self.program {
             Program::Swarmd(path) => Command::new(path),
             Program::Engine(host) => host.dockerd_command(),
@@ -136,7 +136,6 @@ impl Manager {
         let process = command
             .env("SWARMD_CONFIG", "/dev/null")
             .args(&self.flags)
-            .args(extra_flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log.context("cannot open the manager's log")?)

@@ -1,10 +1,10 @@
 //! The subcommands.
 
 pub mod backup;
-pub mod check;
 pub mod diff;
 pub mod export;
 pub mod import;
+mod index_report;
 pub mod inspect;
 pub mod log;
 pub mod objects;

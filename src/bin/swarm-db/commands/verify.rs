@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Outcome;
-use super::check;
+use super::index_report;
 use crate::directory::{Directory, ReadArgs};
 use crate::docker::{Corruption, Summary};
 use crate::print::{self, Format};
@@ -38,7 +38,7 @@ const ADVICE_NO_DATA_LOST: &str = "the corrupt log entries are already applied a
 pub struct Args {
     #[command(flatten)]
     read: ReadArgs,
-    /// Also check the indexes, as `swarm-db check` does
+    /// Also check the indexes against the objects
     #[arg(long)]
     index: bool,
 }
@@ -103,12 +103,12 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let output = Output {
         clean: is_clean,
         verification: &verification,
-        index: index.as_ref().map(check::json),
+        index: index.as_ref().map(index_report::json),
     };
     print::result(args.read.format, &output, |out| {
         print_text(out, &verification, &inspection)?;
         match &index {
-            Some(index) => write!(out, "\n{}", check::text(index)),
+            Some(index) => write!(out, "\n{}", index_report::text(index)),
             None => Ok(()),
         }
     })?;

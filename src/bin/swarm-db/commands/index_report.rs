@@ -1,24 +1,11 @@
-//! `swarm-db check`: verifies the indexes against the objects.
+//! The output of `swarm-db verify --index`, which checks the indexes against the objects.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
 
 use serde_json::{Map, Value, json};
 
-use super::Outcome;
-use crate::directory::ReadArgs;
-use crate::print;
 use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::check::Report;
-
-/// Prints the report. The outcome is `Corrupt` if the indexes are inconsistent.
-pub fn run(args: &ReadArgs) -> anyhow::Result<Outcome> {
-    let report = args.open()?.check()?;
-    print::result(args.format, &json(&report), |out| {
-        out.write_all(text(&report).as_bytes())
-    })?;
-    Ok(Outcome::from_intact(report.is_clean()))
-}
 
 pub fn json(report: &Report) -> Value {
     let objects =
