@@ -13,7 +13,6 @@
 //! is durable. `state` is the pure state machine around the ledger; this module connects it to the
 //! store as a [`Reconciler`]. See `docs/design/networking.md`.
 
-mod deallocator;
 mod error;
 mod ipam;
 mod ledger;
@@ -35,7 +34,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::error;
 
-use self::deallocator::{Deallocator, PendingDelete};
 pub(crate) use self::error::AllocError;
 pub use self::error::remedy;
 pub(crate) use self::ipam::parse_address;
@@ -82,8 +80,7 @@ impl Allocator {
 #[derive(Debug, Default)]
 pub struct AllocatorLoop {
     state: Arc<Mutex<State>>,
-    deallocator: Deallocator,
-    /// When to allocate or delete next, or `None` if there is nothing to do.
+    /// When to allocate next, or `None` if there is nothing to do.
     work_due: Option<Instant>,
     /// Set from `plan` until `settle`. It stays set if the pass fails.
     has_unsettled_pass: bool,
@@ -100,8 +97,8 @@ pub struct AllocatorLoop {
 pub struct Pass(Work, Now);
 
 enum Work {
-    /// Stores allocations, and deletes unused objects that are marked `pending_delete`.
-    Write(Vec<Update>, Vec<PendingDelete>),
+    /// Stores allocations.
+    Write(Vec<Update>),
     /// Waits until every write proposed so far is applied.
     Barrier,
     /// Rebuilds the state from the store.
@@ -132,7 +129,6 @@ impl Reconciler for AllocatorLoop {
         self.audited_revision = state.revision();
         (self.audit_due, self.audit_backlog) = (None, None);
         *self.state.lock() = state;
-        self.deallocator = Deallocator::load(view)?;
         self.update_due_times(now);
         Ok(())
     }
@@ -140,7 +136,6 @@ impl Reconciler for AllocatorLoop {
     fn observe(&mut self, batch: &EventBatch, now: Now) {
         for change in &batch.changes {
             self.state.lock().observe(change, now.instant);
-            self.deallocator.observe(change);
             if let Some(backlog) = &mut self.audit_backlog {
                 backlog.push((batch.index, change.clone()));
             }
@@ -164,7 +159,7 @@ impl Reconciler for AllocatorLoop {
     async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, StoreError> {
         let mut result = PassResult::default();
         match work {
-            Work::Write(updates, deletions) => {
+            Work::Write(updates) => {
                 let write = |updates: Vec<Update>| {
                     update_in_batches(&store, updates, "store an allocation", move |tx, update| {
                         update.apply(tx, now.wall)
@@ -186,10 +181,6 @@ impl Reconciler for AllocatorLoop {
                 result.has_stale_updates = applied
                     .iter()
                     .any(|(_, applied)| *applied != Some(ApplyOutcome::Done));
-                update_in_batches(&store, deletions, "delete a marked object", |tx, object| {
-                    object.delete_if_unused(tx)
-                })
-                .await?;
             }
             Work::Barrier => store.update(|_| Ok::<_, StoreError>(())).await?,
             Work::Audit => {
@@ -217,7 +208,7 @@ impl Reconciler for AllocatorLoop {
 impl AllocatorLoop {
     fn update_due_times(&mut self, now: Now) {
         let state = self.state.lock();
-        self.work_due = (state.has_work() || self.deallocator.has_work()).then_some(now.instant);
+        self.work_due = state.has_work().then_some(now.instant);
         if state.revision() != self.audited_revision {
             self.audit_due.get_or_insert(now.instant + AUDIT_DELAY);
         }
@@ -235,8 +226,8 @@ impl AllocatorLoop {
             self.audit_backlog = Some(Vec::new());
             return Some(Work::Audit);
         }
-        let (updates, deletions) = (state.plan(now.instant), self.deallocator.plan());
-        (!updates.is_empty() || !deletions.is_empty()).then_some(Work::Write(updates, deletions))
+        let updates = state.plan(now.instant);
+        (!updates.is_empty()).then_some(Work::Write(updates))
     }
 
     /// Applies the changes after log index `index` to the state that an audit rebuilt at that

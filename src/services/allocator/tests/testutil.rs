@@ -6,7 +6,7 @@
 //! service ID [dnsrr] [net= [alias=]]... [legacy] [port=PUBLISHED/TARGET[/udp][/host]]...
 //! task SERVICE.SLOT | task ID [net= [ip=]]...
 //! node ID | assign TASK NODE | state TASK STATE | stop TASK
-//! rm KIND ID | mark KIND ID      delete, or set pending_delete
+//! rm KIND ID
 //! restart | advance SECONDS | usage NETWORK
 //! ```
 //!
@@ -250,8 +250,6 @@ impl Harness {
             ("stop", [id]) => {
                 self.edit(id, |t: &mut Task| t.set_desired_state(TaskState::Shutdown))
             }
-            ("mark", ["network", id]) => self.edit(id, |n: &mut Network| n.pending_delete = true),
-            ("mark", ["service", id]) => self.edit(id, |s: &mut Service| s.pending_delete = true),
             ("rm", ["network", id]) => self.delete::<Network>(id),
             ("rm", ["service", id]) => self.delete::<Service>(id),
             ("rm", ["task", id]) => self.delete::<Task>(id),
