@@ -2,7 +2,6 @@
 //!
 //! [`ImageRef::parse`] accepts `busybox`, `team/app:1` or `host:5000/app@sha256:…` and normalizes
 //! it by adding the default registry and its `library/` prefix. It does not contact a registry.
-//! The `oci-spec` crate has a similar parser, but it rejects registries with an IPv6 address.
 
 use std::fmt;
 
@@ -11,6 +10,9 @@ const DEFAULT_DOMAIN: &str = "docker.io";
 
 /// An older name of [`DEFAULT_DOMAIN`], still written by some tools.
 const LEGACY_DEFAULT_DOMAIN: &str = "index.docker.io";
+
+/// The host that serves the registry API of [`DEFAULT_DOMAIN`].
+const DEFAULT_REGISTRY_HOST: &str = "registry-1.docker.io";
 
 /// Path component under which the default registry keeps images with a bare name.
 const OFFICIAL_PREFIX: &str = "library/";
@@ -80,6 +82,14 @@ impl ImageRef {
         };
         reference.validate()?;
         Ok(reference)
+    }
+
+    /// Returns the host, with any port, that serves the registry's API.
+    pub(crate) fn registry_host(&self) -> &str {
+        match self.domain.as_str() {
+            DEFAULT_DOMAIN => DEFAULT_REGISTRY_HOST,
+            domain => domain,
+        }
     }
 
     fn validate(&self) -> Result<(), ImageRefError> {
@@ -196,6 +206,17 @@ fn is_lower_hex(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_registry_is_served_by_another_host() {
+        for (image, host) in [
+            ("busybox", DEFAULT_REGISTRY_HOST),
+            ("index.docker.io/team/app", DEFAULT_REGISTRY_HOST),
+            ("example.com:5000/app", "example.com:5000"),
+        ] {
+            assert_eq!(ImageRef::parse(image).unwrap().registry_host(), host);
+        }
+    }
 
     fn hex(digits: usize) -> String {
         "0123456789abcdef".chars().cycle().take(digits).collect()

@@ -2,8 +2,6 @@
 //!
 //! Registries are reached over HTTPS and verified against the system's root certificates. As in
 //! Docker, a registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
-//!
-//! Requests use `reqwest` directly, because `oci_client::Client` buffers responses of any size.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,32 +11,32 @@ use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use http::StatusCode;
 use http::header::{ACCEPT, WWW_AUTHENTICATE};
 use http_body_util::{BodyExt as _, Limited};
-use oci_client::secrets::RegistryAuth;
-use oci_client::{Reference, manifest};
 use reqwest::{Client, RequestBuilder, Response};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::error::{Error, Result};
+use crate::api::image_ref::ImageRef;
 use crate::runtime::blocking;
 
 /// Shorter than the request deadline, so that a service is still created if its registry hangs.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of any response: the largest manifest that registries are expected to support.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
+const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const MEDIA_TYPES: [&str; 4] = [
-    manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
-    manifest::IMAGE_MANIFEST_LIST_MEDIA_TYPE,
-    manifest::OCI_IMAGE_MEDIA_TYPE,
-    manifest::IMAGE_MANIFEST_MEDIA_TYPE,
+    OCI_INDEX,
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+    OCI_MANIFEST,
+    "application/vnd.docker.distribution.manifest.v2+json",
 ];
 const PLATFORM_KEYS: [&str; 5] = ["architecture", "os", "os.version", "os.features", "variant"];
 
 /// Returns `{"Descriptor": {"mediaType", "digest", "size"}, "Platforms": [...]}` for an image.
 /// `auth` is the value of the `X-Registry-Auth` header and may be empty.
 pub async fn inspect(image: &str, auth: &str) -> Result<Value> {
-    let reference: Reference = image
-        .parse()
+    let reference = ImageRef::parse(image)
         .map_err(|_| Error::invalid(format!("invalid reference format: {image:?}")))?;
     let auth = decode_credentials(auth).unwrap_or(RegistryAuth::Anonymous);
     let lookup = async { describe(&Repository::open(&reference, auth).await?, &reference).await };
@@ -53,6 +51,14 @@ pub async fn inspect(image: &str, auth: &str) -> Result<Value> {
         })
 }
 
+/// The credentials for a registry.
+enum RegistryAuth {
+    Anonymous,
+    /// A user name and password.
+    Basic(String, String),
+    Bearer(String),
+}
+
 /// An authenticated client of one repository.
 struct Repository {
     client: Client,
@@ -62,10 +68,10 @@ struct Repository {
 
 impl Repository {
     /// Contacts the registry and, if it requires a token, obtains one with the credentials.
-    async fn open(reference: &Reference, mut auth: RegistryAuth) -> Result<Repository> {
+    async fn open(reference: &ImageRef, mut auth: RegistryAuth) -> Result<Repository> {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (host, name) = (reference.resolve_registry(), reference.repository());
+        let (host, name) = (reference.registry_host(), reference.path.as_str());
         // Never send credentials in plaintext, even if the token URL or a redirect says `http`.
         let builder = Client::builder().https_only(!is_loopback(host));
         // Building a client reads the system's root certificates from disk.
@@ -148,8 +154,9 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
 }
 
 /// Fetches an image's manifest and builds the result of [`inspect`].
-async fn describe(repository: &Repository, reference: &Reference) -> Result<Value> {
-    let id = reference.digest().or(reference.tag()).unwrap_or("latest");
+async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value> {
+    let id = reference.digest.as_ref().or(reference.tag.as_ref());
+    let id = id.map_or("latest", String::as_str);
     let bytes = repository.get("manifests", id).await?;
     let digest = format!(
         "sha256:{}",
@@ -163,10 +170,10 @@ async fn describe(repository: &Repository, reference: &Reference) -> Result<Valu
     let document: Value = serde_json::from_slice(&bytes).map_err(internal_error)?;
     let (default_type, platforms) = if let Some(entries) = document["manifests"].as_array() {
         let platforms = entries.iter().filter_map(|e| platform(&e["platform"]));
-        (manifest::OCI_IMAGE_INDEX_MEDIA_TYPE, platforms.collect())
+        (OCI_INDEX, platforms.collect())
     } else {
         let platform = config_platform(repository, &document["config"]).await;
-        (manifest::OCI_IMAGE_MEDIA_TYPE, Vec::from_iter(platform))
+        (OCI_MANIFEST, Vec::from_iter(platform))
     };
     let media_type = document["mediaType"].as_str().unwrap_or(default_type);
     Ok(json!({
