@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Runs `work` on the blocking pool. Once started, it completes even if the caller is cancelled. A
 /// panic propagates to the caller, as if `work` had run inline.
@@ -21,6 +23,51 @@ pub async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
+    }
+}
+
+/// The owner of background tasks that stop together. Dropping it leaves them running.
+#[derive(Default)]
+pub(crate) struct TaskSet {
+    stop: CancellationToken,
+    tasks: Vec<(&'static str, JoinHandle<()>)>,
+}
+
+impl TaskSet {
+    /// Spawns a task that cleans up and returns once its token is cancelled.
+    pub fn spawn<F>(&mut self, name: &'static str, task: impl FnOnce(CancellationToken) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let handle = tokio::spawn(task(self.stop.clone()));
+        self.tasks.push((name, handle));
+    }
+
+    /// Spawns a task that needs no cleanup, and is dropped when the set is cancelled.
+    pub fn spawn_abortable(&mut self, name: &'static str, task: impl Future + Send + 'static) {
+        self.spawn(name, |stop| async move {
+            stop.run_until_cancelled(task).await;
+        });
+    }
+
+    /// Returns the token that the tasks get.
+    pub fn stop_token(&self) -> CancellationToken {
+        self.stop.clone()
+    }
+
+    /// Tells the tasks to stop, without waiting for them.
+    pub fn cancel(&self) {
+        self.stop.cancel();
+    }
+
+    /// Tells the tasks to stop, and waits for all of them. A panic is logged.
+    pub async fn shutdown(self) {
+        self.cancel();
+        for (task, handle) in self.tasks {
+            if let Err(error) = handle.await {
+                tracing::error!(task, %error, "background task failed");
+            }
+        }
     }
 }
 
@@ -47,5 +94,32 @@ impl Backoff {
 
     pub fn reset(&mut self) {
         self.delays = self.builder.build();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn shutdown_waits_for_every_task_even_after_a_panic() {
+        let resource = Arc::new(());
+        let mut tasks = TaskSet::default();
+        tasks.spawn("panics", |_| async { panic!("injected") });
+        let held = resource.clone();
+        tasks.spawn("cleans up", |stop| async move {
+            stop.cancelled().await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            drop(held);
+        });
+        let held = resource.clone();
+        tasks.spawn_abortable("never ends", async move {
+            sleep_until(None).await;
+            drop(held);
+        });
+        tasks.shutdown().await;
+        assert_eq!(Arc::strong_count(&resource), 1);
     }
 }

@@ -20,31 +20,26 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
 
 use crate::identity::UnlockKey;
 use crate::identity::auth::authorize::Authorizer;
 use crate::raft::membership::start_mode::StartError;
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, QuorumStatus, RaftError};
-use crate::services::admin::backups::{BackupParts, Backups};
-use crate::services::admin::diagnostics::Diagnostics;
+use crate::runtime::TaskSet;
 use crate::services::admin::reclaim;
 use crate::services::control::{DirectReader, removed_node_predicate};
-use crate::services::keys::dek_rotation::DekRotator;
-use crate::services::keys::kek_rotation::Autolock;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
-use crate::services::server::health::{self, HealthService, Liveness};
-use crate::services::server::proxy::{LeaderLookup, Proxy};
+use crate::services::server::health::{self, HealthService};
+use crate::services::server::proxy::Proxy;
 use crate::services::server::{self, Listener};
 use crate::storage::Store;
-use crate::storage::dir::safety::{EpochHistory, OneShotFlag};
-use crate::storage::inspect::state_hash::{StateHasher, StateHashes};
+use crate::storage::dir::safety::EpochHistory;
 use join::progress::JoinProgress;
 use recovery::monitor::{MembershipLoss, PeerMonitor};
 use startup::{StartedMember, start_member};
+use wiring::{LocalServices, Services};
 
 pub(crate) use config::ManagerConfig;
 pub(crate) use error::ManagerError;
@@ -65,22 +60,13 @@ enum Failure {
 pub struct Manager {
     member: Handle,
     store: Store,
-    dek_rotator: DekRotator,
-    backups: Backups,
-    state_hasher: StateHasher,
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
     reader: Arc<DirectReader>,
-    /// Stops the listeners and background tasks.
-    stop_serving: CancellationToken,
-    /// Stops the leader services and the loop that restarts them.
-    stop_terms: CancellationToken,
-    terms: JoinHandle<()>,
-    /// The task that reclaims disk space.
-    reclaim: JoinHandle<()>,
-    /// The HTTP servers for metrics and the UI.
-    monitoring: JoinHandle<()>,
-    listeners: Vec<JoinHandle<()>>,
+    /// The listeners and services. They end before the member stops.
+    tasks: TaskSet,
+    /// The tasks that may be slow to end, and must not delay the member's last sync.
+    slow_tasks: TaskSet,
     /// Set when a component fails.
     failure_rx: watch::Receiver<Option<Failure>>,
 }
@@ -102,7 +88,7 @@ impl Manager {
             joined,
             covered_copy,
         } = start_member(&config).await?;
-        let stop_serving = CancellationToken::new();
+        let (mut tasks, mut slow_tasks) = (TaskSet::default(), TaskSet::default());
         if joined {
             let progress = JoinProgress {
                 node_id: config.security.current().node_id().to_owned(),
@@ -113,138 +99,76 @@ impl Manager {
                 state_dir: config.state_dir.clone(),
                 covered_copy,
             };
-            spawn_until(&stop_serving, progress.run());
+            tasks.spawn_abortable("join progress", progress.run());
         }
         let handle = member.clone();
-        spawn_until(&stop_serving, async move { handle.detect_stalls().await });
-
-        // Start the services that run regardless of leadership.
-        let liveness = Liveness::start(member.clone(), store.clone(), stop_serving.clone());
-        let dek_rotator = DekRotator::start(
-            config.security.key_file().clone(),
-            store.clone(),
-            member.clone(),
+        tasks.spawn_abortable(
+            "stall detector",
+            async move { handle.detect_stalls().await },
         );
-        let backups = Backups::start(BackupParts {
-            options: config.backups.clone(),
-            epoch: directory.epoch().id,
-            state_dir: config.state_dir.clone(),
-            cluster_id: config.security.current().cluster_id().to_owned(),
-            node_id: config.security.current().node_id().to_owned(),
-            address: config.advertise.to_string(),
-            key_file: config.security.key_file().clone(),
-            store: store.clone(),
-            member: member.clone(),
-        });
-        let (state_hashes, state_hasher) = StateHashes::start(&store);
-        let stop_terms = CancellationToken::new();
-        let remote_health = HealthService::with_liveness(liveness.clone());
-        remote_health.set_serving(health::RAFT, true);
-        let control_health = HealthService::with_liveness(liveness.clone());
-        control_health.set_serving(health::CONTROL_API, true);
-
-        // Build the gRPC services and serve them.
-        let diagnostics = Diagnostics {
-            member: member.clone(),
-            store: store.clone(),
-            peers: directory.clone(),
-            rearm_force_command: config
-                .force_new_cluster
-                .then(|| OneShotFlag::ForceNewCluster.rearm_command(config.state_dir.path())),
-        };
-        let lookup = LeaderLookup::new(
-            Arc::new(diagnostics.clone()),
-            config.raft_tick,
-            wiring::node_formatter(&store),
-        );
-        let services = wiring::Services::new(
-            &config,
-            &member,
-            &store,
-            wiring::LocalServices {
-                dek_rotator: &dek_rotator,
-                backups: &backups,
-                state_hashes: &state_hashes,
-                liveness: &liveness,
-                diagnostics: &diagnostics,
-                lookup: &lookup,
-            },
-            started_at,
-            wiring::watch_managers(&config, &member),
-            incoming,
-        );
-        let monitoring = tokio::spawn(monitoring.serve(services.collector(), stop_serving.clone()));
         if config.gossip {
-            let rendezvous = wiring::rendezvous(&config, &member, &store);
-            spawn_until(&stop_serving, rendezvous.run());
+            tasks.spawn_abortable("gossip", wiring::rendezvous(&config, &member, &store).run());
         }
+        let local = LocalServices::start(&config, &member, &store, &directory, &mut tasks);
+        let managers = wiring::watch_managers(&config, &member);
+        let services = Services::new(
+            &config, &member, &store, &local, started_at, managers, incoming,
+        );
+        slow_tasks.spawn("monitoring", |stop| {
+            monitoring.serve(services.collector(), stop)
+        });
+        slow_tasks.spawn("space reclamation", |stop| {
+            reclaim::run(store.clone(), stop)
+        });
+
         let authorizer = Arc::new(
             Authorizer::new(config.security.clone(), removed_node_predicate(&store))
                 .with_epoch(directory.epoch().id),
         );
-        let reader = DirectReader::new(services.control(), lookup.clone());
-        let proxy = Proxy::new(lookup, config.security.clone());
-        let failure_rx = watch_failures(&config, &member, directory, history, &stop_serving);
-        let serve = |listener, routes| {
-            tokio::spawn(server::serve(
-                listener,
-                config.security.clone(),
-                authorizer.clone(),
-                Some(proxy.clone()),
-                routes,
-                stop_serving.clone(),
-            ))
+        let reader = DirectReader::new(services.control(), local.lookup.clone());
+        let proxy = Proxy::new(local.lookup, config.security.clone());
+        let failure_rx = watch_failures(&config, &member, directory, history, &mut tasks);
+        let serving = |service| {
+            let health = HealthService::with_liveness(local.liveness.clone());
+            health.set_serving(service, true);
+            health
         };
-        let listeners = vec![
-            serve(
-                Listener::Control(control),
-                services.control_routes(&control_health, &stop_serving),
-            ),
-            serve(
-                config.remote,
-                services.remote_routes(&remote_health, &stop_serving),
-            ),
-        ];
-        let terms = tokio::spawn(terms::run(
-            terms::LeaderTermContext {
-                member: member.clone(),
-                store: store.clone(),
-                security: config.security.clone(),
-                root_key: services.root_key(),
-                unlock_key,
-                services: services.leader_services(),
-                availability: config.availability,
-                network: config.network.clone(),
-                heartbeat_ticks: config.heartbeat_ticks,
-                election_ticks: config.election_ticks,
-                state_dir: config.state_dir.path().to_owned(),
-                liveness,
-            },
-            stop_terms.clone(),
-        ));
-        let autolock = Autolock {
+        let stop = tasks.stop_token();
+        let control_routes = services.control_routes(&serving(health::CONTROL_API), &stop);
+        let remote_routes = services.remote_routes(&serving(health::RAFT), &stop);
+        for (name, listener, routes) in [
+            ("control socket", Listener::Control(control), control_routes),
+            ("remote port", config.remote, remote_routes),
+        ] {
+            let (security, proxy) = (config.security.clone(), Some(proxy.clone()));
+            tasks.spawn(name, |stop| {
+                server::serve(listener, security, authorizer.clone(), proxy, routes, stop)
+            });
+        }
+        let term_context = terms::LeaderTermContext {
+            member: member.clone(),
             store: store.clone(),
-            security: config.security.clone(),
-            dek_rotator: dek_rotator.clone(),
-            renewal: config.renew.clone(),
+            security: config.security,
+            root_key: services.root_key(),
+            unlock_key,
+            services: services.leader_services(),
+            availability: config.availability,
+            network: config.network,
+            heartbeat_ticks: config.heartbeat_ticks,
+            election_ticks: config.election_ticks,
+            state_dir: config.state_dir.path().to_owned(),
+            liveness: local.liveness,
         };
-        tokio::spawn(autolock.run(stop_serving.clone()));
+        tasks.spawn("leader services", |stop| terms::run(term_context, stop));
 
         Ok(Manager {
-            monitoring,
-            reclaim: tokio::spawn(reclaim::run(store.clone(), stop_serving.clone())),
             member,
             store,
-            dek_rotator,
-            backups,
-            state_hasher,
             control_socket: config.control_socket,
             proxy,
             reader,
-            stop_serving,
-            stop_terms,
-            terms,
-            listeners,
+            tasks,
+            slow_tasks,
             failure_rx,
         })
     }
@@ -256,15 +180,6 @@ impl Manager {
     /// Returns a handle for in-process reads, valid until the manager stops.
     pub(crate) fn reader(&self) -> Weak<DirectReader> {
         Arc::downgrade(&self.reader)
-    }
-
-    pub fn member(&self) -> &Handle {
-        &self.member
-    }
-
-    /// Returns the data key rotation service.
-    pub fn dek_rotator(&self) -> &DekRotator {
-        &self.dek_rotator
     }
 
     /// Waits until a component fails, and returns the reason.
@@ -316,30 +231,15 @@ impl Manager {
     pub async fn stop(self) -> Result<(), ManagerError> {
         self.warn_if_quorum_lost();
         self.transfer_leadership().await;
-        self.stop_serving.cancel();
+        self.tasks.cancel();
+        self.slow_tasks.cancel();
         drop(self.reader);
         self.proxy.end_streams();
-        self.stop_terms.cancel();
-        self.dek_rotator.stop();
-        self.backups.stop().await;
-        self.state_hasher.stop().await;
-        if let Err(error) = self.terms.await {
-            tracing::error!(%error, "term loop panicked");
-        }
-        for listener in self.listeners {
-            if let Err(error) = listener.await {
-                tracing::error!(%error, "listener panicked");
-            }
-        }
+        self.tasks.shutdown().await;
         // The path is still ours: another process replaces only a socket that does not respond.
         let _ = std::fs::remove_file(&self.control_socket);
         let exit_status = self.member.stop().await;
-        if let Err(error) = self.monitoring.await {
-            tracing::error!(%error, "monitoring server panicked");
-        }
-        if let Err(error) = self.reclaim.await {
-            tracing::error!(%error, "space reclamation failed");
-        }
+        self.slow_tasks.shutdown().await;
         self.store.close();
         Ok(exit_status?)
     }
@@ -358,14 +258,6 @@ fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, Manag
     key.map(Some).map_err(ManagerError::key)
 }
 
-/// Runs `task` in the background until it returns or `stop` fires.
-fn spawn_until<T: Send + 'static>(
-    stop: &CancellationToken,
-    task: impl Future<Output = T> + Send + 'static,
-) {
-    tokio::spawn(stop.clone().run_until_cancelled_owned(task));
-}
-
 /// Starts updating this member's address in the raft configuration, and starts the [`PeerMonitor`].
 /// The returned channel gets the first failure of either, or of the raft member.
 fn watch_failures(
@@ -373,7 +265,7 @@ fn watch_failures(
     member: &Handle,
     directory: Arc<PeerDirectory>,
     history: EpochHistory,
-    stop: &CancellationToken,
+    tasks: &mut TaskSet,
 ) -> watch::Receiver<Option<Failure>> {
     let update_address = join::update_address(
         member.clone(),
@@ -389,11 +281,10 @@ fn watch_failures(
         history,
     };
     let (sender, receiver) = watch::channel(None);
-    let (member, stop) = (member.clone(), stop.clone());
-    tokio::spawn(async move {
+    let member = member.clone();
+    tasks.spawn_abortable("failure watch", async move {
         let failure = tokio::select! {
             biased;
-            () = stop.cancelled() => return,
             exit_status = member.ended() => match exit_status {
                 Err(RaftError::MemberRemoved) => Failure::Membership(MembershipLoss::MemberRemoved),
                 Err(RaftError::RestartRequired) => Failure::RestartRequired,

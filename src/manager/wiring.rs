@@ -15,10 +15,11 @@ use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
 use crate::api::types::{Node, Peer, WeightedPeer};
 use crate::identity::SecurityConfig;
 use crate::raft::membership::Members;
-use crate::raft::transport::handshake::{self, Capabilities};
+use crate::raft::transport::handshake::{self, Capabilities, PeerDirectory};
 use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
 use crate::raft::{Handle, RaftError};
-use crate::services::admin::backups::Backups;
+use crate::runtime::TaskSet;
+use crate::services::admin::backups::{BackupParts, Backups};
 use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
@@ -33,6 +34,7 @@ use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
 use crate::services::gossip::Rendezvous;
 use crate::services::keys::dek_rotation::DekRotator;
+use crate::services::keys::kek_rotation::Autolock;
 use crate::services::keys::network::KeyManager;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
@@ -51,6 +53,7 @@ use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
 use crate::services::server::proxy::{Group, LeaderLookup};
 use crate::services::watch::WatchService;
+use crate::storage::dir::safety::OneShotFlag;
 use crate::storage::inspect::state_hash::StateHashes;
 use crate::storage::snapshot::Incoming;
 use crate::storage::{ProposeError, Store};
@@ -77,13 +80,65 @@ pub struct Services {
 }
 
 /// The services that run on every manager, regardless of leadership.
-pub struct LocalServices<'a> {
-    pub dek_rotator: &'a DekRotator,
-    pub backups: &'a Backups,
-    pub state_hashes: &'a StateHashes,
-    pub liveness: &'a Liveness,
-    pub diagnostics: &'a Diagnostics,
-    pub lookup: &'a LeaderLookup,
+pub struct LocalServices {
+    dek_rotator: DekRotator,
+    backups: Backups,
+    state_hashes: StateHashes,
+    pub liveness: Liveness,
+    diagnostics: Diagnostics,
+    pub lookup: LeaderLookup,
+}
+
+impl LocalServices {
+    /// Starts the services, which stop with `tasks`.
+    pub fn start(
+        config: &ManagerConfig,
+        member: &Handle,
+        store: &Store,
+        directory: &Arc<PeerDirectory>,
+        tasks: &mut TaskSet,
+    ) -> LocalServices {
+        let (credentials, key_file) = (config.security.current(), config.security.key_file());
+        let dek_rotator = DekRotator::start(key_file.clone(), store.clone(), member.clone(), tasks);
+        let autolock = Autolock {
+            store: store.clone(),
+            security: config.security.clone(),
+            dek_rotator: dek_rotator.clone(),
+            renewal: config.renew.clone(),
+        };
+        tasks.spawn_abortable("autolock", autolock.run());
+        let backup_parts = BackupParts {
+            options: config.backups.clone(),
+            epoch: directory.epoch().id,
+            state_dir: config.state_dir.clone(),
+            cluster_id: credentials.cluster_id().to_owned(),
+            node_id: credentials.node_id().to_owned(),
+            address: config.advertise.to_string(),
+            key_file: key_file.clone(),
+            store: store.clone(),
+            member: member.clone(),
+        };
+        let diagnostics = Diagnostics {
+            member: member.clone(),
+            store: store.clone(),
+            peers: directory.clone(),
+            rearm_force_command: config
+                .force_new_cluster
+                .then(|| OneShotFlag::ForceNewCluster.rearm_command(config.state_dir.path())),
+        };
+        LocalServices {
+            dek_rotator,
+            backups: Backups::start(backup_parts, tasks),
+            state_hashes: StateHashes::start(store, tasks),
+            liveness: Liveness::start(member.clone(), store.clone(), tasks),
+            lookup: LeaderLookup::new(
+                Arc::new(diagnostics.clone()),
+                config.raft_tick,
+                node_formatter(store),
+            ),
+            diagnostics,
+        }
+    }
 }
 
 impl Services {
@@ -93,7 +148,7 @@ impl Services {
         config: &ManagerConfig,
         member: &Handle,
         store: &Store,
-        local: LocalServices<'_>,
+        local: &LocalServices,
         started: Instant,
         managers: watch::Receiver<Vec<WeightedPeer>>,
         incoming: Arc<Incoming>,
@@ -368,7 +423,7 @@ pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync 
 }
 
 /// Returns a function that formats a node as `hostname (ID)`, or as its ID if it has no hostname.
-pub(super) fn node_formatter(store: &Store) -> impl Fn(&str) -> String + Send + Sync + 'static {
+fn node_formatter(store: &Store) -> impl Fn(&str) -> String + Send + Sync + 'static {
     let store = store.clone();
     move |node_id| {
         let node = store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();

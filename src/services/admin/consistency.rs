@@ -325,8 +325,8 @@ mod tests {
     use crate::api::types::{Annotations, Service, ServiceSpec};
     use crate::identity::auth::authorize::Authorizer;
     use crate::identity::testutil::TestCluster;
+    use crate::runtime::TaskSet;
     use crate::services::server::{bind_remote, serve};
-    use crate::storage::inspect::state_hash::StateHasher;
     use crate::storage::inspect::state_hash::tests::rename_service_in_db;
     use crate::storage::testutil::TestStore;
     use crate::storage::{CommittedEntry, Payload, StoreError};
@@ -367,16 +367,17 @@ mod tests {
     struct Replica {
         store: TestStore,
         local_hashes: StateHashes,
-        hasher: StateHasher,
+        tasks: TaskSet,
     }
 
     impl Replica {
         fn new(store: TestStore) -> Replica {
-            let (local_hashes, hasher) = StateHashes::start(&store);
+            let mut tasks = TaskSet::default();
+            let local_hashes = StateHashes::start(&store, &mut tasks);
             Replica {
                 store,
                 local_hashes,
-                hasher,
+                tasks,
             }
         }
     }
@@ -443,7 +444,7 @@ mod tests {
 
         async fn stop(self: Arc<Group>) {
             for replica in Arc::into_inner(self).unwrap().replicas {
-                replica.hasher.stop().await;
+                replica.tasks.shutdown().await;
             }
         }
     }

@@ -6,15 +6,16 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::identity::KeyFile;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::raft::Handle;
+use crate::runtime::TaskSet;
 use crate::storage::Store;
 use crate::storage::dek_rotation::{self, Phase, RotationError, RotationProgress};
 
@@ -33,16 +34,24 @@ pub struct DekRotator {
 struct Shared {
     keys: Arc<KeyFile>,
     progress: watch::Sender<RotationProgress>,
-    stopped: AtomicBool,
+    stop: CancellationToken,
 }
 
 impl DekRotator {
     /// Starts the thread. If it cannot be spawned, rotations wait until the next restart.
-    pub fn start(keys: Arc<KeyFile>, store: Store, raft: Handle) -> DekRotator {
+    ///
+    /// The thread stops with `tasks`, after its current step, and an unfinished rotation resumes at
+    /// the next start. Shutdown does not wait for it, because a compaction cannot be interrupted.
+    pub(crate) fn start(
+        keys: Arc<KeyFile>,
+        store: Store,
+        raft: Handle,
+        tasks: &mut TaskSet,
+    ) -> DekRotator {
         let shared = Arc::new(Shared {
             keys,
             progress: watch::Sender::default(),
-            stopped: AtomicBool::new(false),
+            stop: tasks.stop_token(),
         });
         let thread_state = shared.clone();
         let spawned = thread::Builder::new()
@@ -52,7 +61,13 @@ impl DekRotator {
             tracing::error!(%error, "failed to start data key rotation thread");
         }
         let thread = spawned.ok().map(|handle| handle.thread().clone());
-        DekRotator { shared, thread }
+        let rotator = DekRotator { shared, thread };
+        let waker = rotator.clone();
+        tasks.spawn("data key rotation", |stop| async move {
+            stop.cancelled().await;
+            waker.wake();
+        });
+        rotator
     }
 
     /// Durably requests a rotation. If one is in progress, another follows it.
@@ -73,24 +88,18 @@ impl DekRotator {
     pub fn progress(&self) -> watch::Receiver<RotationProgress> {
         self.shared.progress.subscribe()
     }
-
-    /// Stops the thread after its current step. An unfinished rotation resumes at the next start.
-    pub fn stop(&self) {
-        self.shared.stopped.store(true, Ordering::Release);
-        self.wake();
-    }
 }
 
 impl Shared {
     fn run(&self, store: &Store, raft: &Handle) {
-        while !self.is_stopped() {
+        while !self.stop.is_cancelled() {
             if !self.keys.deks().rotation_due() {
                 thread::park_timeout(POLL_INTERVAL);
                 continue;
             }
             match self.rotate(store, raft) {
                 Ok(()) => {}
-                Err(RotationError::Interrupted) if self.is_stopped() => {
+                Err(RotationError::Interrupted) if self.stop.is_cancelled() => {
                     tracing::info!("data key rotation interrupted; will resume at next start");
                 }
                 Err(error) => {
@@ -99,10 +108,6 @@ impl Shared {
                 }
             }
         }
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::Acquire)
     }
 
     fn rotate(&self, store: &Store, raft: &Handle) -> Result<(), RotationError> {
@@ -114,7 +119,7 @@ impl Shared {
                 log_progress(progress);
             }
             self.progress.send_replace(progress.clone());
-            if self.is_stopped() {
+            if self.stop.is_cancelled() {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::dek_rotation::DekRotator;
 use crate::api::roles::Role;
@@ -36,11 +35,7 @@ pub struct Autolock {
 
 impl Autolock {
     /// Runs until `stop` is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.watch()).await;
-    }
-
-    async fn watch(&self) {
+    pub async fn run(self) {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let interest = [Interest::Object(Table::Cluster, cluster_id.clone())];
         loop {

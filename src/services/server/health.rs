@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_server::{Health, HealthServer};
 use crate::api::types::{HealthCheckRequest, HealthCheckResponse};
 use crate::raft::{Handle, TRANSFER_BACKOFF, wedge_timeout};
+use crate::runtime::TaskSet;
 use crate::storage::Store;
 
 /// The service name that other managers check.
@@ -107,14 +107,14 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// Starts watching the writer lock until `stop` is cancelled.
-    pub fn start(raft: Handle, store: Store, stop: CancellationToken) -> Liveness {
+    /// Starts watching the writer lock.
+    pub(crate) fn start(raft: Handle, store: Store, tasks: &mut TaskSet) -> Liveness {
         let liveness = Liveness {
             raft,
             writer_failure: Arc::default(),
             service_failure: Arc::default(),
         };
-        tokio::spawn(stop.run_until_cancelled_owned(liveness.clone().watch_writer_lock(store)));
+        tasks.spawn_abortable("liveness", liveness.clone().watch_writer_lock(store));
         liveness
     }
 

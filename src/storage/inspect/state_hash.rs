@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use ring::digest;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::runtime::TaskSet;
 use crate::storage::StoreError;
 use crate::storage::backup::throttle;
 use crate::storage::db::{ColumnFamily, View};
@@ -81,19 +81,14 @@ pub struct StateHashes {
     results: watch::Receiver<VecDeque<HashResult>>,
 }
 
-/// The background task that computes state hashes.
-pub struct StateHasher {
-    stop: CancellationToken,
-    task: JoinHandle<()>,
-}
-
 impl StateHashes {
     /// Starts hashing the store's state at each marker.
-    pub fn start(store: &Store) -> (StateHashes, StateHasher) {
+    pub(crate) fn start(store: &Store, tasks: &mut TaskSet) -> StateHashes {
         let (sender, results) = watch::channel(VecDeque::new());
-        let stop = CancellationToken::new();
-        let task = tokio::spawn(hash_loop(store.marker_states(), sender, stop.clone()));
-        (StateHashes { results }, StateHasher { stop, task })
+        tasks.spawn("state hasher", |stop| {
+            hash_loop(store.marker_states(), sender, stop)
+        });
+        StateHashes { results }
     }
 
     /// Returns the most recent result.
@@ -125,16 +120,6 @@ impl StateHashes {
     }
 }
 
-impl StateHasher {
-    /// Cancels hashing and waits until the task has released the store.
-    pub async fn stop(self) {
-        self.stop.cancel();
-        if let Err(error) = self.task.await {
-            tracing::error!(%error, "state hash task failed");
-        }
-    }
-}
-
 async fn hash_loop(
     mut marker_states: mpsc::Receiver<Arc<State>>,
     results: watch::Sender<VecDeque<HashResult>>,
@@ -163,7 +148,7 @@ async fn hash_in_background(
 ) -> Option<Result<StateHash, String>> {
     let thread = throttle::spawn_low_priority("fingerprint", move || {
         let result = hash_objects(&state.view, &stop);
-        // Release the database before the result lets `StateHasher::stop` return.
+        // Release the database before the result lets the task end.
         drop(state);
         result.map_err(|error| error.to_string()).transpose()
     });
@@ -213,7 +198,8 @@ pub(crate) mod tests {
         let mut results = Vec::new();
         for split in [1, 3, 4, 5] {
             let store = TestStore::without_proposer();
-            let (hashes, hasher) = StateHashes::start(&store);
+            let mut tasks = TaskSet::default();
+            let hashes = StateHashes::start(&store, &mut tasks);
             let mut first = log();
             let second = first.split_off(split);
             store.apply(first).unwrap();
@@ -221,7 +207,7 @@ pub(crate) mod tests {
             assert_eq!(store.applied(), 5);
             results.push(hashes.after(0, TIMEOUT).await.unwrap());
             assert_eq!(hashes.at(4, TIMEOUT).await, hashes.newest());
-            hasher.stop().await;
+            tasks.shutdown().await;
         }
         assert_eq!(
             results[0].index, 4,
@@ -235,12 +221,13 @@ pub(crate) mod tests {
     async fn modified_or_corrupt_object_is_detected() {
         let hash_after = async |tamper: fn(&TestStore)| {
             let store = TestStore::without_proposer();
-            let (hashes, hasher) = StateHashes::start(&store);
+            let mut tasks = TaskSet::default();
+            let hashes = StateHashes::start(&store, &mut tasks);
             store.apply(log()[..3].to_vec()).unwrap();
             tamper(&store);
             store.apply(log()[3..].to_vec()).unwrap();
             let result = hashes.at(4, TIMEOUT).await.unwrap();
-            hasher.stop().await;
+            tasks.shutdown().await;
             result.hash
         };
         let intact = hash_after(|_| {}).await.unwrap();
@@ -274,7 +261,8 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn only_the_leader_proposes_markers() {
         let store = TestStore::new();
-        let (hashes, hasher) = StateHashes::start(&store);
+        let mut tasks = TaskSet::default();
+        let hashes = StateHashes::start(&store, &mut tasks);
         create::<Service>(&store, service("a", "a")).await;
         store.propose_hash_marker().unwrap();
         let first = hashes.after(0, TIMEOUT).await.unwrap();
@@ -288,7 +276,7 @@ pub(crate) mod tests {
         assert_eq!(hashes.at(first.index + 1, TIMEOUT).await, None);
         store.lose_leadership();
         assert_eq!(store.propose_hash_marker(), Err(ProposeError::NotLeader));
-        hasher.stop().await;
+        tasks.shutdown().await;
         assert_eq!(hashes.after(second.index, TIMEOUT).await, None);
     }
 }

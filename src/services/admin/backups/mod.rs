@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 use crate::identity::{KeyFile, UnlockKey};
 use crate::raft::Handle;
-use crate::runtime::blocking;
+use crate::runtime::{TaskSet, blocking};
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
@@ -129,16 +129,23 @@ struct Shared {
 
 impl Backups {
     /// Creates the service and starts the scheduled backups, if they are configured.
-    pub fn start(parts: BackupParts) -> Backups {
+    /// Shutting down `tasks` cancels any backup, and waits until it has released the store.
+    pub(crate) fn start(parts: BackupParts, tasks: &mut TaskSet) -> Backups {
         let backups = Backups {
             shared: Arc::new(Shared {
                 parts,
                 backup_lock: Arc::default(),
                 state: Mutex::default(),
-                stop: CancellationToken::new(),
+                stop: tasks.stop_token(),
             }),
         };
-        tokio::spawn(backups.clone().run_schedule());
+        let service = backups.clone();
+        tasks.spawn("backups", |stop| async move {
+            stop.run_until_cancelled(service.run_schedule()).await;
+            // Without a schedule, backups are still made on demand.
+            stop.cancelled().await;
+            drop(service.shared.backup_lock.lock().await);
+        });
         backups
     }
 
@@ -215,19 +222,17 @@ impl Backups {
             .unwrap_or(Err(BackupFailure::Backup(BackupError::Cancelled)))
     }
 
-    /// Cancels any backup in progress and waits until it has released the store.
-    pub async fn stop(&self) {
-        self.shared.stop.cancel();
-        drop(self.shared.backup_lock.lock().await);
-    }
-
-    async fn run_schedule(self) {
+    async fn run_schedule(&self) {
         let shared = &self.shared;
         let parts = &shared.parts;
         // An interrupted backup may have left its checkpoint behind.
-        let (guard, task_shared) = (shared.backup_lock.lock().await, shared.clone());
-        blocking(move || task_shared.remove_staging()).await;
-        drop(guard);
+        let guard = shared.backup_lock.clone().lock_owned().await;
+        let task_shared = shared.clone();
+        blocking(move || {
+            task_shared.remove_staging();
+            drop(guard);
+        })
+        .await;
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
@@ -245,9 +250,7 @@ impl Backups {
             };
             let next = now.saturating_add(delay.as_secs().try_into().unwrap_or(i64::MAX));
             shared.state.lock().next_unix_s = Some(next);
-            if shared.sleep_until(next).await.is_break() {
-                return;
-            }
+            sleep_until(next).await;
             if parts.store.len(Table::Cluster) == 0 {
                 continue;
             }
@@ -257,11 +260,7 @@ impl Backups {
                     self.prune(directory.clone(), written.path).await;
                 }
                 // Check again shortly: the backup in progress may make this one unnecessary.
-                Err(BackupFailure::Busy) => {
-                    if shared.sleep_until(unix_now() + 1).await.is_break() {
-                        return;
-                    }
-                }
+                Err(BackupFailure::Busy) => sleep_until(unix_now() + 1).await,
                 Err(_) if shared.stop.is_cancelled() => return,
                 Err(error) => {
                     failures += 1;
@@ -286,6 +285,18 @@ impl Backups {
     }
 }
 
+/// Sleeps until the wall clock reaches `unix_s`. A backward clock jump does not extend the sleep.
+async fn sleep_until(unix_s: i64) {
+    let (start_unix_s, start) = (unix_now(), Instant::now());
+    loop {
+        let remaining = schedule::remaining(unix_s, start_unix_s, unix_now(), start.elapsed());
+        tokio::time::sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
+        if remaining <= CLOCK_CHECK_INTERVAL {
+            return;
+        }
+    }
+}
+
 impl Shared {
     fn staging(&self) -> PathBuf {
         self.parts.state_dir.raft().join(STAGING_DIR)
@@ -295,22 +306,6 @@ impl Shared {
         let path = self.staging();
         if let Err(error) = files::remove_directory(&path) {
             tracing::warn!(%error, ?path, "failed to remove backup staging directory");
-        }
-    }
-
-    /// Sleeps until the wall clock reaches `unix_s`. A backward clock jump does not extend the
-    /// sleep. Returns `Break` on shutdown.
-    async fn sleep_until(&self, unix_s: i64) -> ControlFlow<()> {
-        let (start_unix_s, start) = (unix_now(), Instant::now());
-        loop {
-            let remaining = schedule::remaining(unix_s, start_unix_s, unix_now(), start.elapsed());
-            let sleep = tokio::time::sleep(remaining.min(CLOCK_CHECK_INTERVAL));
-            if self.stop.run_until_cancelled(sleep).await.is_none() {
-                return ControlFlow::Break(());
-            }
-            if remaining <= CLOCK_CHECK_INTERVAL {
-                return ControlFlow::Continue(());
-            }
         }
     }
 
