@@ -22,6 +22,7 @@ pub mod locked;
 mod preflight;
 mod refusal;
 mod remotes;
+mod retry;
 mod running;
 pub mod simulated;
 mod supervisor;

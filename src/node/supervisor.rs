@@ -21,12 +21,12 @@ use super::addresses;
 use super::config::NodeConfig;
 use super::error::NodeError;
 use super::preflight::read_log;
-use super::refusal::refuse_peers;
+use super::retry::StartFailure;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
-use crate::identity::tls::connect::{NotServing, connect_control};
+use crate::identity::tls::connect::connect_control;
 use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
 use crate::raft::ROLLBACK_MARKER;
 use crate::raft::membership::start_mode::StartError;
@@ -262,7 +262,7 @@ impl Supervisor {
                     error @ NodeError::Manager(ManagerError::Start(StartError::NodeRemoved(_))),
                 ) => return Err(error),
                 Err(error) => {
-                    self.back_off(&error, &mut backoff).await;
+                    self.back_off(error, &mut backoff).await;
                     continue;
                 }
             };
@@ -302,21 +302,17 @@ impl Supervisor {
     }
 
     /// Logs a failed start and waits until the next attempt. With a full disk, the delay does not
-    /// grow, and the peers are told the reason meanwhile.
-    async fn back_off(&self, error: &NodeError, backoff: &mut Backoff) {
-        let is_disk_full = matches!(error, NodeError::Manager(error) if error.is_disk_full());
-        if is_disk_full {
+    /// grow.
+    async fn back_off(&self, error: NodeError, backoff: &mut Backoff) {
+        let failure = StartFailure::new(&error.into(), &self.state_dir);
+        if failure.is_disk_full {
             backoff.reset();
         }
-        let delay = backoff.next_delay();
-        tracing::error!(%error, retry_in = ?delay, "cannot start manager");
-        let wait = async {
-            if is_disk_full {
-                refuse_peers(self.config.listen_remote, NotServing::DiskFull).await;
-            }
-            self.cancel.cancelled().await;
-        };
-        let _ = tokio::time::timeout(delay, self.cancel.run_until_cancelled(wait)).await;
+        let (config, delay) = (&self.config, backoff.next_delay());
+        tracing::error!(error = %failure.message, retry_in = ?delay, "cannot start manager");
+        failure
+            .wait_to_retry(config, config.listen_remote, delay, self.cancel.cancelled())
+            .await;
     }
 
     async fn wait_for_stop(&self, manager: &Manager) -> StopReason {

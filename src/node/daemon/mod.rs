@@ -4,7 +4,7 @@
 //! Inactive ──init, join──▶ Starting ──▶ Running ──force-new-cluster──▶ Starting
 //! Locked ─────unlock─────▶    │ ▲
 //!                             ▼ │ retry, force-new-cluster
-//!                       Failed, DiskFull
+//!                           Failed
 //! ```
 //!
 //! `leave` returns to `Inactive` from any phase, or exits if there is no Docker API. The daemon
@@ -23,29 +23,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use futures::FutureExt as _;
 use http::StatusCode;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
 
 use super::error::{LeaveError, NodeError};
 use super::leave;
-use super::local_server::{LocalServer, ephemeral_credentials};
+use super::local_server::ephemeral_credentials;
 use super::locked::{self, LockedServer};
-use super::refusal::{refuse_calls, refuse_peers};
+use super::retry::StartFailure;
 use super::{Node, NodeConfig};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
-use crate::identity::tls::connect::NotServing;
 use crate::identity::{UnlockKey, files};
 use crate::node::preflight::open_state_dir;
 use crate::runtime::blocking;
-use crate::services::server::control_socket::ControlSocket;
 use crate::storage::dir::quarantine;
 use crate::storage::dir::safety::{FlagState, OneShotFlag};
 use crate::storage::dir::state_dir::StateDir;
@@ -85,9 +81,9 @@ enum Phase {
     Locked(Box<Launch>),
     Starting(Box<StartRequest>),
     /// The start to retry, and the error to show meanwhile.
-    Failed(Box<Launch>, String),
-    /// Like `Failed`, for a start that found the disk full.
-    DiskFull(Box<Launch>, String),
+    Failed(Box<Launch>, StartFailure),
+    /// A forced `leave` while no node runs, and the client that requested it.
+    Leaving(Reply),
     Exit,
 }
 
@@ -225,8 +221,8 @@ impl Daemon {
                 Phase::Inactive | Phase::Exit => break,
                 Phase::Locked(launch) => self.while_locked(*launch).await?,
                 Phase::Starting(start) => self.while_starting(*start).await?,
-                Phase::Failed(launch, error) => self.while_failed(*launch, error).await?,
-                Phase::DiskFull(launch, error) => self.while_disk_full(*launch, error).await?,
+                Phase::Failed(launch, failure) => self.while_failed(*launch, failure).await,
+                Phase::Leaving(reply) => self.leave_while_stopped(reply).await?,
             };
         }
         Ok(())
@@ -334,10 +330,7 @@ impl Daemon {
                     Ok(key) => break unlocked(key, Some(reply)),
                     Err(error) => send_error(reply, error),
                 },
-                Some((Command::Leave { force: true }, reply)) => {
-                    server.stop().await;
-                    return self.leave_while_stopped(reply).await;
-                }
+                Some((Command::Leave { force: true }, reply)) => break Phase::Leaving(reply),
                 Some((command, reply)) => send_error(reply, self.rejection(&command)),
             }
         };
@@ -377,10 +370,7 @@ impl Daemon {
                     if let Ok(node) = aborted.context("timed out cancelling startup")? {
                         stop(node).await?;
                     }
-                    return match leave {
-                        Some(reply) => self.leave_while_stopped(reply).await,
-                        None => Ok(Phase::Exit),
-                    };
+                    return Ok(leave.map_or(Phase::Exit, Phase::Leaving));
                 }
             }
         };
@@ -427,24 +417,22 @@ impl Daemon {
         on_failure: OnFailure,
         error: anyhow::Error,
     ) -> anyhow::Result<Phase> {
-        let message = error.to_string();
+        let failure = StartFailure::new(&error, &self.state_dir);
         // The start failed before `--force-new-cluster` took effect.
         let is_force_refused = launch.config.force_new_cluster
             && OneShotFlag::ForceNewCluster.state(&self.state_dir)? != FlagState::Used;
         let next = match on_failure {
             OnFailure::Keep if is_force_refused => return Err(error),
-            OnFailure::Keep if self.is_disk_full(&error) => {
-                tracing::warn!(retry_in = ?START_RETRY_DELAY, "waiting for disk space");
-                Phase::DiskFull(launch.into(), message.clone())
+            OnFailure::Keep if reply.is_none() && !self.wait_for_init && !failure.is_disk_full => {
+                return Err(error);
             }
-            OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
-            OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
+            OnFailure::Keep => Phase::Failed(launch.into(), failure),
             OnFailure::Resume(previous) => Phase::start(*previous, None, OnFailure::Keep),
             // Keep the state: the group may already count this manager as a voter.
             OnFailure::Erase
                 if launch.config.join_token.is_some() && self.state_dir.has_raft_data() =>
             {
-                Phase::Failed(launch.into(), message.clone())
+                Phase::Failed(launch.into(), failure)
             }
             OnFailure::Erase => {
                 quarantine::erase_node(&self.state_dir)?;
@@ -454,15 +442,9 @@ impl Daemon {
         };
         tracing::error!(%error, "cannot start node");
         if let Some(reply) = reply {
-            send_error(reply, Error::internal(message));
+            send_error(reply, Error::internal(error.to_string()));
         }
         Ok(next)
-    }
-
-    /// Returns whether a failed start may succeed once disk space is freed.
-    fn is_disk_full(&self, error: &anyhow::Error) -> bool {
-        matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_disk_full())
-            || self.check_free_space().is_err()
     }
 
     /// Fails if the disk is too full to start the node. RocksDB may abort the process if it runs
@@ -489,51 +471,34 @@ impl Daemon {
         }
     }
 
-    /// Runs [`Daemon::while_failed`]. Meanwhile a manager tells its peers and `swarmctl` that it
-    /// waits for disk space.
-    async fn while_disk_full(&self, launch: Launch, error: String) -> anyhow::Result<Phase> {
-        if !self.state_dir.has_raft_data() {
-            return self.while_failed(launch, error).await;
-        }
-        let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
-        let status = Status::resource_exhausted(format!("{}: {error}", NotServing::DiskFull));
-        // Binding fails if the socket is on the full disk too.
-        let control =
-            ControlSocket::bind(&launch.config.control_socket, launch.config.control_group)
-                .map(|socket| LocalServer::start(socket, security, refuse_calls(status)));
-        let refusing = refuse_peers(launch.listen_addr(), NotServing::DiskFull);
-        let next = tokio::select! {
-            next = self.while_failed(launch, error) => next,
-            never = refusing.then(|()| std::future::pending()) => never,
-        };
-        if let Ok(control) = control {
-            control.stop().await;
-        }
-        next
-    }
-
-    async fn while_failed(&self, launch: Launch, error: String) -> anyhow::Result<Phase> {
-        self.set_state(NodeState::Failed(error));
-        let retry_at = tokio::time::Instant::now() + START_RETRY_DELAY;
-        while let Ok(command) = tokio::time::timeout_at(retry_at, self.next_command()).await {
-            match command {
-                None => return Ok(Phase::Exit),
-                Some((Command::Leave { force: true }, reply)) => {
-                    return self.leave_while_stopped(reply).await;
-                }
-                Some((Command::ForceNewCluster(options), reply)) => {
-                    match launch.force_new_cluster(options) {
+    async fn while_failed(&self, launch: Launch, failure: StartFailure) -> Phase {
+        self.set_state(NodeState::Failed(failure.message.clone()));
+        let commands = async {
+            while let Some((command, reply)) = self.next_command().await {
+                let error = match command {
+                    Command::Leave { force: true } => return Phase::Leaving(reply),
+                    Command::ForceNewCluster(options) => match launch.force_new_cluster(options) {
                         Ok(forced) => {
-                            let resume = OnFailure::Resume(launch.into());
-                            return Ok(Phase::start(forced, Some(reply), resume));
+                            let resume = OnFailure::Resume(launch.clone().into());
+                            return Phase::start(forced, Some(reply), resume);
                         }
-                        Err(error) => send_error(reply, error),
-                    }
-                }
-                Some((command, reply)) => send_error(reply, self.rejection(&command)),
+                        Err(error) => error,
+                    },
+                    command => self.rejection(&command),
+                };
+                send_error(reply, error);
             }
-        }
-        Ok(Phase::start(launch, None, OnFailure::Keep))
+            Phase::Exit
+        };
+        let next = failure
+            .wait_to_retry(
+                &launch.config,
+                launch.listen_addr(),
+                START_RETRY_DELAY,
+                commands,
+            )
+            .await;
+        next.unwrap_or_else(|| Phase::start(launch, None, OnFailure::Keep))
     }
 
     /// Serves commands until the node must stop. `on_started` is answered at once, and `on_ready`
@@ -584,7 +549,8 @@ impl Daemon {
                 match (stopped, relaunch) {
                     // Exiting would also disconnect the clients of the paired Engine.
                     (Ok(_), Ok(launch)) if self.wait_for_init => {
-                        Ok(Phase::Failed(launch.into(), error.to_string()))
+                        let failure = StartFailure::new(&error, &self.state_dir);
+                        Ok(Phase::Failed(launch.into(), failure))
                     }
                     _ => Err(error),
                 }

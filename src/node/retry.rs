@@ -1,0 +1,75 @@
+//! The wait after a failed start, which the daemon and the supervisor share.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tonic::Status;
+
+use super::config::NodeConfig;
+use super::error::NodeError;
+use super::local_server::{LocalServer, ephemeral_credentials};
+use super::refusal::{refuse_calls, refuse_peers};
+use crate::identity::tls::connect::NotServing;
+use crate::services::server::control_socket::ControlSocket;
+use crate::storage::dir::state_dir::StateDir;
+use crate::storage::recovery::OPEN_BYTES_MIN;
+
+/// A failure after which a node or its manager is started again.
+pub(super) struct StartFailure {
+    pub message: String,
+    /// Whether the start may succeed once disk space is freed.
+    pub is_disk_full: bool,
+    has_raft_data: bool,
+}
+
+impl StartFailure {
+    pub fn new(error: &anyhow::Error, dir: &StateDir) -> StartFailure {
+        let is_disk_full =
+            matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_disk_full());
+        StartFailure {
+            message: error.to_string(),
+            is_disk_full: is_disk_full || dir.free_bytes().is_ok_and(|free| free < OPEN_BYTES_MIN),
+            has_raft_data: dir.has_raft_data(),
+        }
+    }
+
+    /// Waits for `delay`, or returns the output of `interrupt` if it comes first. Meanwhile, a
+    /// manager whose disk is full says so on its control socket and on the port `remote`.
+    pub async fn wait_to_retry<T>(
+        &self,
+        config: &NodeConfig,
+        remote: SocketAddr,
+        delay: Duration,
+        interrupt: impl Future<Output = T>,
+    ) -> Option<T> {
+        let wait = tokio::time::timeout(delay, interrupt);
+        if self.is_disk_full {
+            tracing::warn!(retry_in = ?delay, "waiting for disk space");
+        }
+        if !(self.is_disk_full && self.has_raft_data) {
+            return wait.await.ok();
+        }
+        let control = self.refuse_control_calls(config);
+        let refusing = async {
+            refuse_peers(remote, NotServing::DiskFull).await;
+            std::future::pending().await
+        };
+        let output = tokio::select! {
+            output = wait => output.ok(),
+            never = refusing => never,
+        };
+        if let Some(control) = control {
+            control.stop().await;
+        }
+        output
+    }
+
+    /// Returns `None` if the socket cannot be served, as when it is on the full disk too.
+    fn refuse_control_calls(&self, config: &NodeConfig) -> Option<LocalServer> {
+        let security = ephemeral_credentials().ok()?;
+        let socket = ControlSocket::bind(&config.control_socket, config.control_group).ok()?;
+        let status =
+            Status::resource_exhausted(format!("{}: {}", NotServing::DiskFull, self.message));
+        Some(LocalServer::start(socket, security, refuse_calls(status)))
+    }
+}
