@@ -1,9 +1,11 @@
 # `make demo` runs the demo and `make test` runs every test. On Debian, both install dependencies.
 
 CARGO ?= cargo
-# The programs that users run. Only the benchmarks build swarm-bench.
-PROGRAMS = --bin swarmd --bin swarmctl --bin swarm-db
 TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
+# The binaries that are measured and packaged.
+BINARIES = $(TARGET_DIR)/release
+# The programs that users run. Only the benchmarks and tests build swarm-bench.
+PROGRAMS = swarmd swarmctl swarm-db
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
@@ -17,7 +19,7 @@ help:
 	@echo "make soak         the same tests with full counts, after make churn"
 	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
-	@echo "make bench-compare  swarmd beside Docker Engine managers (root; ARGS=--help lists the sizes)"
+	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
 	@echo "make lint         formatting, clippy, documentation"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
@@ -31,7 +33,7 @@ deps-test:
 	@scripts/deps test
 
 build: deps
-	$(CARGO) build --locked $(PROGRAMS)
+	$(CARGO) build --locked $(PROGRAMS:%=--bin %)
 
 demo: build
 	@scripts/demo
@@ -39,8 +41,18 @@ demo: build
 demo-engine: deps-test build
 	@scripts/demo-engine
 
+# Nextest gives each test its own process and a time limit.
 test: deps-test
-	@CARGO="$(CARGO)" scripts/test
+	@skipped=$$(mktemp); export SWARM_TEST_SKIP_LOG=$$skipped; \
+	if $(CARGO) nextest --version >/dev/null 2>&1; then \
+		$(CARGO) nextest run --locked --features failpoints $${CI:+--profile ci}; \
+	else \
+		echo "Running one test at a time. Install cargo-nextest to run them in parallel."; \
+		$(CARGO) test --locked --features failpoints --lib --bins --tests -- --test-threads 1; \
+	fi; \
+	status=$$?; \
+	[ ! -s "$$skipped" ] || echo "Counted as passed, but skipped in whole or in part:"; \
+	sort -u "$$skipped"; rm "$$skipped"; exit $$status
 
 test-compat:
 	@scripts/deps compat
@@ -54,10 +66,18 @@ soak: deps-test churn
 	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI=
 
 churn: release
-	$(TARGET_DIR)/release/swarm-bench churn --dir $(TARGET_DIR)
+	$(BINARIES)/swarm-bench churn --dir $(TARGET_DIR)
+
+# The swarm-bench commands behind the comparison in the README.
+WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3" \
+	"orchestrate --work create --nodes 100 --tasks 5000" \
+	"orchestrate --work create --nodes 1000 --tasks 20000"
 
 bench-compare: deps-test release
-	@scripts/bench-compare $(ARGS)
+	@for workload in $(WORKLOADS); do for engine in "" --engine; do \
+		echo "== swarm-bench $$workload $$engine"; \
+		PATH=$$PATH:/usr/sbin $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
+	done; done
 
 bench: deps
 	$(CARGO) bench --locked $(if $(FEATURES),--features $(FEATURES))
@@ -69,8 +89,18 @@ lint: deps doc
 doc: deps
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links --document-private-items" $(CARGO) doc --locked --no-deps --quiet
 
+# A clean build must finish in ten minutes, offline and with an unusable protoc. A second clone that
+# shares its target directory must compile only this package.
 check-build: deps
-	@scripts/check-build
+	$(CARGO) fetch --locked --quiet
+	@set -e; work=$$(mktemp -d); trap 'rm -rf "$$work"' EXIT; \
+	printf '#!/bin/sh\necho libprotoc 0.0; exit 1\n' >"$$work/protoc"; chmod +x "$$work/protoc"; \
+	export PATH="$$work:$$PATH" CARGO_TARGET_DIR="$$work/target" CARGO_TERM_COLOR=never; \
+	offline=$$(unshare --net echo unshare --net 2>/dev/null || true); \
+	$$offline timeout --verbose 10m $(CARGO) build --locked --offline --quiet; \
+	git clone --quiet . "$$work/clone"; cd "$$work/clone"; \
+	$(CARGO) build --locked 2>"$$work/log" || { cat "$$work/log"; exit 1; }; \
+	! grep Compiling "$$work/log" | grep -v 'Compiling swarm-manager'
 
 release: deps
 	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
@@ -78,9 +108,11 @@ release: deps
 # Fewer codegen units duplicate less generic code, which keeps swarmd under 50 MB.
 dist:
 	@scripts/deps dist
-	$(CARGO) build --locked --release $(PROGRAMS) --features static-rocksdb \
+	$(CARGO) build --locked --release $(PROGRAMS:%=--bin %) --features static-rocksdb \
 		--config profile.release.package.swarm-manager.codegen-units=2
-	@scripts/dist
+	@$(MAKE) --no-print-directory package
+
+include packaging/package.mk
 
 test-dist: dist
 	@scripts/deps test-dist
