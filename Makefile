@@ -20,7 +20,7 @@ help:
 	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
-	@echo "make lint         formatting, clippy, documentation"
+	@echo "make lint         formatting, clippy, shellcheck, documentation"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
 	@echo "make dist         a .deb and a tarball in dist/, with RocksDB linked in"
@@ -82,7 +82,12 @@ bench-compare: deps-test release
 bench: deps
 	$(CARGO) bench --locked $(if $(FEATURES),--features $(FEATURES))
 
-lint: deps doc
+# The files that start with a shell's shebang or, if they are sourced, a shell directive.
+SHELL_SCRIPTS = $(shell grep -rlE '^.(!.*sh$$| shellcheck shell=)' .ci packaging scripts tests/data)
+
+lint: doc
+	@scripts/deps lint
+	shellcheck $(SHELL_SCRIPTS)
 	$(CARGO) fmt --check
 	$(CARGO) clippy --locked --all-targets -- -D warnings
 

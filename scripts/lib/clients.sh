@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Installs third-party clients into a cache. Source this file before hosts.sh, which clears the
 # proxy settings.
 set -euo pipefail

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # The checks of scripts/test-dist. They modify the system, so they run only in its container.
 set -euo pipefail
 [ "$(systemd-detect-virt --container)" = systemd-nspawn ]
@@ -41,7 +42,7 @@ prints 1/1 swarmctl service ls
 task=$(pidof sleep)
 systemctl restart swarmd
 prints 1/1 swarmctl service ls
-kill -0 $task
+kill -0 "$task"
 swarmd leave --force
 prints inactive property swarmd ActiveState
 

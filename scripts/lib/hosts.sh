@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Throwaway hosts with a Docker Engine each, for the demo and the compatibility tests. Needs root.
 # A host has its own network, hostname and /run, so the machine's Docker setup is not touched.
 # Source this file from bash; everything is removed on exit.
@@ -69,6 +70,7 @@ add_host() {
 start_swarmd() {
     spawn manager swarmd --state-dir "$work/swarmd" --wait-for-init \
         --listen-docker-api /run/docker.sock --pair-engine /run/docker-engine.sock
+    # shellcheck disable=SC2034 # For the scripts that source this file.
     swarmd_pid=$!
     retry on manager docker version
 }

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Helpers that unpack Debian packages into a cache without installing them. Sourced by bash scripts.
 
 cache=${SWARM_COMPAT_CACHE:-$HOME/.cache/swarm/compat}
@@ -9,7 +10,7 @@ unpack() (
     shift
     rm -rf "$dir.partial"
     mkdir -p "$dir.partial"
-    cd "$dir.partial"
+    cd "$dir.partial" || exit
     apt-get -qq -o APT::Sandbox::User=root download "$@"
     for package in *.deb; do
         dpkg-deb -x "$package" .
