@@ -27,6 +27,7 @@ pub mod exec;
 pub(crate) mod host;
 pub mod key;
 mod logs;
+mod machine;
 pub mod remotes;
 mod reporter;
 pub(crate) mod run;

@@ -301,7 +301,7 @@ impl Actor {
     fn is_new_or_changed(&self, task: &Task) -> bool {
         match self.tasks.get(&task.id) {
             Some(entry) if !entry.removing && !entry.has_unstored_update => {
-                super::task::machine::should_apply(&entry.handle.task(), task)
+                super::machine::should_apply(&entry.handle.task(), task)
             }
             _ => true,
         }

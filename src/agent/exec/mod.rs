@@ -1,7 +1,7 @@
 //! The interface between the agent and a task runtime.
 //!
 //! An [`Executor`] describes the node and creates one [`Controller`] per task. The controller
-//! performs individual steps (prepare, start, wait, ...), and [`super::task::machine`] chooses the
+//! performs individual steps (prepare, start, wait, ...), and [`super::machine`] chooses the
 //! next step.
 //!
 //! Controller futures are cancelled by dropping them at any await point. Steps must be idempotent,

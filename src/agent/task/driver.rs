@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::machine::{self, Retry, Step};
 use crate::agent::exec::{Controller, Executor, TaskError};
+use crate::agent::machine::{self, Retry, Step};
 use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{Task, TaskState, TaskStatus};

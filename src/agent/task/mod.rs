@@ -1,4 +1,3 @@
-//! One task on this node: its state machine ([`machine`]) and the loop that drives it ([`driver`]).
+//! One task on this node: the loop that drives it ([`driver`]).
 
 pub mod driver;
-pub mod machine;
