@@ -16,7 +16,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use swarm_manager::agent::exec::none::NoneExecutor;
+use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::node_spec::Availability;
@@ -300,7 +300,7 @@ fn start_manager(
         rejoin: false,
         claimed_flag: None,
         keys: Default::default(),
-        executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
+        executor: Executor::None,
     };
     let node = runtime.block_on(Node::start(config)).expect("start node");
     runtime.block_on(node.ready()).expect("node becomes ready");

@@ -3,6 +3,7 @@
 //! Each module depends only on those listed before it:
 //!
 //! - `runtime` – the blocking pool, deadlines and backoff
+//! - [`spawn`] – child processes that inherit nothing
 //! - [`api`] – generated wire types and shared helpers for IDs, names and time
 //! - [`storage`] – the raft log, the object store, snapshots and backups
 //! - [`identity`] – CA, certificates, join tokens, TLS, key file, caller authorization
@@ -24,6 +25,7 @@ pub mod node;
 pub mod raft;
 mod runtime;
 pub mod services;
+pub mod spawn;
 pub mod storage;
 
 /// The memory allocator. Writers, the raft thread and the apply thread free each other's memory,

@@ -1,27 +1,13 @@
 //! Host information for the node description.
 
-use std::io;
-
 use crate::api::types::{
     EngineDescription, NodeDescription, Platform, PluginDescription, Resources,
 };
 
 /// Returns the host's name, platform, CPUs and memory.
-pub(crate) fn describe() -> io::Result<NodeDescription> {
-    let cpus = std::thread::available_parallelism()?;
-    Ok(NodeDescription {
-        resources: Some(Resources {
-            nano_cpus: i64::try_from(cpus.get())
-                .unwrap_or(i64::MAX)
-                .saturating_mul(1_000_000_000),
-            memory_bytes: total_memory_bytes()?,
-            generic: Vec::new(),
-        }),
-        ..name_and_platform()
-    })
-}
-
-pub(super) fn name_and_platform() -> NodeDescription {
+pub(crate) fn describe() -> NodeDescription {
+    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
+    let memory = rustix::system::sysinfo();
     let system = rustix::system::uname();
     let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
     NodeDescription {
@@ -29,6 +15,11 @@ pub(super) fn name_and_platform() -> NodeDescription {
         platform: Some(Platform {
             architecture: text(system.machine()),
             os: text(system.sysname()).to_lowercase(),
+        }),
+        resources: Some(Resources {
+            nano_cpus: cpus as i64 * 1_000_000_000,
+            memory_bytes: memory.totalram as i64 * i64::from(memory.mem_unit),
+            generic: Vec::new(),
         }),
         ..Default::default()
     }
@@ -45,13 +36,4 @@ pub(super) fn engine(plugins: &[(&str, &str)]) -> EngineDescription {
         plugins: plugins.collect(),
         ..Default::default()
     }
-}
-
-fn total_memory_bytes() -> io::Result<i64> {
-    let text = std::fs::read_to_string("/proc/meminfo")?;
-    text.lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))
-        .and_then(|rest| rest.trim().strip_suffix("kB")?.trim().parse::<i64>().ok())
-        .map(|kib| kib.saturating_mul(1024))
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no MemTotal in /proc/meminfo"))
 }

@@ -1,30 +1,21 @@
-//! The agent's lifecycle: open the task database, resume tasks, and maintain a session.
+//! The agent's lifecycle: start the worker and maintain a session.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::connect::{Broker, ConnectError, DialError};
-use super::db::{DbError, TaskDb};
 use super::exec::Executor;
-use super::exec::dependencies::Dependencies;
-use super::exec::sim::SimExecutor;
-use super::key::WorkerKey;
 use super::reporter::Reporter;
 use super::session::{Context, Session, SessionEnd};
 use super::view::{ClusterView, NodeChanges};
 use super::worker::Worker;
-use crate::api::types::NodeTlsInfo;
-use crate::runtime::blocking;
-use crate::storage::dir::files;
-
-/// Timeout for removing all tasks when the node leaves.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::api::types::NodeDescription;
 
 /// The backoff is normally reset when a session registers and when it ends. If a session fails
 /// sooner than this, neither its end nor the next registration resets the backoff. Otherwise a node
@@ -35,46 +26,24 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// The configuration of an agent.
 pub struct AgentConfig {
-    /// The reported hostname. If empty, the executor's is used.
-    pub hostname: String,
-    /// `<state directory>/worker`, created 0700 if missing. Holds the task database.
-    pub worker_dir: PathBuf,
-    /// The key loaded from `<worker_dir>/key`.
-    pub worker_key: WorkerKey,
-    /// `<state directory>/state.json`, which stores the known managers.
-    pub state_file: PathBuf,
+    /// The file that stores the known managers. A simulated node has none.
+    pub state_file: Option<PathBuf>,
     pub broker: Broker,
-    pub executor: Arc<dyn Executor>,
-    /// Must be the instance that the executor uses.
-    pub dependencies: Arc<Dependencies>,
-    /// The TLS part of the node description. A change starts a new session immediately.
-    pub tls_info: watch::Receiver<Option<NodeTlsInfo>>,
+    pub executor: Executor,
+    /// The description of the node. A change starts a new session immediately.
+    pub description: watch::Receiver<NodeDescription>,
     /// Whether the agent fails instead of retrying if a manager's certificate is untrusted. Set for
     /// a joining node, and effective until its first registration.
     pub fail_if_untrusted: bool,
 }
 
-/// The configuration of a simulated agent, which stores nothing on disk.
-pub struct SimAgentConfig {
-    /// The reported hostname.
-    pub hostname: String,
-    pub broker: Broker,
-    /// The source of the node description and the task behavior.
-    pub executor: Arc<SimExecutor>,
-    pub tls_info: watch::Receiver<Option<NodeTlsInfo>>,
-}
-
-/// An error that prevents the agent from starting or continuing.
+/// An error that ends the agent.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AgentError {
-    #[error("cannot create the worker directory {}: {reason}", path.display())]
-    Directory { path: PathBuf, reason: String },
-    #[error(transparent)]
-    Db(#[from] DbError),
     /// The manager belongs to another cluster.
     #[error("{0}; this node trusts another cluster: check the address of the manager")]
     Untrusted(String),
-    /// The agent stopped before the awaited registration or leave could finish.
+    /// The agent stopped before the awaited registration.
     #[error("the agent has stopped")]
     Stopped,
 }
@@ -86,126 +55,6 @@ enum Phase {
     /// Registered at least once.
     Ready,
     Ended(Result<(), AgentError>),
-}
-
-/// The entry point for starting an agent.
-pub struct Agent;
-
-impl Agent {
-    /// Opens the task database and starts connecting. Stored tasks resume immediately, without
-    /// waiting for a manager.
-    pub async fn start(config: AgentConfig) -> Result<AgentHandle, AgentError> {
-        files::create_directory(&config.worker_dir, 0o700).map_err(|error| {
-            AgentError::Directory {
-                path: config.worker_dir.clone(),
-                reason: error.to_string(),
-            }
-        })?;
-        let reporter = Reporter::new();
-        let on_status = Arc::new({
-            let reporter = reporter.clone();
-            move |id: &str, status: &_| reporter.put(id, status)
-        });
-        let (path, key) = (config.worker_dir.join("tasks"), config.worker_key);
-        let (db, stored) =
-            blocking(move || TaskDb::open_or_quarantine(&path, &key, on_status)).await?;
-        let (worker, worker_task) = Worker::start(
-            db,
-            stored,
-            config.executor.clone(),
-            config.dependencies.clone(),
-            reporter.clone(),
-        );
-        let context = Context {
-            worker,
-            reporter,
-            executor: config.executor,
-            remotes: config.broker.remotes().clone(),
-            view: watch::Sender::new(ClusterView::default()),
-            tls_info: config.tls_info,
-            hostname: config.hostname,
-        };
-        let persist_task = tokio::spawn(context.remotes.clone().persist(config.state_file));
-        let supervisor = Supervisor {
-            worker_task,
-            persist_task: Some(persist_task),
-            fail_if_untrusted: config.fail_if_untrusted,
-        };
-        Ok(supervisor.spawn(context, config.broker))
-    }
-
-    /// Starts a lightweight agent that simulates its tasks. One process can run thousands.
-    pub fn start_simulated(config: SimAgentConfig) -> AgentHandle {
-        let reporter = Reporter::new();
-        let (worker, worker_task) = super::sim_worker::start(&config.executor, reporter.clone());
-        let context = Context {
-            worker,
-            reporter,
-            executor: config.executor,
-            remotes: config.broker.remotes().clone(),
-            view: watch::Sender::new(ClusterView::default()),
-            tls_info: config.tls_info,
-            hostname: config.hostname,
-        };
-        let supervisor = Supervisor {
-            worker_task,
-            persist_task: None,
-            fail_if_untrusted: false,
-        };
-        supervisor.spawn(context, config.broker)
-    }
-}
-
-/// The owner of an agent's tokio tasks.
-struct Supervisor {
-    worker_task: JoinHandle<()>,
-    /// Saves the list of known managers. `None` on a simulated node.
-    persist_task: Option<JoinHandle<()>>,
-    fail_if_untrusted: bool,
-}
-
-impl Supervisor {
-    /// Spawns the session loop, and shuts everything down when it ends.
-    fn spawn(self, context: Context, broker: Broker) -> AgentHandle {
-        let context = Arc::new(context);
-        let stop = CancellationToken::new();
-        let phase = watch::Sender::new(Phase::Starting);
-        let handle = AgentHandle {
-            view: context.view.subscribe(),
-            phase: phase.subscribe(),
-            stop: stop.clone(),
-            worker: context.worker.clone(),
-        };
-        let reporter = context.reporter.clone();
-        let reporter_task = tokio::spawn(async move { reporter.run().await });
-        let sessions = SessionLoop {
-            context: context.clone(),
-            broker,
-            phase: phase.clone(),
-            fail_if_untrusted: self.fail_if_untrusted,
-            failed_quickly: false,
-            backoff: Duration::ZERO,
-            session_id: String::new(),
-        };
-        tokio::spawn(async move {
-            let result = tokio::select! {
-                biased;
-                () = stop.cancelled() => Ok(()),
-                error = sessions.run() => Err(error),
-            };
-            // The worker may already have stopped after a leave.
-            let _ = context.worker.stop().await;
-            if self.worker_task.await.is_err() {
-                tracing::error!("the worker panicked");
-            }
-            reporter_task.abort();
-            if let Some(persist_task) = self.persist_task {
-                persist_task.abort();
-            }
-            phase.send_replace(Phase::Ended(result));
-        });
-        handle
-    }
 }
 
 /// The loop that reopens sessions with backoff.
@@ -257,10 +106,6 @@ impl SessionLoop {
 
     /// Opens one session and runs it to its end.
     async fn run_session(&mut self) -> Result<SessionEnd, AgentError> {
-        let description = match self.context.describe().await {
-            Ok(description) => description,
-            Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
-        };
         let connection = match self.broker.connect().await {
             Ok(connection) => connection,
             Err(error @ ConnectError::Dial(_, DialError::Untrusted(_)))
@@ -270,8 +115,7 @@ impl SessionLoop {
             }
             Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
         };
-        let registration =
-            Session::register(&self.context, connection, description, &self.session_id).await;
+        let registration = Session::register(&self.context, connection, &self.session_id).await;
         let session = match registration {
             Ok(session) => session,
             Err(end) => return Ok(end),
@@ -295,14 +139,57 @@ impl SessionLoop {
 }
 
 /// A running agent. Dropping the handle does not stop it.
-pub struct AgentHandle {
+pub struct Agent {
     view: watch::Receiver<ClusterView>,
     phase: watch::Receiver<Phase>,
     stop: CancellationToken,
-    worker: Worker,
 }
 
-impl AgentHandle {
+impl Agent {
+    /// Starts connecting to the managers.
+    pub fn start(config: AgentConfig) -> Agent {
+        let reporter = Reporter::new();
+        let context = Arc::new(Context {
+            worker: Arc::new(Worker::new(config.executor, reporter.clone())),
+            reporter,
+            remotes: config.broker.remotes().clone(),
+            view: watch::Sender::new(ClusterView::default()),
+            description: config.description,
+        });
+        let stop = CancellationToken::new();
+        let phase = watch::Sender::new(Phase::Starting);
+        let agent = Agent {
+            view: context.view.subscribe(),
+            phase: phase.subscribe(),
+            stop: stop.clone(),
+        };
+        let sessions = SessionLoop {
+            context: context.clone(),
+            broker: config.broker,
+            phase: phase.clone(),
+            fail_if_untrusted: config.fail_if_untrusted,
+            failed_quickly: false,
+            backoff: Duration::ZERO,
+            session_id: String::new(),
+        };
+        let persisting = config.state_file.map(|path| {
+            AbortOnDropHandle::new(tokio::spawn(context.remotes.clone().persist(path)))
+        });
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                () = stop.cancelled() => Ok(()),
+                error = sessions.run() => Err(error),
+                // These two never return.
+                () = context.reporter.run() => Ok(()),
+                () = context.worker.run() => Ok(()),
+            };
+            drop(persisting);
+            context.worker.stop().await;
+            phase.send_replace(Phase::Ended(result));
+        });
+        agent
+    }
+
     /// Waits for the first registration. Fails if the agent has stopped, before or after it.
     pub async fn ready(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
@@ -329,45 +216,32 @@ impl AgentHandle {
         NodeChanges::new(self.view.clone())
     }
 
-    /// Stops the agent and waits for it. Tasks keep running.
+    /// Stops the agent and its tasks, and waits for them.
     pub async fn stop(&self) -> Result<(), AgentError> {
         self.stop.cancel();
         self.ended().await
-    }
-
-    /// Removes all tasks, waiting up to [`LEAVE_TIMEOUT`], and then stops. Returns the number of
-    /// tasks that remain.
-    pub async fn leave(&self) -> Result<usize, AgentError> {
-        let remaining = self.worker.leave(LEAVE_TIMEOUT).await;
-        self.stop().await?;
-        remaining.map_err(|_| AgentError::Stopped)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use tokio::sync::mpsc::UnboundedReceiver;
     use tonic::Status;
 
     use super::*;
     use crate::agent::remotes::{Remote, SharedRemotes};
     use crate::agent::testutil::{
-        Behavior, Call, FakeDialer, FakeManager, SharedExecutor, TestExecutor, complete,
-        incremental, put, remove, task,
+        Behavior, Call, FakeDialer, FakeManager, complete, incremental, remove, update,
     };
     use crate::api::types::{
-        EncryptionKey, Node, NodeRole, Peer, SessionMessage, TaskState, WeightedPeer,
+        AssignmentChange, Node, NodeRole, Peer, SessionMessage, TaskState, WeightedPeer,
     };
 
-    /// An agent with one manager, both in memory; only the task database is on disk.
+    /// An agent with one manager, both in memory.
     struct Fixture {
-        dir: tempfile::TempDir,
         manager: FakeManager,
         calls: UnboundedReceiver<Call>,
-        executor: Arc<TestExecutor>,
-        tls_info: watch::Sender<Option<NodeTlsInfo>>,
+        description: watch::Sender<NodeDescription>,
         remotes: SharedRemotes,
         local: watch::Sender<Option<tonic::transport::Channel>>,
     }
@@ -398,16 +272,13 @@ mod tests {
                     ..Default::default()
                 }),
                 managers: vec![peer("m1", "manager:1")],
-                network_bootstrap_keys: vec![EncryptionKey::default(); 6],
                 root_ca: b"root".to_vec(),
                 ..Default::default()
             });
             Fixture {
-                dir: tempfile::tempdir().unwrap(),
                 manager,
                 calls,
-                executor: TestExecutor::new(),
-                tls_info: watch::Sender::new(None),
+                description: watch::Sender::default(),
                 remotes: SharedRemotes::new([remote("", "manager:1")]),
                 local: watch::Sender::new(None),
             }
@@ -421,24 +292,16 @@ mod tests {
                 self.local.subscribe(),
             );
             AgentConfig {
-                hostname: "box".to_owned(),
-                worker_dir: self.dir.path().join("worker"),
-                worker_key: WorkerKey::open_or_create(
-                    &self.dir.path().join("key"),
-                    &Default::default(),
-                )
-                .unwrap(),
-                state_file: self.dir.path().join("state.json"),
+                state_file: None,
                 broker,
-                executor: Arc::new(SharedExecutor(self.executor.clone())),
-                dependencies: Dependencies::new(),
-                tls_info: self.tls_info.subscribe(),
+                executor: Executor::Sim(Arc::default()),
+                description: self.description.subscribe(),
                 fail_if_untrusted: false,
             }
         }
 
-        async fn start(&self) -> AgentHandle {
-            Agent::start(self.config()).await.unwrap()
+        fn start(&self) -> Agent {
+            Agent::start(self.config())
         }
 
         /// Returns the next call that `select` accepts, skipping the others.
@@ -484,6 +347,10 @@ mod tests {
         }
     }
 
+    fn running(id: &str) -> AssignmentChange {
+        update(id, TaskState::Running, &[])
+    }
+
     fn as_heartbeat(call: &Call) -> Option<String> {
         match call {
             Call::Heartbeat(id) => Some(id.clone()),
@@ -498,8 +365,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn registers_and_applies_session_messages() {
         let mut fixture = Fixture::new();
-        fixture.executor.description.lock().hostname = "kernel's name".to_owned();
-        let agent = fixture.start().await;
+        fixture
+            .description
+            .send_modify(|node| node.hostname = "box".to_owned());
+        let agent = fixture.start();
         agent.ready().await.unwrap();
         let Call::Session { id, description } = fixture.calls.recv().await.unwrap() else {
             panic!("the first call opens a session");
@@ -519,16 +388,12 @@ mod tests {
             fixture.remotes.watch().borrow()[0],
             remote("m1", "manager:1")
         );
-        let log = fixture.executor.take_log();
-        assert_eq!(log[..2], ["configure node", "6 keys"]);
 
-        // Later messages apply too. Of the status and role changes, only the latter
-        // reconfigures the executor.
+        // Later messages apply too.
         let mut node = Node {
             id: "node".to_owned(),
             ..Default::default()
         };
-        node.status = Some(Default::default());
         let message = |node: &Node| {
             Ok(SessionMessage {
                 node: Some(node.clone()),
@@ -536,7 +401,6 @@ mod tests {
                 ..Default::default()
             })
         };
-        fixture.manager.send_session(message(&node));
         node.role = NodeRole::Manager as i32;
         fixture.manager.send_session(message(&node));
         assert_eq!(
@@ -544,9 +408,6 @@ mod tests {
             Some(NodeChange::Role(NodeRole::Manager))
         );
         assert_eq!(fixture.remotes.watch().borrow().len(), 2);
-        let log = fixture.executor.take_log();
-        let configure_calls = log.iter().filter(|line| line.starts_with("configure"));
-        assert_eq!(configure_calls.count(), 1);
         agent.stop().await.unwrap();
         assert_eq!(changes.next().await, None);
     }
@@ -554,9 +415,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn manager_list_is_persisted() {
         let fixture = Fixture::new();
-        let agent = fixture.start().await;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.json");
+        let agent = Agent::start(AgentConfig {
+            state_file: Some(path.clone()),
+            ..fixture.config()
+        });
         agent.ready().await.unwrap();
-        let path = fixture.dir.path().join("state.json");
         let expected = [remote("m1", "manager:1")];
         while !crate::agent::remotes::load(&path).is_ok_and(|list| list == expected) {
             tokio::task::yield_now().await;
@@ -567,11 +432,8 @@ mod tests {
     async fn heartbeats_use_period_from_manager() {
         let mut fixture = Fixture::new();
         fixture.manager.set_heartbeat_period(7);
-        let agent = fixture.start().await;
+        let agent = fixture.start();
         agent.ready().await.unwrap();
-        // The paused clock advances while startup waits for the database thread, so heartbeats may
-        // already be queued. Drop them.
-        while fixture.calls.try_recv().is_ok() {}
         fixture.next(as_heartbeat).await;
         let started_at = Instant::now();
         for _ in 0..3 {
@@ -585,32 +447,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_description_reopens_session_with_same_id() {
         let mut fixture = Fixture::new();
-        let _agent = fixture.start().await;
+        let _agent = fixture.start();
         assert_eq!(fixture.next_session().await, "");
         fixture.next(as_heartbeat).await;
 
         // Without a change, the session stays open.
-        fixture.tls_info.send_replace(None);
+        fixture.description.send_modify(|_| {});
         let quiet_until = Instant::now() + Duration::from_secs(300);
         while Instant::now() < quiet_until {
             let call = fixture.calls.recv().await.unwrap();
             assert!(!matches!(call, Call::Session { .. }), "{call:?}");
         }
 
-        // The executor's description is polled every 20 s.
+        // A change applies immediately, without backoff.
         let started_at = Instant::now();
-        fixture.executor.description.lock().fips = true;
-        assert_eq!(fixture.next_session().await, "session-1");
-        assert!(started_at.elapsed() <= Duration::from_millis(20_100));
-
-        // A TLS change applies immediately, without backoff.
-        fixture.next(as_heartbeat).await;
-        let started_at = Instant::now();
-        let info = NodeTlsInfo {
-            trust_root: b"new".to_vec(),
-            ..Default::default()
-        };
-        fixture.tls_info.send_replace(Some(info.clone()));
+        fixture.description.send_modify(|node| node.fips = true);
         let (id, description) = fixture
             .next(|call| match call {
                 Call::Session { id, description } => Some((id.clone(), description.clone())),
@@ -618,14 +469,14 @@ mod tests {
             })
             .await;
         assert_eq!(id, "session-1");
-        assert_eq!(description.tls_info, Some(info));
+        assert!(description.fips);
         assert!(started_at.elapsed() < Duration::from_millis(50));
     }
 
     #[tokio::test(start_paused = true)]
     async fn reconnects_after_any_session_failure() {
         let mut fixture = Fixture::new();
-        let _agent = fixture.start().await;
+        let _agent = fixture.start();
         fixture.next_session().await;
         fixture.next(as_heartbeat).await;
 
@@ -671,7 +522,7 @@ mod tests {
             .set_session_behavior(Behavior::Fail(Status::unavailable(
                 "node node exceeded rate limit count of registrations",
             )));
-        let _agent = fixture.start().await;
+        let _agent = fixture.start();
         fixture.next_session().await;
         let mut last = Instant::now();
         let mut backoff = Duration::ZERO;
@@ -710,7 +561,6 @@ mod tests {
         );
     }
 
-    // Sessions fail quickly on a node with a full disk, which registers but cannot store tasks.
     #[tokio::test(start_paused = true)]
     async fn backoff_grows_when_sessions_fail_quickly() {
         let mut fixture = Fixture::new();
@@ -718,7 +568,7 @@ mod tests {
         fixture
             .manager
             .set_heartbeat_behavior(Behavior::Fail(status));
-        let _agent = fixture.start().await;
+        let _agent = fixture.start();
         let started_at = Instant::now();
         for _ in 0..20 {
             fixture.next_session().await;
@@ -737,7 +587,7 @@ mod tests {
             fail_if_untrusted: true,
             ..fixture.config()
         };
-        let agent = Agent::start(config).await.unwrap();
+        let agent = Agent::start(config);
         let error = agent.ready().await.unwrap_err();
         assert!(matches!(error, AgentError::Untrusted(_)), "{error}");
         assert!(error.to_string().contains("unknown issuer"), "{error}");
@@ -748,7 +598,7 @@ mod tests {
             fail_if_untrusted: true,
             ..fixture.config()
         };
-        let _agent = Agent::start(config).await.unwrap();
+        let _agent = Agent::start(config);
         fixture.next_session().await;
         fixture.next(as_heartbeat).await;
         fixture.manager.set_dial_error(untrusted());
@@ -761,15 +611,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn assignments_are_run_and_reported() {
         let mut fixture = Fixture::new();
-        let running = |id: &str| put(task(id, TaskState::Running, TaskState::Assigned));
         fixture
             .manager
             .set_first_assignments(Some(complete(vec![running("a")])));
-        let agent = fixture.start().await;
+        let agent = fixture.start();
         fixture.wait_for_state("a", TaskState::Running).await;
-        fixture.manager.assign(incremental(1, vec![running("b")]));
+        let brief = update("b", TaskState::Running, &[("sim.run", "1m")]);
+        fixture.manager.assign(incremental(1, vec![brief]));
         fixture.wait_for_state("b", TaskState::Running).await;
-        fixture.executor.exit("b");
         fixture.wait_for_state("b", TaskState::Complete).await;
         fixture.manager.assign(incremental(2, vec![remove("b")]));
 
@@ -779,50 +628,30 @@ mod tests {
         fixture.next_session().await;
         assert_eq!(fixture.next_state("a").await, TaskState::Running as i32);
 
-        // Stopping leaves the tasks alone.
-        fixture.executor.take_log();
         agent.stop().await.unwrap();
-        assert!(fixture.executor.take_log().is_empty());
         agent.ended().await.unwrap();
         agent.ready().await.unwrap_err();
-
-        // A restarted agent resumes the tasks without a manager and reports them later.
-        fixture
-            .manager
-            .set_dial_error(Some(DialError::Failed("away".to_owned())));
-        let agent = fixture.start().await;
-        fixture.manager.set_dial_error(None);
-        assert_eq!(fixture.next_state("a").await, TaskState::Running as i32);
-        assert!(!fixture.executor.take_log().contains(&"start a".to_owned()));
-        // Leaving waits for the disk, which needs real time.
-        tokio::time::resume();
-        assert_eq!(agent.leave().await.unwrap(), 0);
-        assert!(fixture.executor.take_log().contains(&"remove a".to_owned()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn sequence_gap_triggers_resync() {
         let mut fixture = Fixture::new();
-        let running = |id: &str| put(task(id, TaskState::Running, TaskState::Assigned));
         fixture
             .manager
             .set_first_assignments(Some(complete(vec![running("a")])));
-        let _agent = fixture.start().await;
+        let _agent = fixture.start();
         fixture.wait_for_state("a", TaskState::Running).await;
-        fixture.executor.take_log();
         fixture
             .manager
             .assign(incremental(5, vec![running("wrong"), remove("a")]));
         // The agent expected a message after sequence number 1, not 5, so it reopens the stream.
         fixture.next_assignments().await;
         fixture.manager.assign(incremental(1, vec![running("b")]));
-        fixture.wait_for_state("b", TaskState::Running).await;
-        let log = fixture.executor.take_log();
-        assert!(
-            !log.iter()
-                .any(|line| line.contains("wrong") || line == "remove a"),
-            "{log:?}"
-        );
+        let reported = fixture.next(|call| match call {
+            Call::Statuses(statuses) => Some(statuses[0].0.clone()),
+            _ => None,
+        });
+        assert_eq!(reported.await, "b", "the message after the gap was applied");
 
         // Persistent gaps end the session instead of causing a busy loop.
         fixture
@@ -849,7 +678,7 @@ mod tests {
         fixture
             .manager
             .set_session_behavior(Behavior::Fail(Status::unavailable("no leader")));
-        let agent = fixture.start().await;
+        let agent = fixture.start();
         // Let the backoff grow to its maximum.
         for _ in 0..8 {
             fixture.next_session().await;
@@ -876,59 +705,10 @@ mod tests {
             broker: Broker::remote_only(SharedRemotes::new([]), Arc::new(FakeDialer::default())),
             ..fixture.config()
         };
-        let agent = Agent::start(config).await.unwrap();
+        let agent = Agent::start(config);
         let early = tokio::time::timeout(Duration::from_secs(600), agent.ready()).await;
         assert!(early.is_err());
         agent.stop().await.unwrap();
         assert!(matches!(agent.ready().await, Err(AgentError::Stopped)));
-    }
-
-    #[tokio::test]
-    async fn worker_directory_is_private() {
-        use std::os::unix::fs::PermissionsExt as _;
-        let fixture = Fixture::new();
-        let agent = fixture.start().await;
-        let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        assert_eq!(mode(&fixture.dir.path().join("worker")), 0o700);
-        agent.stop().await.unwrap();
-    }
-
-    #[cfg(feature = "failpoints")]
-    mod failpoints {
-        use super::*;
-
-        #[tokio::test]
-        async fn tasks_are_rejected_if_they_cannot_be_stored() {
-            let scenario = fail::FailScenario::setup();
-            let mut fixture = Fixture::new();
-            let assigned = task("a", TaskState::Running, TaskState::Assigned);
-            let list = complete(vec![put(assigned)]);
-            fixture.manager.set_first_assignments(Some(list));
-            fail::cfg("tasks::write", "return").unwrap();
-            let _agent = fixture.start().await;
-            fixture.wait_for_state("a", TaskState::Rejected).await;
-            // A task that is still assigned runs once the disk recovers.
-            fail::remove("tasks::write");
-            fixture.wait_for_state("a", TaskState::Running).await;
-            scenario.teardown();
-        }
-
-        #[tokio::test(start_paused = true)]
-        async fn heartbeats_stop_while_disk_hangs() {
-            let scenario = fail::FailScenario::setup();
-            let mut fixture = Fixture::new();
-            fail::cfg("tasks::write", "pause").unwrap();
-            let _agent = fixture.start().await;
-            // Storing the first assignments times out, which ends the first session. The second
-            // session waits for the blocked worker before it sends any heartbeat.
-            fixture.next_session().await;
-            assert_eq!(fixture.next_session().await, "session-1");
-            let silence =
-                tokio::time::timeout(Duration::from_secs(600), fixture.next(as_heartbeat));
-            assert!(silence.await.is_err());
-            fail::remove("tasks::write");
-            fixture.next(as_heartbeat).await;
-            scenario.teardown();
-        }
     }
 }

@@ -14,10 +14,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::connect::Connection;
-use super::exec::{Executor, ExecutorError};
 use super::remotes::SharedRemotes;
 use super::reporter::{ReportChannel, Reporter};
-use super::view::{ClusterView, same_except_status};
+use super::view::ClusterView;
 use super::worker::{AssignmentKind, Worker};
 use crate::api::time;
 use crate::api::types::assignments_message::Type;
@@ -25,7 +24,7 @@ use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::log_broker_client::LogBrokerClient;
 use crate::api::types::{
     AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, ListenSubscriptionsRequest,
-    NodeDescription, NodeTlsInfo, SessionMessage, SessionRequest,
+    NodeDescription, SessionMessage, SessionRequest,
 };
 use crate::identity::auth::epoch;
 
@@ -36,45 +35,25 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 /// Lower bound on the period, so that a bad response cannot cause a busy loop.
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(10);
-const DESCRIPTION_POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// Base delay before reopening the assignment stream after a gap (an out-of-sequence message). It
 /// is doubled for each consecutive gap.
 const GAP_DELAY: Duration = Duration::from_millis(100);
 /// More gaps than this in a row end the session.
 const GAPS_MAX: u32 = 3;
-/// If assignments cannot be stored, the session stays open this long, so that the new tasks can
-/// still be reported as rejected.
-const REJECTION_GRACE: Duration = Duration::from_secs(1);
-/// Timeout for applying an assignment set, which needs one synced write.
-const ASSIGN_TIMEOUT: Duration = Duration::from_secs(60);
 /// gRPC's maximum, because one message holds all of a node's tasks, secrets and configs.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The agent state that sessions use.
-pub(crate) struct Context {
-    pub(crate) worker: Worker,
-    pub(crate) reporter: Arc<Reporter>,
-    pub(crate) executor: Arc<dyn Executor>,
-    pub(crate) remotes: SharedRemotes,
-    pub(crate) view: watch::Sender<ClusterView>,
-    pub(crate) tls_info: watch::Receiver<Option<NodeTlsInfo>>,
-    /// Overrides the executor's hostname, unless it is empty.
-    pub(crate) hostname: String,
-}
-
-impl Context {
-    pub(crate) async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
-        let mut description = self.executor.describe().await?;
-        if !self.hostname.is_empty() {
-            description.hostname.clone_from(&self.hostname);
-        }
-        description.tls_info = self.tls_info.borrow().clone();
-        Ok(description)
-    }
+pub(super) struct Context {
+    pub(super) worker: Arc<Worker>,
+    pub(super) reporter: Arc<Reporter>,
+    pub(super) remotes: SharedRemotes,
+    pub(super) view: watch::Sender<ClusterView>,
+    pub(super) description: watch::Receiver<NodeDescription>,
 }
 
 /// The reason a session ended.
-pub(crate) enum SessionEnd {
+pub(super) enum SessionEnd {
     /// The node description changed, and only a new registration can report that.
     NewDescription,
     Failed(String),
@@ -90,8 +69,8 @@ fn rpc_failure(event: &str, status: &Status) -> SessionEnd {
 }
 
 /// A registration that a manager has confirmed.
-pub(crate) struct Session {
-    pub(crate) id: String,
+pub(super) struct Session {
+    pub(super) id: String,
     client: DispatcherClient<Channel>,
     connection: Connection,
     messages: Streaming<SessionMessage>,
@@ -101,14 +80,14 @@ pub(crate) struct Session {
 
 impl Session {
     /// Registers with a manager, resuming the session `previous_id` if possible.
-    pub(crate) async fn register(
+    pub(super) async fn register(
         context: &Context,
         connection: Connection,
-        description: NodeDescription,
         previous_id: &str,
     ) -> Result<Session, SessionEnd> {
         let client = DispatcherClient::new(connection.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let description = context.description.borrow().clone();
         let request = SessionRequest {
             description: Some(description.clone()),
             session_id: previous_id.to_owned(),
@@ -119,7 +98,7 @@ impl Session {
             .unwrap_or_else(|_| Err(failure("session initiation timed out")))
             .inspect_err(|_| connection.record_failure(&context.remotes))?;
         let id = first.session_id.clone();
-        handle_message(context, first).await;
+        handle_message(context, first);
         Ok(Session {
             id,
             client,
@@ -130,22 +109,20 @@ impl Session {
     }
 
     /// Describes the manager for log messages.
-    pub(crate) fn target(&self) -> &str {
+    pub(super) fn target(&self) -> &str {
         self.connection.target()
     }
 
-    pub(crate) async fn run(self, context: &Context) -> SessionEnd {
+    pub(super) async fn run(self, context: &Context) -> SessionEnd {
         let (errors, mut report_errors) = mpsc::channel(1);
-        let statuses = match context.worker.statuses().await {
-            Ok(statuses) => statuses,
-            Err(error) => return failure(error),
-        };
         let channel = ReportChannel {
             client: self.client.clone(),
             session_id: self.id.clone(),
             errors,
         };
-        context.reporter.session_started(channel, statuses);
+        context
+            .reporter
+            .session_started(channel, context.worker.statuses());
         let reason = tokio::select! {
             reason = read_messages(context, self.messages) => reason,
             reason = send_heartbeats(self.client.clone(), self.id.clone()) => reason,
@@ -183,33 +160,17 @@ async fn open(
 async fn read_messages(context: &Context, mut messages: Streaming<SessionMessage>) -> SessionEnd {
     loop {
         match messages.message().await {
-            Ok(Some(message)) => handle_message(context, message).await,
+            Ok(Some(message)) => handle_message(context, message),
             Ok(None) => return failure("the manager closed the session"),
             Err(status) => return rpc_failure("session ended", &status),
         }
     }
 }
 
-/// Applies a session message to the manager list, the view and the executor.
-async fn handle_message(context: &Context, message: SessionMessage) {
+/// Applies a session message to the manager list and the view.
+fn handle_message(context: &Context, message: SessionMessage) {
     context.remotes.replace(&message.managers);
-    let before = context.view.borrow().clone();
-    context.view.send_if_modified(|view| {
-        view.apply(message);
-        *view != before
-    });
-    let after = context.view.borrow().clone();
-    if !same_except_status(before.node.as_ref(), after.node.as_ref())
-        && let Some(node) = after.node.clone()
-        && let Err(error) = context.executor.configure(node).await
-    {
-        tracing::error!(%error, "failed to configure executor");
-    }
-    if before.network_keys != after.network_keys
-        && let Err(error) = context.executor.set_network_keys(after.network_keys).await
-    {
-        tracing::error!(%error, "failed to set network keys");
-    }
+    context.view.send_modify(|view| view.apply(message));
 }
 
 async fn send_heartbeats(mut client: DispatcherClient<Channel>, session_id: String) -> SessionEnd {
@@ -261,17 +222,7 @@ async fn receive_assignments(
                 );
                 break;
             };
-            // A timeout means that the disk hangs, and with it the worker. The next session asks
-            // the worker for the task statuses before it sends any heartbeat, so it hangs too. The
-            // managers then mark the node as down and reschedule its tasks, as they should.
-            let applying = context.worker.assign(kind, message.changes);
-            let Ok(result) = tokio::time::timeout(ASSIGN_TIMEOUT, applying).await else {
-                return failure("timed out storing assignments");
-            };
-            if let Err(error) = result {
-                tokio::time::sleep(REJECTION_GRACE).await;
-                return failure(error);
-            }
+            context.worker.assign(kind, message.changes);
             consecutive_gaps = 0;
         }
         consecutive_gaps += 1;
@@ -299,9 +250,8 @@ async fn serve_log_subscriptions(context: &Context, channel: Channel) -> Session
             }
             Ok(Some(subscription)) => {
                 let id = subscription.id.clone();
-                let (worker, executor) = (context.worker.clone(), context.executor.clone());
-                let publishing =
-                    super::logs::publish(client.clone(), worker, executor, subscription);
+                let worker = context.worker.clone();
+                let publishing = super::logs::publish(client.clone(), worker, subscription);
                 publishers.insert(id, AbortOnDropHandle::new(tokio::spawn(publishing)));
             }
             Ok(None) => return failure("manager closed the log subscription stream"),
@@ -315,21 +265,12 @@ async fn serve_log_subscriptions(context: &Context, channel: Channel) -> Session
 
 /// Ends the session when the node description no longer equals `initial`.
 async fn watch_description(context: &Context, initial: &NodeDescription) -> SessionEnd {
-    let mut tls_info = context.tls_info.clone();
-    tls_info.mark_unchanged();
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(DESCRIPTION_POLL_INTERVAL) => {}
-            Ok(()) = tls_info.changed() => {}
-        }
-        match context.describe().await {
-            Ok(current) if current != *initial => return SessionEnd::NewDescription,
-            Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(%error, "failed to describe node; keeping the last description")
-            }
-        }
+    let mut description = context.description.clone();
+    if description.wait_for(|new| new != initial).await.is_ok() {
+        return SessionEnd::NewDescription;
     }
+    // The sender is gone, so the description is final.
+    std::future::pending().await
 }
 
 /// The gap detector of an assignment stream. The stream starts with a complete set, and each later

@@ -1,141 +1,21 @@
-//! Test doubles: an in-memory manager and a recording executor.
+//! Test doubles: an in-memory manager and its assignments.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::transport::{Channel, Endpoint as TonicEndpoint};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::connect::{DialError, Dialer};
-use super::exec::{Controller, Executor, ExecutorError, TaskError};
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::dispatcher_server::{Dispatcher, DispatcherServer};
 use crate::api::types::log_broker_server::{LogBroker, LogBrokerServer};
 use crate::api::types::*;
-
-/// The calls that a [`TestExecutor`] received, in order.
-pub(crate) type Log = Arc<Mutex<Vec<String>>>;
-
-/// An executor whose tasks run until [`Self::exit`] is called.
-#[derive(Default)]
-pub(crate) struct TestExecutor {
-    pub(crate) log: Log,
-    pub(crate) description: Mutex<NodeDescription>,
-    exits: Mutex<BTreeMap<String, Arc<Notify>>>,
-    /// A removal that starts while this is set hangs forever.
-    pub(crate) removals_hang: AtomicBool,
-    /// The ID of a task for which creating the controller panics.
-    pub(crate) panicking_task: Mutex<Option<String>>,
-}
-
-impl TestExecutor {
-    pub(crate) fn new() -> Arc<TestExecutor> {
-        Arc::default()
-    }
-
-    fn record(&self, text: String) {
-        self.log.lock().push(text);
-    }
-
-    pub(crate) fn take_log(&self) -> Vec<String> {
-        std::mem::take(&mut self.log.lock())
-    }
-
-    /// Ends a running task with code 0.
-    pub(crate) fn exit(&self, id: &str) {
-        self.exit_signal(id).notify_one();
-    }
-
-    fn exit_signal(&self, id: &str) -> Arc<Notify> {
-        self.exits.lock().entry(id.to_owned()).or_default().clone()
-    }
-}
-
-/// A [`TestExecutor`] shared between a test and the agent.
-pub(crate) struct SharedExecutor(pub(crate) Arc<TestExecutor>);
-
-#[tonic::async_trait]
-impl Executor for SharedExecutor {
-    async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
-        Ok(self.0.description.lock().clone())
-    }
-
-    async fn configure(&self, node: Arc<Node>) -> Result<(), ExecutorError> {
-        self.0.record(format!("configure {}", node.id));
-        Ok(())
-    }
-
-    async fn set_network_keys(&self, keys: Arc<Vec<EncryptionKey>>) -> Result<(), ExecutorError> {
-        self.0.record(format!("{} keys", keys.len()));
-        Ok(())
-    }
-
-    async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
-        if self.0.panicking_task.lock().as_deref() == Some(&task.id) {
-            panic!("injected panic");
-        }
-        let controller = TestController {
-            executor: self.0.clone(),
-            exit: self.0.exit_signal(&task.id),
-            id: task.id.clone(),
-        };
-        Ok(Arc::new(controller))
-    }
-
-    async fn retain(&self, task_ids: BTreeSet<String>) {
-        let ids: Vec<String> = task_ids.into_iter().collect();
-        self.0.record(format!("retain {}", ids.join(" ")));
-    }
-}
-
-struct TestController {
-    executor: Arc<TestExecutor>,
-    exit: Arc<Notify>,
-    id: String,
-}
-
-impl TestController {
-    fn record_success(&self, step: &str) -> Result<(), TaskError> {
-        self.executor.record(format!("{step} {}", self.id));
-        Ok(())
-    }
-}
-
-#[tonic::async_trait]
-impl Controller for TestController {
-    async fn update(&self, _task: Arc<Task>) -> Result<(), TaskError> {
-        self.record_success("update")
-    }
-    async fn prepare(&self) -> Result<(), TaskError> {
-        self.record_success("prepare")
-    }
-    async fn start(&self) -> Result<(), TaskError> {
-        self.record_success("start")
-    }
-    async fn wait(&self) -> Result<(), TaskError> {
-        self.exit.notified().await;
-        Ok(())
-    }
-    async fn shutdown(&self) -> Result<(), TaskError> {
-        self.record_success("shutdown")
-    }
-    async fn terminate(&self) -> Result<(), TaskError> {
-        self.record_success("terminate")
-    }
-    async fn remove(&self) -> Result<(), TaskError> {
-        if self.executor.removals_hang.load(Ordering::Acquire) {
-            std::future::pending::<()>().await;
-        }
-        self.record_success("remove")
-    }
-    async fn close(&self) {}
-}
 
 /// A call received by a [`FakeManager`].
 #[derive(Debug, PartialEq)]
@@ -437,20 +317,28 @@ impl LogBroker for FakeManager {
     }
 }
 
-pub(crate) fn task(id: &str, desired: TaskState, state: TaskState) -> Task {
-    Task {
+/// Returns a change that adds or updates a task with these container labels.
+pub(crate) fn update(id: &str, desired: TaskState, labels: &[(&str, &str)]) -> AssignmentChange {
+    let labels = labels.iter();
+    let container = ContainerSpec {
+        labels: labels
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect(),
+        ..Default::default()
+    };
+    let task = Task {
         id: id.to_owned(),
         desired_state: desired as i32,
         status: Some(TaskStatus {
-            state: state as i32,
+            state: TaskState::Assigned as i32,
+            ..Default::default()
+        }),
+        spec: Some(TaskSpec {
+            runtime: Some(task_spec::Runtime::Container(container)),
             ..Default::default()
         }),
         ..Default::default()
-    }
-}
-
-/// Returns a change that adds or updates a task.
-pub(crate) fn put(task: Task) -> AssignmentChange {
+    };
     change(assignment::Item::Task(task), AssignmentAction::Update)
 }
 
@@ -463,7 +351,7 @@ pub(crate) fn remove(id: &str) -> AssignmentChange {
     change(assignment::Item::Task(task), AssignmentAction::Remove)
 }
 
-pub(crate) fn change(item: assignment::Item, action: AssignmentAction) -> AssignmentChange {
+fn change(item: assignment::Item, action: AssignmentAction) -> AssignmentChange {
     AssignmentChange {
         assignment: Some(Assignment { item: Some(item) }),
         action: action as i32,

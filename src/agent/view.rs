@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::api::types::issuance_status::State as IssuanceState;
-use crate::api::types::{Certificate, EncryptionKey, Node, NodeRole, SessionMessage};
+use crate::api::types::{Certificate, Node, NodeRole, SessionMessage};
 
 /// The latest session state. It is empty before the first session.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -18,22 +18,16 @@ pub struct ClusterView {
     pub node: Option<Arc<Node>>,
     /// PEM of the roots to trust, exactly as sent; empty while unknown.
     pub root_ca: Arc<Vec<u8>>,
-    /// Keys for gossip and overlay traffic.
-    pub network_keys: Arc<Vec<EncryptionKey>>,
 }
 
 impl ClusterView {
-    /// Applies the fields that `message` sets. The network keys are replaced only if the message
-    /// has a key that the view lacks.
+    /// Applies the fields that `message` sets.
     pub(crate) fn apply(&mut self, message: SessionMessage) {
         if let Some(node) = message.node {
             self.node = Some(Arc::new(node));
         }
         if !message.root_ca.is_empty() && *self.root_ca != message.root_ca {
             self.root_ca = Arc::new(message.root_ca);
-        }
-        if has_new_key(&self.network_keys, &message.network_bootstrap_keys) {
-            self.network_keys = Arc::new(message.network_bootstrap_keys);
         }
     }
 
@@ -58,30 +52,6 @@ impl ClusterView {
     fn certificate(&self) -> Option<&Certificate> {
         self.node.as_ref()?.certificate.as_ref()
     }
-
-    /// Returns the UDP port of overlay traffic, or 0 while it is unknown.
-    fn vxlan_port(&self) -> u32 {
-        self.node.as_ref().map_or(0, |node| node.vxlanudp_port)
-    }
-}
-
-/// Returns whether any offered key is new. Keys are identified by their Lamport time.
-fn has_new_key(current_keys: &[EncryptionKey], offered: &[EncryptionKey]) -> bool {
-    offered.iter().any(|new| {
-        current_keys
-            .iter()
-            .all(|old| old.lamport_time != new.lamport_time)
-    })
-}
-
-/// Compares two nodes, ignoring metadata and status.
-pub(crate) fn same_except_status(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> bool {
-    let without_status = |node: &Arc<Node>| Node {
-        meta: None,
-        status: None,
-        ..Node::clone(node)
-    };
-    one == other || one.map(without_status) == other.map(without_status)
 }
 
 /// A change that the node must act on.
@@ -95,8 +65,6 @@ pub enum NodeChange {
     RenewalRequested,
     /// The trusted root certificates changed to this PEM bundle.
     RootCa(Arc<Vec<u8>>),
-    /// The overlay data path port changed.
-    VxlanPort(u32),
 }
 
 /// Returns the changes between two views. If `before` is empty, every value set in `after` is a
@@ -120,10 +88,6 @@ fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     // two renewal requests, and then sees the state `ROTATE` both before and after.
     if after.renewal_requested() && after.certificate() != before.certificate() {
         changes.push(NodeChange::RenewalRequested);
-    }
-    let port = after.vxlan_port();
-    if port != 0 && port != before.vxlan_port() {
-        changes.push(NodeChange::VxlanPort(port));
     }
     changes
 }
@@ -161,7 +125,7 @@ impl NodeChanges {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::{Certificate, IssuanceStatus, NodeSpec, NodeStatus};
+    use crate::api::types::{Certificate, IssuanceStatus, NodeSpec};
 
     fn node(desired: NodeRole, role: NodeRole) -> Node {
         Node {
@@ -179,13 +143,6 @@ mod tests {
         SessionMessage {
             node: Some(node),
             root_ca: b"root".to_vec(),
-            ..Default::default()
-        }
-    }
-
-    fn key(lamport_time: u64) -> EncryptionKey {
-        EncryptionKey {
-            lamport_time,
             ..Default::default()
         }
     }
@@ -217,51 +174,13 @@ mod tests {
             }),
             ..Default::default()
         });
-        promoted.vxlanudp_port = 4789;
         sender.send_modify(|view| view.apply(message(promoted)));
         assert_eq!(
             changes.next().await,
             Some(NodeChange::DesiredRole(NodeRole::Manager))
         );
         assert_eq!(changes.next().await, Some(NodeChange::RenewalRequested));
-        assert_eq!(changes.next().await, Some(NodeChange::VxlanPort(4789)));
         drop(sender);
         assert_eq!(changes.next().await, None);
-    }
-
-    #[test]
-    fn keys_are_replaced_only_if_one_is_new() {
-        let mut view = ClusterView::default();
-        let mut offer = |keys: Vec<EncryptionKey>| {
-            view.apply(SessionMessage {
-                network_bootstrap_keys: keys,
-                ..Default::default()
-            });
-            view.network_keys.len()
-        };
-        assert_eq!(offer(vec![key(1), key(2)]), 2);
-        assert_eq!(offer(vec![]), 2);
-        assert_eq!(offer(vec![key(1)]), 2, "nothing new in it");
-        assert_eq!(offer(vec![key(1), key(2), key(3)]), 3);
-    }
-
-    #[test]
-    fn node_comparison_ignores_status_and_metadata() {
-        let one = node(NodeRole::Worker, NodeRole::Worker);
-        let mut other = one.clone();
-        other.status = Some(NodeStatus {
-            state: crate::api::types::node_status::State::Ready as i32,
-            ..Default::default()
-        });
-        other.meta = Some(Default::default());
-        assert!(same_except_status(
-            Some(&Arc::new(one.clone())),
-            Some(&Arc::new(other.clone()))
-        ));
-        other.role = NodeRole::Manager as i32;
-        assert!(!same_except_status(
-            Some(&Arc::new(one)),
-            Some(&Arc::new(other))
-        ));
     }
 }

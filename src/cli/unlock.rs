@@ -1,8 +1,8 @@
 //! Unlock key input: from a flag, the environment, a file, standard input or a command.
 
-use crate::agent::exec::process::spawn::Spawn;
 use crate::identity::UnlockKey;
 use crate::identity::files;
+use crate::spawn;
 use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal};
 use std::convert::Infallible;
@@ -82,17 +82,12 @@ pub fn from_command(command: &str) -> anyhow::Result<Vec<UnlockKey>> {
 
 fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<UnlockKey>> {
     let flag = "--unlock-key-command";
-    let mut child = Spawn {
-        args: vec!["-c".into(), command.into()],
-        env: std::env::vars_os()
-            .filter(|(name, _)| !may_hold_secret(name))
-            .collect(),
-        stdout: Stdio::piped(),
-        stderr: Stdio::inherit(),
-        ..Spawn::new("/bin/sh")
-    }
-    .start()
-    .with_context(|| format!("cannot run {flag}"))?;
+    let mut child = spawn::command("/bin/sh")
+        .args(["-c", command])
+        .envs(std::env::vars_os().filter(|(name, _)| !may_hold_secret(name)))
+        .stdout(Stdio::piped())
+        .spawn()
+        .with_context(|| format!("cannot run {flag}"))?;
     let process_group = Pid::from_child(&child);
     let output = child.stdout.take().context("no output to read")?;
     let (sender, receiver) = mpsc::channel();

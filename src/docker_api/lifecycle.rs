@@ -38,8 +38,6 @@ impl Lifecycle {
 pub struct Outcome {
     /// The ID of the node that started or left, as the Docker API shows it.
     pub node_id: String,
-    /// The number of tasks that a forced leave could not stop.
-    pub tasks_left: usize,
 }
 
 /// A membership change.

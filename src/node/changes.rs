@@ -55,7 +55,6 @@ impl ChangeHandler {
                     self.renew.request();
                 }
             }
-            NodeChange::VxlanPort(_) => {}
         }
     }
 

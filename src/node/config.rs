@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::agent::exec::Executor;
-use crate::agent::exec::dependencies::Dependencies;
-use crate::agent::key::WorkerKey;
 use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::{CaPassphrases, UnlockKey};
@@ -17,7 +15,7 @@ use crate::storage::dir::safety::OneShotFlag;
 /// The configuration of a node.
 #[derive(Clone)]
 pub struct NodeConfig {
-    /// The directory with the node's certificates, raft data and task database.
+    /// The directory with the node's certificates and raft data.
     pub state_dir: PathBuf,
     /// A manager to join through, as `HOST[:PORT]`. Without one, a new node creates a cluster.
     pub join_addr: Option<String>,
@@ -67,7 +65,7 @@ pub struct NodeConfig {
     pub claimed_flag: Option<OneShotFlag>,
     /// Key-encryption settings.
     pub keys: NodeKeys,
-    pub executor: ExecutorFactory,
+    pub executor: Executor,
 }
 
 impl NodeConfig {
@@ -91,17 +89,3 @@ pub struct NodeKeys {
     /// The passphrases of the root CA key in the cluster object.
     pub ca_passphrases: Arc<CaPassphrases>,
 }
-
-/// The arguments of an [`ExecutorFactory`].
-pub struct ExecutorParts {
-    pub node_id: String,
-    /// `<state directory>/worker`.
-    pub worker_dir: PathBuf,
-    pub worker_key: WorkerKey,
-    /// The secrets and configs assigned to this node.
-    pub dependencies: Arc<Dependencies>,
-}
-
-/// Creates the executor once the node has an identity. Called on every start of the node.
-pub type ExecutorFactory =
-    Arc<dyn Fn(ExecutorParts) -> anyhow::Result<Arc<dyn Executor>> + Send + Sync>;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use super::addresses::AddressError;
 use super::preflight::PreflightError;
 use crate::agent::AgentError;
-use crate::agent::key::KeyError;
 use crate::identity::enroll::start::StartError;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::ConnectError;
@@ -32,14 +31,10 @@ pub enum NodeError {
     Manager(#[from] ManagerError),
     #[error("cannot connect to the local control socket: {0}")]
     Control(#[from] ConnectError),
-    #[error(transparent)]
-    AgentKey(#[from] KeyError),
     #[error("cannot read the list of managers: {0}")]
     Remotes(std::io::Error),
     #[error("agent stopped: {0}")]
     Agent(#[from] AgentError),
-    #[error("cannot create the task executor: {0:#}")]
-    Executor(anyhow::Error),
     #[error("cannot read the unlock key: {0:#}")]
     UnlockKey(anyhow::Error),
     #[error(transparent)]
@@ -68,10 +63,6 @@ pub enum LeaveError {
     Demotion(String),
     #[error("demotion is still in progress after {0:?}; see `swarmctl cluster status`")]
     DemotionTimeout(std::time::Duration),
-    #[error(
-        "cannot remove {0} tasks of this node; try again later, or use --force to abandon them"
-    )]
-    Tasks(usize),
     #[error(
         "cannot demote this manager: it is locked; run `swarmctl unlock`, or use --force to \
          quarantine its encrypted state"

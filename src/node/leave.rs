@@ -1,9 +1,8 @@
 //! Leaving the cluster.
 //!
 //! `swarmd leave` connects to a socket that every node serves in its state directory. A manager
-//! first demotes itself, which fails if the cluster would lose its quorum. The node then removes
-//! its tasks, which may take a minute, and finally erases its state. If it crashes before erasing,
-//! it can be restarted and leave again.
+//! first demotes itself, which fails if the cluster would lose its quorum. The node then stops
+//! and erases its state. If it crashes before erasing, it can be restarted and leave again.
 //!
 //! A forced leave also tries the demotion, so that the raft group is not left with an unreachable
 //! voter, but proceeds if it fails.
@@ -74,7 +73,6 @@ impl NodeApi for NodeService {
         let outcome = outcome.map_err(|error| Status::failed_precondition(error.message))?;
         Ok(Response::new(LeaveNodeResponse {
             node_id: outcome.node_id,
-            tasks_left: u32::try_from(outcome.tasks_left).unwrap_or(u32::MAX),
         }))
     }
 }

@@ -270,15 +270,13 @@ impl Admin for LockedAdmin {
 
 #[cfg(all(test, feature = "failpoints"))]
 mod tests {
-    //! Crash consistency of the node key and the worker key, which share the unlock key.
+    //! Crash consistency of the node key file.
 
     use std::panic::{AssertUnwindSafe, catch_unwind};
-    use std::path::PathBuf;
 
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
 
-    use crate::agent::key::WorkerKey;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
     use crate::identity::{CertAndKey, DekHeaders, Kek, KeyFile, ParsedKeyFile, UnlockKey};
@@ -301,7 +299,6 @@ mod tests {
     struct KeyFiles {
         dir: tempfile::TempDir,
         cluster: TestCluster,
-        worker_key: WorkerKey,
         /// The newest unlock key of the cluster, and its version.
         kek: Kek,
     }
@@ -316,20 +313,14 @@ mod tests {
                 .write(&pair.certificate_pem, &pair.key, None)
                 .unwrap();
             key_file.ensure_dek().unwrap();
-            let worker_key = WorkerKey::open_or_create(&dir.path().join("key"), &Kek::default());
             KeyFiles {
-                worker_key: worker_key.unwrap(),
                 dir,
                 cluster,
                 kek: Kek::default(),
             }
         }
 
-        fn worker_path(&self) -> PathBuf {
-            self.dir.path().join("key")
-        }
-
-        /// Opens both files with whichever key fits, as a starting node does.
+        /// Opens the file with whichever key fits, as a starting node does.
         fn start(&self, keks: [&Kek; 2]) -> KeyFile {
             let content = std::fs::read(self.dir.path().join("swarm-node.key")).unwrap();
             let keys: Vec<UnlockKey> = keks
@@ -342,13 +333,6 @@ mod tests {
                 .unwrap();
             let key_file = KeyFile::new(self.dir.path(), kek);
             key_file.read().unwrap();
-            let worker_key =
-                WorkerKey::open_or_create(&self.worker_path(), &key_file.kek()).unwrap();
-            assert_eq!(
-                worker_key.log_key("task").unwrap().expose(),
-                self.worker_key.log_key("task").unwrap().expose()
-            );
-            key_file.add_kek_listener(worker_key.kek_listener(&self.worker_path()));
             key_file
         }
 
@@ -391,7 +375,7 @@ mod tests {
         same(before) || after.is_none_or(same)
     }
 
-    // After any sequence of changes and crashes, one of the last two unlock keys opens both files.
+    // After any sequence of changes and crashes, one of the last two unlock keys opens the file.
     #[test]
     fn key_files_stay_readable_across_crashes() {
         let scenario = fail::FailScenario::setup();

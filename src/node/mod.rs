@@ -3,8 +3,7 @@
 //! Every [`Node`] runs an agent. It also runs a manager for as long as its certificate has the
 //! manager role: [`changes`] renews the certificate when the desired role changes, and
 //! [`supervisor`] starts or stops the manager to match. A manager's agent connects through the
-//! local control socket; other agents connect to remote managers. Stopping a node leaves its tasks
-//! running, so an upgrade does not restart them.
+//! local control socket; other agents connect to remote managers.
 //!
 //! The [`daemon`] owns the node. It serves the Docker API, handles the phases in which no node runs
 //! (before `init`, while [`locked`], after [`leave`]) and pairs with the host's Docker Engine, so
@@ -27,6 +26,6 @@ mod running;
 pub mod simulated;
 mod supervisor;
 
-pub use config::{ExecutorFactory, ExecutorParts, NodeConfig, NodeKeys};
+pub use config::{NodeConfig, NodeKeys};
 pub use error::NodeError;
 pub use running::Node;

@@ -7,29 +7,28 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::changes::ChangeHandler;
-use super::config::{ExecutorParts, NodeConfig};
+use super::config::NodeConfig;
 use super::error::{LeaveError, NodeError};
 use super::preflight::{IdentityState, PreflightError};
 use super::remotes::{NodeDialer, NodeManagers};
 use super::supervisor::{RunningManager, Supervisor};
 use super::{addresses, leave, preflight};
 use crate::agent::connect::Broker;
-use crate::agent::exec::dependencies::Dependencies;
-use crate::agent::key::WorkerKey;
 use crate::agent::remotes::{Remote, SharedRemotes, load};
-use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
+use crate::agent::{Agent, AgentConfig, AgentError};
 use crate::api::roles::Role;
+use crate::api::types::NodeDescription;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
 use crate::identity::keys::quarantined::QuarantinedKeys;
 use crate::identity::{JoinToken, SecurityConfig, files};
 use crate::runtime::blocking;
 use crate::storage::dir::quarantine;
-use crate::storage::dir::state_dir::{StateDir, create_dir};
+use crate::storage::dir::state_dir::StateDir;
 
 /// A running node: its agent, and its manager while it has that role.
 pub struct Node {
-    agent: AgentHandle,
+    agent: Agent,
     security: Arc<SecurityConfig>,
     /// The manager, if one is running.
     running: watch::Receiver<Option<RunningManager>>,
@@ -62,19 +61,9 @@ impl Node {
             .await
             .ok_or(NodeError::Interrupted)??;
         files::remove(&state_dir.join_pending()).map_err(StartError::File)?;
-        let worker_key = open_worker_key(&state_dir, &security)?;
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new_identity)?;
 
-        let dependencies = Dependencies::new();
-        // Fail on a bad executor flag before the raft group counts on this manager for its quorum.
-        let executor = (config.executor)(ExecutorParts {
-            node_id: security.current().node_id().to_owned(),
-            worker_dir: state_dir.worker(),
-            worker_key: worker_key.clone(),
-            dependencies: dependencies.clone(),
-        })
-        .map_err(NodeError::Executor)?;
         let (running, manager_rx) = watch::channel(None);
         let managers = NodeManagers {
             node_id: security.current().node_id().to_owned(),
@@ -105,29 +94,22 @@ impl Node {
         let local_channel = map_watch(manager_rx.clone(), &cancel, |running| {
             running.as_ref().map(|running| running.channel.clone())
         });
-        let tls_info = map_watch(security.subscribe(), &cancel, |new| Some(new.tls_info()));
+        let mut host = config.executor.describe();
+        if let Some(hostname) = config.hostname.filter(|name| !name.is_empty()) {
+            host.hostname = hostname;
+        }
+        let description = map_watch(security.subscribe(), &cancel, move |new| NodeDescription {
+            tls_info: Some(new.tls_info()),
+            ..host.clone()
+        });
         let agent = Agent::start(AgentConfig {
-            hostname: config.hostname.unwrap_or_default(),
-            worker_dir: state_dir.worker(),
-            worker_key,
-            state_file: state_dir.state_json(),
+            state_file: Some(state_dir.state_json()),
             broker: Broker::new(remotes.clone(), dialer, local_channel),
-            executor,
-            dependencies,
-            tls_info,
+            executor: config.executor,
+            description,
             // A node that has joined before skips a manager of another cluster instead of failing.
             fail_if_untrusted: config.join_addr.is_some() && is_new_identity,
         });
-        let agent = match agent.await {
-            Ok(agent) => agent,
-            Err(error) => {
-                cancel.cancel();
-                if let Some(manager) = manager {
-                    manager.stop().await?;
-                }
-                return Err(error.into());
-            }
-        };
         let changes = ChangeHandler {
             security: security.clone(),
             renew,
@@ -191,26 +173,21 @@ impl Node {
         leave::demote(&self.security, &self.running).await
     }
 
-    /// Removes the node's tasks, stops it and erases its state. Fails if tasks cannot be removed.
-    /// With `force`, returns their count instead, and quarantines a manager's state.
-    pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
-        let tasks_left = self.agent.leave().await?;
+    /// Stops the node and erases its state. With `force`, quarantines a manager's state instead.
+    pub(super) async fn leave(self, force: bool) -> Result<(), NodeError> {
         let state_dir = self.state_dir.clone();
-        if let Err(error) = self.stop_manager().await {
+        if let Err(error) = self.stop().await {
             tracing::warn!(%error, "node did not stop cleanly");
-        }
-        if tasks_left > 0 && !force {
-            return Err(LeaveError::Tasks(tasks_left).into());
         }
         if force {
             blocking(move || super::locked::erase_or_quarantine(&state_dir)).await?;
         } else {
             blocking(move || quarantine::erase_node(&state_dir)).await?;
         }
-        Ok(tasks_left)
+        Ok(())
     }
 
-    /// Stops the agent, then the manager. Tasks keep running.
+    /// Stops the agent, then the manager.
     pub async fn stop(self) -> Result<(), NodeError> {
         let agent_result = self.agent.stop().await;
         self.stop_manager().await?;
@@ -232,7 +209,7 @@ impl Node {
 fn map_watch<T: Send + Sync + 'static, U: Send + Sync + 'static>(
     mut source: watch::Receiver<T>,
     cancel: &CancellationToken,
-    map: fn(&T) -> U,
+    map: impl Fn(&T) -> U + Send + 'static,
 ) -> watch::Receiver<U> {
     let (sender, receiver) = watch::channel(map(&source.borrow_and_update()));
     tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
@@ -326,19 +303,4 @@ fn known_managers(
         remotes.add_fallbacks(saved().unwrap_or_default());
     }
     Ok(remotes)
-}
-
-/// Opens the agent's data key and keeps it encrypted with the same unlock key as the node's TLS
-/// key. Must run before the unlock key can change.
-fn open_worker_key(
-    state_dir: &StateDir,
-    security: &SecurityConfig,
-) -> Result<WorkerKey, NodeError> {
-    let worker_dir = state_dir.worker();
-    create_dir(&worker_dir)?;
-    let path = worker_dir.join("key");
-    let key_file = security.key_file();
-    let key = WorkerKey::open_or_create(&path, &key_file.kek())?;
-    key_file.add_kek_listener(key.kek_listener(&path));
-    Ok(key)
 }

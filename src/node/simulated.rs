@@ -12,10 +12,12 @@ use tokio::sync::watch;
 
 use super::remotes::{NodeDialer, NodeManagers};
 use crate::agent::connect::Broker;
-use crate::agent::exec::sim::{Capacity, Plan, SimExecutor};
+use crate::agent::exec::Executor;
+use crate::agent::exec::sim::{self, Capacity, Plan};
 use crate::agent::remotes::{Remote, SharedRemotes};
-use crate::agent::{Agent, AgentError, AgentHandle, SimAgentConfig};
-use crate::api::types::NodeTlsInfo;
+use crate::agent::{Agent, AgentConfig, AgentError};
+use crate::api::ids;
+use crate::api::types::NodeDescription;
 use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::join::{self, JoinCredential, JoinError};
 use crate::identity::enroll::token::TokenError;
@@ -28,6 +30,8 @@ const MAX_CONCURRENT_JOINS: usize = 32;
 /// Retries of a failed join, one per second. A node that gives up aborts the whole fleet, so the
 /// retries must outlast an election.
 const JOIN_RETRY: ConstantBuilder = ConstantBuilder::new().with_max_times(10);
+/// The engine label that [`Fleet::reconnect`] changes.
+const ROUND_LABEL: &str = "sim.round";
 
 pub struct FleetConfig {
     pub count: usize,
@@ -62,9 +66,8 @@ pub struct Fleet {
 
 struct SimNode {
     id: String,
-    executor: Arc<SimExecutor>,
-    agent: AgentHandle,
-    tls_info: watch::Sender<Option<NodeTlsInfo>>,
+    agent: Agent,
+    description: watch::Sender<NodeDescription>,
 }
 
 impl Fleet {
@@ -104,10 +107,12 @@ impl Fleet {
 
     /// Makes all nodes reopen their sessions at once, by changing their node descriptions.
     pub fn reconnect(&self) {
+        let round = ids::new_id();
         for node in &self.nodes {
-            node.executor.change_description();
-            // Wakes the agent, which would otherwise notice the change only at its next poll.
-            node.tls_info.send_modify(|_| {});
+            node.description.send_modify(|description| {
+                let labels = &mut description.engine.get_or_insert_default().labels;
+                labels.insert(ROUND_LABEL.to_owned(), round.clone());
+            });
         }
     }
 
@@ -132,31 +137,31 @@ impl JoinContext<'_> {
     async fn join(&self, number: usize) -> Result<SimNode, FleetError> {
         let name = format!("{}{number}", self.config.name);
         let security = self.identity(&name).await?;
-        let executor = Arc::new(SimExecutor::new(
-            self.config.plan.clone(),
-            self.config.capacity,
-        ));
         // Each node has its own manager list, and so must detect a failed manager by itself.
         let remotes = if number == 0 {
             self.first_node_remotes.clone()
         } else {
             SharedRemotes::new(self.first_node_remotes.list())
         };
-        let (tls_info, tls_info_rx) = watch::channel(Some(security.current().tls_info()));
-        let id = security.current().node_id().to_owned();
-        let agent = Agent::start_simulated(SimAgentConfig {
+        let description = watch::Sender::new(NodeDescription {
             hostname: name.clone(),
+            tls_info: Some(security.current().tls_info()),
+            ..sim::describe(self.config.capacity)
+        });
+        let id = security.current().node_id().to_owned();
+        let agent = Agent::start(AgentConfig {
+            state_file: None,
             broker: Broker::remote_only(remotes, Arc::new(NodeDialer(security))),
-            executor: executor.clone(),
-            tls_info: tls_info_rx,
+            executor: Executor::Sim(Arc::new(self.config.plan.clone())),
+            description: description.subscribe(),
+            fail_if_untrusted: false,
         });
         let ready = agent.ready().await;
         ready.map_err(|source| FleetError::Agent { name, source })?;
         Ok(SimNode {
             id,
-            executor,
             agent,
-            tls_info,
+            description,
         })
     }
 

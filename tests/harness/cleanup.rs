@@ -1,13 +1,11 @@
-//! Cleanup of test processes and directories. The processes of swarm tasks outlive their `swarmd`,
-//! so they are killed separately. A test that times out cannot clean up, so the next test does.
+//! Cleanup of test processes and directories. A test that times out cannot clean up, so the next
+//! test does.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::sync::Once;
 use tempfile::TempDir;
 
-/// Identifies the command line of a shim, the process that supervises a task.
-const SHIM_ARGUMENT: &str = "__shim";
 /// Test directories are named with this prefix and the test's process ID.
 const DIR_PREFIX: &str = "swarmd-test-";
 
@@ -69,25 +67,7 @@ fn kill(process: Pid) {
     let _ = kill_process(process, Signal::KILL);
 }
 
-/// Returns the children of a process.
-pub fn children(parent: u32) -> Vec<Pid> {
-    let is_child = |process: &Pid| {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
-        let stat = stat.unwrap_or_default();
-        // The line reads `pid (name) state parent_pid ...`, and the name may contain any character.
-        let fields = stat.rsplit(") ").next().unwrap_or_default();
-        let parent_pid = fields.split(' ').nth(1);
-        parent_pid.is_some_and(|parent_pid| parent_pid == parent.to_string())
-    };
-    processes().filter(is_child).collect()
-}
-
-pub fn kill_all(processes: Vec<Pid>) {
-    processes.into_iter().for_each(kill);
-}
-
-/// Kills the processes whose arguments or environment mention `dir`, and shims with files open
-/// there.
+/// Kills the processes whose arguments or environment mention `dir`.
 pub fn kill_processes_using(dir: &Path) {
     let dir_text = dir.to_string_lossy().into_owned();
     for process in processes().filter(|process| *process != rustix::process::getpid()) {
@@ -96,17 +76,8 @@ pub fn kill_processes_using(dir: &Path) {
             let bytes = std::fs::read(proc_dir.join(file)).unwrap_or_default();
             String::from_utf8_lossy(&bytes).into_owned()
         };
-        let holds_file = || {
-            let files = std::fs::read_dir(proc_dir.join("fd"));
-            let files = files.into_iter().flatten().flatten();
-            let mut targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());
-            targets.any(|target| target.to_string_lossy().contains(&dir_text))
-        };
         let command = read_proc_file("cmdline");
-        if command.contains(&dir_text)
-            || read_proc_file("environ").contains(&dir_text)
-            || (command.contains(SHIM_ARGUMENT) && holds_file())
-        {
+        if command.contains(&dir_text) || read_proc_file("environ").contains(&dir_text) {
             kill(process);
         }
     }

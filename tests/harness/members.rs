@@ -11,6 +11,9 @@ use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, Li
 /// Flags of a node that runs no tasks.
 pub const NO_EXECUTOR: &[&str] = &["--executor", "none"];
 
+/// Flags of a node that runs tasks with the image `host` as its child processes.
+pub const PROCESS_EXECUTOR: &[&str] = &["--executor=process"];
+
 /// Starts a cluster of `count` managers. A later restart of one of them omits its join flags.
 pub fn start_managers(count: usize) -> Vec<Swarmd> {
     let first = Swarmd::start(NO_EXECUTOR);

@@ -110,8 +110,6 @@ impl Swarmd {
             .arg(self.remote())
             .arg("--listen-control-api")
             .arg(self.socket())
-            .arg("--task-tmpfs")
-            .arg("/dev/shm")
             .args(&self.flags)
             .envs(self.env.iter().map(|(name, value)| (name, value)));
         command
@@ -446,12 +444,8 @@ impl Drop for Swarmd {
                 self.log_lines[tail_start..].join("\n")
             );
         }
-        // Tasks would outlive the node. Freeze it first so that it starts no more.
         if self.is_running() {
-            self.freeze();
-            let tasks = cleanup::children(self.pid());
             self.kill();
-            cleanup::kill_all(tasks);
         }
         cleanup::kill_processes_using(&self.state_dir());
     }

@@ -1,155 +1,121 @@
-//! The interface between the agent and a task runtime.
-//!
-//! An [`Executor`] describes the node and creates one [`Controller`] per task. The controller
-//! performs individual steps (prepare, start, wait, ...), and [`super::machine`] chooses the
-//! next step.
-//!
-//! Controller futures are cancelled by dropping them at any await point. Steps must be idempotent,
-//! because they may be repeated after a cancellation or an agent restart.
+//! The executors, which describe a node and perform the steps of its tasks.
 
-pub(crate) mod dependencies;
-pub mod none;
-pub mod process;
+pub(super) mod output;
+pub(super) mod process;
 pub mod sim;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::api::types::{
-    ContainerStatus, EncryptionKey, LogStream, Node, NodeDescription, PortStatus, Task,
-};
+use tokio::time::Instant;
 
-/// An error from a controller step.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TaskError {
-    /// A transient failure. The step is retried with backoff.
-    #[error("{0}")]
-    Temporary(String),
-    /// The process exited with a non-zero code. Death by signal `n` is reported as `128 + n`.
-    #[error(
-        "task: non-zero exit ({code}){}",
-        cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default()
-    )]
-    Exit { code: i32, cause: Option<String> },
-    /// The step was interrupted and will be retried.
-    #[error("cancelled")]
-    Cancelled,
-    /// The task has already been prepared; counts as success.
-    #[error("already prepared")]
-    AlreadyPrepared,
-    /// The task has already been started; counts as success.
-    #[error("already started")]
-    AlreadyStarted,
-    #[error("task controller is closed")]
-    Closed,
-    /// A permanent failure. The text is reported in the task status.
-    #[error("{0}")]
-    Fatal(String),
+use super::host;
+use super::machine::{Step, TaskError};
+use crate::api::types::{ContainerStatus, NodeDescription, Resources, Task};
+use output::Output;
+use process::{ProcessTask, Supervisors};
+use sim::{Capacity, Plan, SimTask};
+
+/// The plugins of the process executor, sorted by type and name. Without a `Log` entry, the
+/// scheduler would allow any log driver.
+const PROCESS_PLUGINS: &[(&str, &str)] = &[
+    ("Executor", "process"),
+    ("Log", "local"),
+    ("Network", "host"),
+];
+
+/// The way in which a node runs tasks.
+#[derive(Debug, Clone)]
+pub enum Executor {
+    /// Runs no tasks, and advertises a plugin that makes the scheduler avoid the node.
+    None,
+    /// Runs tasks whose image is `host` as child processes.
+    Process,
+    /// Simulates tasks.
+    Sim(Arc<Plan>),
 }
 
-impl TaskError {
-    pub(crate) fn fatal(text: impl Into<String>) -> TaskError {
-        TaskError::Fatal(text.into())
+impl Executor {
+    /// Describes a node with this executor, except for its TLS info.
+    pub(crate) fn describe(&self) -> NodeDescription {
+        match self {
+            Executor::None => NodeDescription {
+                resources: Some(Resources::default()),
+                engine: Some(host::engine(&[("Executor", "none")])),
+                ..host::describe()
+            },
+            Executor::Process => NodeDescription {
+                engine: Some(host::engine(PROCESS_PLUGINS)),
+                ..host::describe()
+            },
+            Executor::Sim(_) => sim::describe(Capacity::default()),
+        }
     }
 
-    #[cfg(test)]
-    pub(crate) fn temporary(text: impl Into<String>) -> TaskError {
-        TaskError::Temporary(text.into())
-    }
-}
-
-/// An error describing or configuring the node.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{0}")]
-pub struct ExecutorError(String);
-
-/// A task runtime.
-#[tonic::async_trait]
-pub trait Executor: Send + Sync + 'static {
-    /// Describes the node. The agent adds the TLS info and may override the hostname.
-    async fn describe(&self) -> Result<NodeDescription, ExecutorError>;
-
-    /// Handles a change to the node object, other than to its status or metadata.
-    async fn configure(&self, _node: Arc<Node>) -> Result<(), ExecutorError> {
-        Ok(())
-    }
-
-    /// Installs new overlay network keys. The default ignores them.
-    async fn set_network_keys(&self, _keys: Arc<Vec<EncryptionKey>>) -> Result<(), ExecutorError> {
-        Ok(())
-    }
-
-    /// Creates the controller for a task. A non-temporary error rejects or fails the task.
-    async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError>;
-
-    /// Returns a cursor at the start of a task's log, or `None` if the executor keeps no logs.
-    fn log(&self, _task_id: &str) -> Option<Box<dyn LogCursor>> {
-        None
-    }
-
-    /// Frees the resources of all tasks except the given ones. Called after each complete
-    /// assignment set with the tasks that are assigned or being removed.
-    async fn retain(&self, _task_ids: BTreeSet<String>) {}
-}
-
-/// The lifecycle operations of one task.
-#[tonic::async_trait]
-pub trait Controller: Send + Sync + 'static {
-    /// Replaces the task object for subsequent steps.
-    async fn update(&self, task: Arc<Task>) -> Result<(), TaskError>;
-
-    /// Creates what the task needs to start, such as its files.
-    async fn prepare(&self) -> Result<(), TaskError>;
-
-    /// Starts the task and waits until it is running and, if it has a health check, healthy.
-    async fn start(&self) -> Result<(), TaskError>;
-
-    /// Waits for the task to exit. Returns `Ok` for exit code 0.
-    async fn wait(&self) -> Result<(), TaskError>;
-
-    /// Stops the task gracefully, kills it after its grace period, and waits for it to exit.
-    async fn shutdown(&self) -> Result<(), TaskError>;
-
-    /// Kills the task and waits for it to exit.
-    async fn terminate(&self) -> Result<(), TaskError>;
-
-    /// Stops the task if necessary and frees its resources.
-    async fn remove(&self) -> Result<(), TaskError>;
-
-    /// Releases the controller without stopping the task. Later calls fail with
-    /// [`TaskError::Closed`].
-    async fn close(&self);
-
-    /// Returns the runtime status, once the task has been started.
-    async fn container_status(&self) -> Option<ContainerStatus> {
-        None
-    }
-
-    /// Returns the ports bound on the host.
-    async fn port_status(&self) -> Option<PortStatus> {
-        None
-    }
-
-    /// Returns a non-fatal warning for the task status, such as an unenforced limit.
-    fn warning(&self) -> Option<String> {
-        None
+    /// Creates the runner of a newly assigned task.
+    pub(super) fn runner(&self, task: &Task) -> Runner {
+        let runner = match self {
+            Executor::None => Err("this node runs no tasks".to_owned()),
+            Executor::Process => ProcessTask::new(task).map(Runner::Process),
+            Executor::Sim(plan) => SimTask::new(task, plan)
+                .map(Runner::Sim)
+                .map_err(|error| error.to_string()),
+        };
+        runner.unwrap_or_else(Runner::Rejected)
     }
 }
 
-/// One line of a task's output, or part of a long one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogEntry {
-    /// Nanoseconds since the Unix epoch, strictly increasing within a log.
-    pub time_ns: i64,
-    pub stream: LogStream,
-    /// Whether the line continues in the next entry of the same stream.
-    pub partial: bool,
-    /// The text without its line terminator.
-    pub text: Vec<u8>,
+/// The progress of a step.
+#[derive(Debug, PartialEq)]
+pub(super) enum Progress {
+    Done(Result<(), TaskError>),
+    /// The step ends at this time.
+    Until(Instant),
+    /// The step waits for a process, or never ends.
+    Waiting,
 }
 
-/// A read position in a log that may still be growing.
-pub trait LogCursor: Send {
-    /// Returns a bounded batch of the next entries, empty at the current end. Does blocking I/O.
-    fn read(&mut self) -> std::io::Result<Vec<LogEntry>>;
+/// The executor's side of one task. Dropping it stops the task.
+pub(super) enum Runner {
+    /// A task that cannot run on this node, and the reason.
+    Rejected(String),
+    Process(ProcessTask),
+    Sim(SimTask),
+}
+
+impl Runner {
+    /// Begins `step`, or checks on it if it has begun. Never blocks.
+    pub(super) fn poll(
+        &mut self,
+        step: Step,
+        now: Instant,
+        supervisors: &mut Supervisors,
+    ) -> Progress {
+        match self {
+            Runner::Rejected(_) if step == Step::Shutdown => Progress::Done(Ok(())),
+            Runner::Rejected(reason) => Progress::Done(Err(TaskError::Fatal(reason.clone()))),
+            Runner::Process(process) => process.poll(step, supervisors),
+            Runner::Sim(simulated) => simulated.poll(step, now),
+        }
+    }
+
+    /// Returns the status of a started task's container, except for its exit code.
+    pub(super) fn container(&self, task_id: &str) -> Option<ContainerStatus> {
+        let (kind, pid) = match self {
+            Runner::Rejected(_) => return None,
+            Runner::Process(process) => ("process", process.pid()?),
+            Runner::Sim(_) => ("sim", 0),
+        };
+        Some(ContainerStatus {
+            container_id: format!("{kind}-{task_id}"),
+            pid,
+            exit_code: 0,
+        })
+    }
+
+    pub(super) fn output(&self) -> Option<Arc<Output>> {
+        match self {
+            Runner::Process(process) => Some(process.output()),
+            Runner::Rejected(_) | Runner::Sim(_) => None,
+        }
+    }
 }

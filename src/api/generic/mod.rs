@@ -11,7 +11,7 @@ use super::types::generic_resource::Resource;
 use super::types::{DiscreteGenericResource, GenericResource, NamedGenericResource};
 use super::validate::Invalid;
 
-/// An error in parsing or reserving generic resources.
+/// An error in reserving generic resources.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GenericError {
     /// A reservation names a member instead of an amount.
@@ -22,9 +22,6 @@ pub enum GenericError {
     /// The node has no available resource of the reserved kind.
     #[error("not enough resources available for task reservations: {kind}={value}")]
     NotEnough { kind: String, value: i64 },
-    /// The input is not a list of `kind=value`.
-    #[error("could not parse GenericResource: {0}")]
-    Parse(String),
 }
 
 pub fn discrete(kind: impl Into<String>, value: i64) -> GenericResource {
@@ -172,37 +169,16 @@ pub(crate) fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericRe
     }
 }
 
-/// Parses `kind=value,kind=value`. A kind with a single integer value is discrete; a kind with only
-/// non-integer values is named.
-pub fn parse(text: &str) -> Result<Vec<GenericResource>, GenericError> {
-    let fail = |reason: String| Err(GenericError::Parse(reason));
-    if text.contains(['\n', '\r', '"']) {
-        return fail("expected one line of kind=value,kind=value without quotes".to_owned());
-    }
-    let mut terms = Vec::new();
-    for term in text.split(',') {
-        match term.split('=').collect::<Vec<_>>()[..] {
-            [kind, value] if !kind.trim().is_empty() => terms.push((kind.trim(), value.trim())),
-            _ => return fail(format!("'{term}' is not of the form kind=value")),
-        }
-    }
-    let mut entries = Vec::with_capacity(terms.len());
-    for (kind, value) in &terms {
-        let Ok(amount) = value.parse::<i64>() else {
-            entries.push(named(*kind, *value));
-            continue;
-        };
-        if amount < 0 {
-            return fail(format!("the amount of '{kind}' is negative"));
-        }
-        if terms.iter().filter(|(other, _)| other == kind).count() > 1 {
-            return fail(format!(
-                "'{kind}' is given more than once, and with an amount"
-            ));
-        }
-        entries.push(discrete(*kind, amount));
-    }
-    Ok(entries)
+/// Parses `kind=value,kind=value`. An integer value is an amount, and any other a named member.
+#[cfg(test)]
+pub(crate) fn parse(text: &str) -> Vec<GenericResource> {
+    let terms = text.split(',').map(|term| term.split_once('=').unwrap());
+    terms
+        .map(|(kind, value)| match value.parse() {
+            Ok(amount) => discrete(kind, amount),
+            Err(_) => named(kind, value),
+        })
+        .collect()
 }
 
 /// Formats assigned resources as `<PREFIX>_<KIND>=v1,v2` environment variables, one per kind, in

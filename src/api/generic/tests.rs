@@ -116,41 +116,6 @@ fn claim_moves_resources_to_task() {
 }
 
 #[test]
-fn only_well_formed_resource_lists_parse() {
-    for (text, parsed) in [
-        ("apple=3", "apple=3"),
-        (" apple = 3 , orange=red", "apple=3 orange=red"),
-        ("gpu=a,ssd=2,gpu=b", "gpu=a ssd=2 gpu=b"),
-    ] {
-        assert_eq!(
-            parse(text).map(|entries| show(&entries)),
-            Ok(parsed.to_owned())
-        );
-    }
-    for bad in [
-        "",
-        "apple",
-        "apple=1=2",
-        "=1",
-        "apple=-1",
-        "apple=3,apple=4",
-        "apple=3,apple=red",
-        "apple=red,apple=3",
-        "apple=1\norange=2",
-        "apple=1,",
-        "\"apple=1\"",
-    ] {
-        let error = parse(bad).unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .starts_with("could not parse GenericResource: "),
-            "{bad:?}"
-        );
-    }
-}
-
-#[test]
 fn environment_groups_values_by_kind() {
     let entries = [named("gpu", "g0"), discrete("ssd", 2), named("gpu", "g1")];
     assert_eq!(

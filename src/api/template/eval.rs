@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::Value as Json;
 
 use super::parse::{Branch, Node, Operand, Pipeline, Term};
-use super::{EXPANDED_BYTES_MAX, Expander, Functions, STEP_WORK, TemplateError, WORK_MAX};
+use super::{EXPANDED_BYTES_MAX, Expander, STEP_WORK, TemplateError, WORK_MAX};
 
 enum EvalError {
     Invalid(String),
@@ -309,14 +309,7 @@ impl Evaluation<'_, '_> {
             values.push(self.eval_operand(argument, dot)?);
         }
         values.extend(piped);
-        match self.expander.functions {
-            Some(custom) if custom.names().contains(&name) => {
-                let text = call_custom(custom, name, &values)?;
-                self.charge(text.len())?;
-                Ok(Value::Str(text))
-            }
-            _ => call_builtin(name, &values),
-        }
+        call_builtin(name, &values)
     }
 
     /// Returns the first false argument of `and` or the first true one of `or`, or else the last.
@@ -352,12 +345,6 @@ fn string_arguments<'a>(name: &str, values: &'a [Value]) -> EvalResult<Vec<&'a s
         )),
     };
     values.iter().map(as_str).collect()
-}
-
-fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResult<String> {
-    custom
-        .call(name, &string_arguments(name, values)?)
-        .or_else(|reason| invalid(format!("error calling {name}: {reason}")))
 }
 
 /// Calls a built-in function that does not short-circuit.

@@ -1,12 +1,12 @@
 //! Templates in container specs, such as `{{.Service.Name}}-{{.Task.Slot}}`.
 //!
 //! The language is Go's `text/template` plus a `join` function. A missing map key is an error.
-//! Managers validate a spec by expanding it with placeholders; workers expand it for each task.
+//! Managers validate a spec by expanding it with placeholders; Engines expand it for each task.
 //! [`Expander`] expands a string and [`map_fields`] rewrites a container spec's templated fields.
 //!
 //! Only a subset of the language is evaluated. Expansion returns `Ok(None)` for a well-formed
 //! template that uses an unsupported construct. A manager accepts such a template, since a Docker
-//! Engine may run the task; our own agent must reject it.
+//! Engine implements the whole language.
 //!
 //! Templates are untrusted input, so nesting depth, output size and total work are limited.
 
@@ -78,18 +78,9 @@ impl Context {
     }
 }
 
-/// Additional template functions that map strings to a string.
-pub trait Functions {
-    fn names(&self) -> &[&'static str];
-
-    /// Calls the function `name`, which is one of [`Self::names`].
-    fn call(&self, name: &str, arguments: &[&str]) -> Result<String, String>;
-}
-
 /// A template expander with a fixed context and work budget.
 pub struct Expander<'a> {
     context: &'a Context,
-    functions: Option<&'a dyn Functions>,
     /// The context's service labels, shared so that evaluation does not copy them.
     labels: Arc<BTreeMap<String, String>>,
     /// The unspent part of [`WORK_MAX`].
@@ -100,19 +91,8 @@ impl<'a> Expander<'a> {
     pub fn new(context: &'a Context) -> Expander<'a> {
         Expander {
             context,
-            functions: None,
             labels: Arc::new(context.service_labels.clone()),
             work_left: WORK_MAX,
-        }
-    }
-
-    pub(crate) fn with_functions(
-        context: &'a Context,
-        functions: &'a dyn Functions,
-    ) -> Expander<'a> {
-        Expander {
-            functions: Some(functions),
-            ..Expander::new(context)
         }
     }
 
@@ -121,8 +101,7 @@ impl<'a> Expander<'a> {
         if !text.contains(lex::LEFT_DELIMITER) {
             return Ok(Some(text.to_owned()));
         }
-        let custom = self.functions.map_or(&[][..], Functions::names);
-        let nodes = parse::parse(text, custom)?;
+        let nodes = parse::parse(text, &[])?;
         eval::run(&nodes, self, None)
     }
 }

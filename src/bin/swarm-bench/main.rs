@@ -26,8 +26,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use disk::DiskSpeed;
-use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
 use swarm_manager::cli::output::{Format, print_completion, print_json, print_line};
+use swarm_manager::spawn::raise_open_files_limit;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,7 +5,6 @@ use std::fs;
 use anyhow::{Context as _, ensure};
 use zeroize::Zeroizing;
 
-use swarm_manager::agent::key::WorkerKey;
 use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Expiry;
@@ -25,7 +24,7 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     let kek = ParsedKeyFile::parse(&key_pem)
         .context("invalid node key")?
         .find_kek(unlock_keys)?;
-    let key_file = KeyFile::new(&certificates, kek.clone());
+    let key_file = KeyFile::new(&certificates, kek);
 
     let error_context = |path: &std::path::Path| {
         format!(
@@ -65,10 +64,6 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
         );
     }
 
-    let worker_key = dir.worker().join("key");
-    if worker_key.exists() {
-        WorkerKey::verify(&worker_key, &kek)?;
-    }
     EpochHistory::load(dir)?;
     let path = dir.state_json();
     remotes::load(&path)

@@ -33,7 +33,7 @@ use swarm_manager::services::server::proxy::NO_LEADER;
 
 const EXAMPLES: &str = "\
 Examples:
-  swarmctl service create --name web --replicas 3 host sleep 1000
+  swarmctl service create --name web --replicas 3 nginx:1.27
   swarmctl service ls
   swarmctl service scale web=5
   swarmctl service update --env-add LOG=debug web

@@ -59,7 +59,7 @@ pub struct ConfigFlag {
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Start a temporary one-node cluster on loopback
+    /// Start a temporary one-node cluster on loopback, which runs tasks as processes
     #[command(after_help = "Example:\n  swarmd dev --state-dir ./try")]
     Dev {
         /// State directory (default: a temporary directory)
@@ -71,7 +71,7 @@ pub enum Command {
         #[arg(short, long, value_enum, default_value_t)]
         log_level: LogLevel,
     },
-    /// Leave the cluster, removing this node's tasks and state
+    /// Leave the cluster, erasing this node's state
     #[command(
         after_help = "Example:\n  swarmd leave --state-dir /var/lib/swarmd\n\nRun this while swarmd is running. The node stays listed as down until `swarmctl node rm`."
     )]
@@ -81,8 +81,8 @@ pub enum Command {
         /// State directory of the node
         #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
         state_dir: PathBuf,
-        /// Leave even if the cluster would lose its quorum or tasks cannot be removed. A manager
-        /// that cannot be demoted moves its state to the quarantine directory
+        /// Leave even if the cluster would lose its quorum. A manager that cannot be demoted
+        /// moves its state to the quarantine directory
         #[arg(short, long)]
         force: bool,
     },
@@ -91,12 +91,6 @@ pub enum Command {
     /// Write the man pages into a directory
     #[command(hide = true)]
     ManPages { dir: PathBuf },
-    /// Supervise one task process; started by the agent only
-    #[command(name = "__shim", hide = true)]
-    Shim {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        args: Vec<std::ffi::OsString>,
-    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -125,12 +119,12 @@ impl LogLevel {
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum ExecutorName {
-    /// Run tasks whose image is `host` as supervised processes
-    #[default]
-    Process,
     /// Run no tasks
+    #[default]
     None,
-    /// Simulate tasks, for load tests (see --sim)
+    /// Run tasks whose image is `host` as child processes, without isolation
+    Process,
+    /// Simulate tasks
     Sim,
 }
 
@@ -151,7 +145,7 @@ pub struct NodeFlags {
     /// Write logs as JSON
     #[arg(long)]
     pub log_json: bool,
-    /// Directory for certificates, raft data and task state
+    /// Directory for certificates and raft data
     #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
     pub state_dir: PathBuf,
     /// Manager to join through, HOST[:PORT]
@@ -195,7 +189,12 @@ pub struct NodeFlags {
     )]
     pub wait_for_init: bool,
     /// Pair with the Docker Engine at this socket: it runs the containers, and both act as one node
-    #[arg(long, value_name = "SOCKET", help_heading = "Docker", conflicts_with_all = ["executor", "generic_node_resources"])]
+    #[arg(
+        long,
+        value_name = "SOCKET",
+        help_heading = "Docker",
+        conflicts_with = "executor"
+    )]
     pub pair_engine: Option<PathBuf>,
     /// Listen address for /metrics and /healthz, such as 127.0.0.1:9323
     #[arg(long)]
@@ -203,18 +202,12 @@ pub struct NodeFlags {
     /// Loopback address for the read-only status page, such as 127.0.0.1:9324
     #[arg(long, value_parser = loopback_address)]
     pub listen_ui: Option<std::net::SocketAddr>,
-    /// Task executor
+    /// How swarmd itself runs tasks, for development and tests; Docker Engines run the containers
     #[arg(long, value_enum, default_value_t)]
     pub executor: ExecutorName,
     /// Task behaviour for --executor sim, such as run=exp(10m) or fail.start=0.1; repeatable
-    #[arg(long, value_name = "KEY=VALUE")]
+    #[arg(long, value_name = "KEY=VALUE", hide = true)]
     pub sim: Vec<String>,
-    /// A tmpfs directory for task secrets and configs (default for root: /run/swarmd)
-    #[arg(long)]
-    pub task_tmpfs: Option<PathBuf>,
-    /// Generic resources of this node, such as fpga=2,gpu=UUID1,gpu=UUID2
-    #[arg(long)]
-    pub generic_node_resources: Option<String>,
     /// Initial availability: active, pause or drain
     #[arg(long, default_value = "active")]
     pub availability: String,
@@ -362,10 +355,40 @@ impl Cli {
             Some("--listen-debug")
         } else if !node.sim.is_empty() && node.executor != ExecutorName::Sim {
             Some("--sim without --executor sim")
-        } else if node.generic_node_resources.is_some() && node.executor != ExecutorName::Process {
-            Some("--generic-node-resources without --executor process")
         } else {
             None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::builder::Resettable;
+    use clap::{CommandFactory as _, FromArgMatches as _};
+
+    use super::*;
+
+    /// A packaged host leaves `--executor` at its default, so no listed flag may depend on it.
+    #[test]
+    fn help_lists_only_flags_that_a_packaged_host_can_use() {
+        assert!(Cli::parse_from(["swarmd"]).node.executor == ExecutorName::None);
+        let command = Cli::command();
+        let listed = command.get_arguments().filter(|flag| !flag.is_hide_set());
+        for flag in listed.filter(|flag| flag.get_id() != "executor") {
+            let name = flag.get_long().unwrap();
+            let help = flag.get_help().unwrap().to_string();
+            assert!(!help.contains("executor"), "--{name}: {help}");
+            // Parse the flag alone, with the first of these values that suits it.
+            let values = ["", "=1", "=1s", "=127.0.0.1:1", "=10.0.0.0/8"].map(str::to_owned);
+            let choices = flag.get_possible_values();
+            let choices = choices.iter().map(|value| format!("={}", value.get_name()));
+            let matches = values.into_iter().chain(choices).find_map(|value| {
+                let command = Cli::command().mut_args(|flag| flag.requires(Resettable::Reset));
+                let args = ["swarmd".to_owned(), format!("--{name}{value}")];
+                command.try_get_matches_from(args).ok()
+            });
+            let cli = Cli::from_arg_matches(&matches.expect(name)).unwrap();
+            assert_eq!(cli.unsupported_flag(), None, "--{name}");
         }
     }
 }

@@ -46,9 +46,6 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
             quarantine.display()
         );
     }
-    if let count @ 1.. = response.tasks_left {
-        println!("{count} tasks may still be running on this host.");
-    }
     Ok(())
 }
 
@@ -57,7 +54,7 @@ async fn report_progress() -> Infallible {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         eprintln!(
             "Waiting for the node to leave: a manager is first demoted (see `swarmctl cluster \
-             status`), then the tasks are removed."
+             status`)."
         );
     }
 }
@@ -73,6 +70,6 @@ fn leave_offline(state_dir: &Path) -> anyhow::Result<()> {
         Some(path) => format!("The node's state was moved to {}", path.display()),
         None => "Erased the node's state".to_owned(),
     };
-    println!("{outcome}. Its tasks may still be running.");
+    println!("{outcome}.");
     Ok(())
 }

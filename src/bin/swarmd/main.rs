@@ -8,7 +8,6 @@ mod config_file;
 #[cfg(feature = "failpoints")]
 mod crash;
 mod dev;
-mod executor;
 mod leave;
 mod notify;
 mod preview;
@@ -26,13 +25,13 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use args::{Cli, Command, KeyFlags, LogLevel, NodeFlags};
-use swarm_manager::agent::exec::process::{shim_main, spawn::raise_open_files_limit};
 use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::daemon::{Daemon, DaemonConfig, claim_flag};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::BackupOptions;
+use swarm_manager::spawn::raise_open_files_limit;
 use swarm_manager::storage::dir::safety::OneShotFlag;
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
@@ -72,7 +71,6 @@ fn main() -> ExitCode {
 
 fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
-        Some(Command::Shim { .. }) => return Ok(shim_main()),
         Some(Command::Completion { shell }) => print_completion::<Cli>(shell, "swarmd")?,
         Some(Command::ManPages { dir }) => clap_mangen::generate_to(Cli::command(), dir)?,
         Some(Command::Leave {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-use crate::args::{BackupFlags, GossipMode, NodeFlags};
-use crate::executor;
+use crate::args::{BackupFlags, ExecutorName, GossipMode, NodeFlags};
+use swarm_manager::agent::exec::Executor;
+use swarm_manager::agent::exec::sim::Plan;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
 use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
@@ -63,7 +64,7 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     }
     parse_availability(&flags.availability)?;
     flags.network.config()?;
-    executor::factory(flags).map(drop)
+    executor(flags).map(drop)
 }
 
 /// Builds the node's configuration. The caller must fill in `backups`, `keys` and `claimed_flag`.
@@ -84,7 +85,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         listen_remote,
         availability: parse_availability(&flags.availability)?,
         network: flags.network.config()?,
-        executor: executor::factory(&flags)?,
+        executor: executor(&flags)?,
         state_dir: flags.state_dir,
         join_addr: flags.join_addr,
         join_token: flags.join_token,
@@ -124,6 +125,14 @@ pub fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
         directory: flags.backup_dir.map(absolute).transpose()?,
         keep: flags.backup_keep as usize,
         passphrase_file: flags.backup_passphrase_file.map(absolute).transpose()?,
+    })
+}
+
+fn executor(flags: &NodeFlags) -> anyhow::Result<Executor> {
+    Ok(match flags.executor {
+        ExecutorName::None => Executor::None,
+        ExecutorName::Process => Executor::Process,
+        ExecutorName::Sim => Executor::Sim(Plan::with_settings(&flags.sim)?.into()),
     })
 }
 

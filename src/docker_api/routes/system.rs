@@ -73,17 +73,16 @@ pub async fn info(cx: &Context) -> Result<Response> {
     };
     let cluster = with_deadline(INFO_DEADLINE, read).await;
     Ok(json(&Info {
-        host: host_info()?,
+        host: host_info(),
         local,
         cluster,
     }))
 }
 
-fn host_info() -> Result<Value> {
-    let host = host::describe()
-        .map_err(|error| Error::internal(format!("cannot describe this host: {error}")))?;
+fn host_info() -> Value {
+    let host = host::describe();
     let (platform, resources) = (host.platform(), host.resources());
-    Ok(json!({
+    json!({
         "ID": host.hostname,
         "Name": host.hostname,
         "ServerVersion": VERSION,
@@ -107,7 +106,7 @@ fn host_info() -> Result<Value> {
         "DefaultRuntime": "", "DockerRootDir": "",
         "Debug": false, "ExperimentalBuild": false, "LiveRestoreEnabled": false,
         "ContainerdCommit": { "ID": "" }, "RuncCommit": { "ID": "" }, "InitCommit": { "ID": "" },
-    }))
+    })
 }
 
 /// The response of `/info`.

@@ -9,8 +9,7 @@
 //! pair completes the rename.
 //!
 //! KEK rotation ([`KeyFile::follow_kek`]) is a single write of the key file, and never goes back to
-//! an older KEK. Other files that the KEK encrypts ([`KekListener`]) are first made to open with
-//! both the old and the new KEK, so a crash cannot make them unreadable.
+//! an older KEK. Other files that the KEK encrypts ([`KekListener`]) are re-encrypted first.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -96,11 +95,10 @@ impl std::fmt::Debug for Kek {
     }
 }
 
-/// Another local file that holds a key encrypted ("wrapped") with the KEK.
+/// The owner of other local files that hold a key encrypted with the KEK.
 pub trait KekListener: Send + Sync {
-    /// Durably rewrites the file so that each of `keks` opens it. A KEK change calls this with
-    /// `[old, new]` before it writes the node key file, and with `[new]` afterwards.
-    fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError>;
+    /// Re-encrypts the files. A KEK change calls this before it writes the node key file.
+    fn rewrap_all(&self, old: &Kek, new: &Kek);
 }
 
 /// The result of [`KeyFile::follow_kek`].
@@ -329,25 +327,16 @@ impl KeyFile {
             None => Ok(key.to_block()),
         };
         let block = block.map_err(|error| self.key_error(error))?;
-        let kek_listeners = if kek_changed {
-            self.kek_listeners.lock().clone()
-        } else {
-            Vec::new()
-        };
-        for kek_listener in &kek_listeners {
-            kek_listener.wrap_for(&[&state.kek, &kek])?;
+        if kek_changed {
+            let kek_listeners = self.kek_listeners.lock().clone();
+            for kek_listener in kek_listeners {
+                kek_listener.rewrap_all(&state.kek, &kek);
+            }
             fail::fail_point!("kek::before_key");
         }
         self.write_key(block, &deks, &kek)?;
         fail::fail_point!("kek::after_key");
         (state.kek, state.deks) = (kek, deks);
-        for kek_listener in &kek_listeners {
-            if let Err(error) = kek_listener.wrap_for(&[&state.kek]) {
-                tracing::warn!(
-                    %error, "failed to revoke the previous unlock key; will retry at next start"
-                );
-            }
-        }
         Ok(())
     }
 

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::key_file::{Kek, KekListener, KeyFile, KeyFileError};
-use crate::identity::files::FileError;
 use crate::storage::dir::quarantine::{self, Kind};
 use crate::storage::dir::state_dir::StateDir;
 
@@ -27,7 +26,9 @@ impl QuarantinedKeys {
         keys.rewrap_all(&Kek::default(), &key_file.kek());
         key_file.add_kek_listener(Arc::new(keys));
     }
+}
 
+impl KekListener for QuarantinedKeys {
     /// Re-encrypts each copy's key file. Failures are only logged, so as not to block a rotation.
     fn rewrap_all(&self, old: &Kek, new: &Kek) {
         // A demotion resets the KEK to the default: empty, with version 0. The copies must then
@@ -44,16 +45,6 @@ impl QuarantinedKeys {
                 }
             }
         }
-    }
-}
-
-impl KekListener for QuarantinedKeys {
-    /// A KEK change calls this with `[old, new]`, then with `[new]`. Only the first call acts.
-    fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
-        if let [old, new] = keks {
-            self.rewrap_all(old, new);
-        }
-        Ok(())
     }
 }
 

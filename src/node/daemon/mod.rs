@@ -539,7 +539,7 @@ impl Daemon {
         self.set_state(NodeState::Pending);
         match reason {
             StopReason::Shutdown => {
-                tracing::info!("stopping; tasks keep running");
+                tracing::info!("stopping");
                 stop(node).await.map(|()| Phase::Exit)
             }
             StopReason::Failure(error) => {
@@ -630,16 +630,13 @@ impl Daemon {
         self.make_engine_leave().await;
         let dir = self.state_dir.clone();
         let erased = blocking(move || locked::erase_or_quarantine(&dir)).await;
-        self.finish_leave(reply, erased.map(|_| 0).map_err(Into::into))
+        self.finish_leave(reply, erased.map(drop).map_err(Into::into))
     }
 
-    /// Answers a `leave`. `result` holds the number of tasks that could not be stopped.
-    fn finish_leave(&self, reply: Reply, result: anyhow::Result<usize>) -> anyhow::Result<Phase> {
+    /// Answers a `leave`.
+    fn finish_leave(&self, reply: Reply, result: anyhow::Result<()>) -> anyhow::Result<Phase> {
         let node_id = self.status.send_replace(LocalNode::default()).id;
-        let outcome = result.as_ref().map(|&tasks_left| Outcome {
-            node_id,
-            tasks_left,
-        });
+        let outcome = result.as_ref().map(|()| Outcome { node_id });
         let _ = reply.send(outcome.map_err(|error| Error::internal(error.to_string())));
         result?;
         tracing::info!("left the cluster");

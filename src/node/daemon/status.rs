@@ -169,10 +169,7 @@ impl StatusTask<'_> {
     fn respond(&self, reply: &mut Option<Reply>, result: Result<(), Error>) {
         if let Some(reply) = reply.take() {
             let node_id = self.status.borrow().id.clone();
-            let _ = reply.send(result.map(|()| Outcome {
-                node_id,
-                tasks_left: 0,
-            }));
+            let _ = reply.send(result.map(|()| Outcome { node_id }));
         }
     }
 }

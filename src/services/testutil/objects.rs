@@ -71,7 +71,7 @@ fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
     match argument.key.as_deref().unwrap_or_default() {
         "cpus" => resources.nano_cpus = value.parse::<i64>()? * 1_000_000_000,
         "memory" => resources.memory_bytes = value.parse()?,
-        "generic" => resources.generic = generic::parse(value)?,
+        "generic" => resources.generic = generic::parse(value),
         "role" => {
             node.role = match value {
                 "manager" => NodeRole::Manager,
@@ -301,7 +301,7 @@ fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptRes
     match key {
         "cpus" => reserved.nano_cpus = value.parse::<i64>()? * 1_000_000_000,
         "memory" => reserved.memory_bytes = value.parse()?,
-        "generic" => reserved.generic = generic::parse(value)?,
+        "generic" => reserved.generic = generic::parse(value),
         "log" => {
             task.log_driver = Some(Driver {
                 name: value.to_owned(),

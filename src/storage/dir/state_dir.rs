@@ -12,7 +12,7 @@
 //! raft/db/<n>/               RocksDB database
 //! raft/incoming/             snapshots being received
 //! raft/backup/               checkpoint of a backup in progress
-//! worker/                    agent key and tasks
+//! worker/                    unused; left by earlier builds and erased with the node
 //! safety/                    records of forced recoveries and rejoins; see `safety`
 //! quarantine/<kind>-<time>/  state that the node gave up; see `quarantine`
 //! ```
@@ -167,7 +167,6 @@ impl StateDir {
         let subdirs = [
             self.certificates(),
             self.safety(),
-            self.worker(),
             self.raft(),
             self.raft_log(),
             self.raft_db(),
@@ -222,7 +221,7 @@ impl StateDir {
         self.path.join("node.json")
     }
 
-    pub fn worker(&self) -> PathBuf {
+    pub(super) fn worker(&self) -> PathBuf {
         self.path.join("worker")
     }
 

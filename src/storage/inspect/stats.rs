@@ -248,7 +248,6 @@ fn kind_of(path: &Path) -> &'static str {
     let is_below = |dir: &str| path.components().any(|part| part.as_os_str() == dir);
     match () {
         () if is_below("certificates") => "certificates and keys",
-        () if is_below("worker") => "worker",
         () if is_below("incoming") => "incoming snapshots",
         () if ends(".raftlog") => LOG_FILES,
         () if ends(".rewrite") => REWRITTEN_LOG_FILES,

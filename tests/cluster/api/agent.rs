@@ -1,114 +1,66 @@
-//! Tasks and their exit statuses survive a `swarmd` crash.
+//! The tasks of `swarmd`'s own executors, when `swarmd` stops or crashes.
 
+use crate::harness::members::PROCESS_EXECUTOR;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, wait_for};
-use std::path::Path;
+use crate::harness::{TIMEOUT, assert_contains, wait_for, wait_for_file};
+use std::path::PathBuf;
 
-/// Creates a service of one task that runs a shell script and is never replaced. The image name
-/// `host` makes the task a host process.
-fn create_service(node: &Swarmd, name: &str, script: &str) {
-    node.ctl(&[
-        "service",
-        "create",
-        "-d",
-        "--name",
-        name,
-        "--replicas",
-        "1",
-        "--restart-condition",
-        "none",
-        "host",
-        "sh",
-        "-c",
-        script,
-    ]);
-}
-
-/// Waits until the service's only task reaches `state`, and returns the task.
-fn wait_state(node: &Swarmd, name: &str, state: &str) -> serde_json::Value {
-    wait_for(&format!("{name} is {state}"), TIMEOUT, || {
-        let tasks = node.ctl_json(&["service", "ps", name]);
-        if tasks[0]["state"] == state {
-            Ok(tasks[0].clone())
-        } else {
-            Err(tasks.to_string())
-        }
-    })
-}
-
-/// Returns how often a script has started. Each start appends its process ID to the file.
-fn start_count(pid_file: &Path) -> usize {
-    std::fs::read_to_string(pid_file).map_or(0, |text| text.lines().count())
+/// Creates a service of one task that is never replaced. Its script writes a line to `$FILE`.
+fn run_script(node: &Swarmd, script: &str) -> PathBuf {
+    let file = node.dir.path().join("output");
+    let env = format!("--env=FILE={}", file.display());
+    let create = ["service", "create", "--name=task", "--update-monitor=1ms"];
+    let flags = ["--restart-condition=none", &env];
+    node.ctl(&[&create[..], &flags, &["host", "sh", "-c", script]].concat());
+    file
 }
 
 #[test]
-fn killed_agent_reattaches_to_its_tasks() {
-    let mut node = Swarmd::start(&[]);
-    let path = |name: &str| node.dir.path().join(name);
-    let (sleeper_pids, exiter_pids) = (path("sleeper"), path("exiter"));
-    let (exit_trigger, exit_marker) = (path("exit-trigger"), path("exit-marker"));
-    create_service(
+fn processes_end_with_a_killed_swarmd() {
+    let mut node = Swarmd::start(PROCESS_EXECUTOR);
+    let file = run_script(
         &node,
-        "sleeper",
-        &format!("echo $$ >> {}; exec sleep 100000", sleeper_pids.display()),
+        "trap '' TERM; sleep 100000 & echo $$ $! >$FILE; wait",
     );
-    create_service(
-        &node,
-        "exiter",
-        &format!(
-            "echo $$ >> {}; while ! [ -e {} ]; do sleep 0.02; done; touch {}; exit 7",
-            exiter_pids.display(),
-            exit_trigger.display(),
-            exit_marker.display()
-        ),
-    );
-    let before = wait_state(&node, "sleeper", "RUNNING");
-    wait_state(&node, "exiter", "RUNNING");
-    wait_for("both scripts have started", TIMEOUT, || {
-        if start_count(&sleeper_pids) == 1 && start_count(&exiter_pids) == 1 {
-            Ok(())
-        } else {
-            Err("not yet".to_string())
-        }
-    });
-
+    let pids = wait_for_file(&file);
     node.kill();
-    let pid = std::fs::read_to_string(&sleeper_pids).expect("read the PID file");
-    assert!(
-        Path::new("/proc").join(pid.trim()).exists(),
-        "the task died with the agent"
-    );
-    std::fs::write(&exit_trigger, "").expect("create the exit trigger");
-    wait_for("one task ends while the agent is down", TIMEOUT, || {
-        if exit_marker.exists() {
-            Ok(())
-        } else {
-            Err("not yet".to_string())
-        }
-    });
+    for pid in pids.split_whitespace() {
+        wait_for("the process has ended", TIMEOUT, || {
+            // A zombie has no command line.
+            let command = std::fs::read_to_string(format!("/proc/{pid}/cmdline"));
+            let command = command.unwrap_or_default();
+            command.is_empty().then_some(()).ok_or(command)
+        });
+    }
 
     node.start_and_wait_ready();
-    let failed = wait_state(&node, "exiter", "FAILED");
-    assert!(failed.to_string().contains("non-zero exit (7)"), "{failed}");
-    let after = wait_state(&node, "sleeper", "RUNNING");
-    assert_eq!(after["id"], before["id"]);
-    assert_eq!(
-        (start_count(&sleeper_pids), start_count(&exiter_pids)),
-        (1, 1),
-        "started once"
-    );
-    assert!(
-        Path::new("/proc").join(pid.trim()).exists(),
-        "the task was stopped"
-    );
-
-    // Removing the service stops the task.
-    node.ctl(&["service", "rm", "sleeper"]);
-    wait_for("the process is gone", TIMEOUT, || {
-        if Path::new("/proc").join(pid.trim()).exists() {
-            Err("still there".to_string())
-        } else {
-            Ok(())
-        }
+    let task = wait_for("the task has failed", TIMEOUT, || {
+        let task = node.ctl_json(&["service", "ps", "task"])[0].to_string();
+        task.contains("FAILED").then(|| task.clone()).ok_or(task)
     });
+    assert_contains(&task, "ended with the swarmd that started it");
+}
+
+#[test]
+fn processes_get_their_stop_signal_when_swarmd_stops() {
+    let mut node = Swarmd::start(PROCESS_EXECUTOR);
+    let script = "trap 'echo stopped >$FILE; exit' TERM; echo up >$FILE; sleep 100000 & wait";
+    let file = run_script(&node, script);
+    wait_for_file(&file);
+    assert!(node.stop().0.success());
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "stopped\n");
+}
+
+/// Earlier builds kept a key and a task database in `worker/`.
+#[test]
+fn state_directory_with_old_worker_files_opens() {
+    let mut node = Swarmd::start(&[]);
+    node.kill();
+    let worker = node.state_dir().join("worker");
+    std::fs::create_dir_all(worker.join("tasks")).unwrap();
+    std::fs::write(worker.join("key"), "wrapped key").unwrap();
+    node.start_and_wait_ready();
+    let output = crate::membership::leave::leave(&node, &["--force"]);
+    assert!(output.status.success(), "{output:?}");
+    assert!(!worker.exists());
 }

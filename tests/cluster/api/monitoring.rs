@@ -6,7 +6,9 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use crate::harness::members::{NO_EXECUTOR, id_of, kill_together, wait_converged};
+use crate::harness::members::{
+    NO_EXECUTOR, PROCESS_EXECUTOR, id_of, kill_together, wait_converged,
+};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, free_port, wait_for};
@@ -253,7 +255,7 @@ fn doctor_reports_exhausted_subnet() {
 
 #[test]
 fn doctor_reports_crash_loop_and_page_hides_credentials() {
-    let node = start(&[]);
+    let node = start(PROCESS_EXECUTOR);
     ctl(
         &node,
         "service create -d --name loop --restart-delay 100ms --env KEY=hunter2 \

@@ -4,20 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::harness::members::{id_of, leader_of, wait_converged};
+use crate::harness::members::{PROCESS_EXECUTOR, id_of, leader_of, start_joiner, wait_converged};
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
 
 /// Starts a cluster that runs tasks as host processes. Nodes after the first have the given roles.
 fn start_cluster(roles: &[&str]) -> Vec<Swarmd> {
-    let mut nodes = vec![Swarmd::start(&[])];
+    let mut nodes = vec![Swarmd::start(PROCESS_EXECUTOR)];
     for role in roles {
-        nodes.push(Swarmd::start(&[
-            "--join-addr",
-            &nodes[0].remote(),
-            "--join-token",
-            &nodes[0].token(role),
-        ]));
+        nodes.push(start_joiner(&nodes[0], role, PROCESS_EXECUTOR));
     }
     nodes
 }
@@ -28,6 +23,7 @@ fn create_global_service(manager: &Swarmd, script: &str) {
         "create",
         "--name=web",
         "--mode=global",
+        "--restart-delay=0s",
         "--update-monitor=1ms",
         "host",
         "sh",
@@ -145,7 +141,7 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
 
 #[test]
 fn logs_skip_unscheduled_tasks_with_a_note() {
-    let manager = Swarmd::start(&[]);
+    let manager = Swarmd::start(PROCESS_EXECUTOR);
     manager.ctl(&[
         "service",
         "create",

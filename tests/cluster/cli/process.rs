@@ -1,6 +1,7 @@
 //! The `swarmd` process: shutdown, directory locking, file permissions, flags, and tasks with the
 //! image `host`, which run as plain processes.
 
+use crate::harness::members::PROCESS_EXECUTOR;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, wait_for};
 use std::os::unix::fs::PermissionsExt;
@@ -8,8 +9,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 #[test]
-fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
-    let mut node = Swarmd::start(&[]);
+fn graceful_shutdown_is_fast_and_replaces_no_task() {
+    let mut node = Swarmd::start(&["--executor=sim"]);
     node.ctl(&[
         "service",
         "create",
@@ -18,9 +19,7 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
         "--replicas",
         "2",
         "--update-monitor=1ms",
-        "host",
-        "sleep",
-        "100000",
+        "web:1",
     ]);
     let tasks_before = node.ctl(&["service", "ps", "web", "--quiet"]);
     let (status, elapsed) = node.stop();
@@ -37,28 +36,6 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
         }
     });
     assert_eq!(node.ctl(&["service", "ps", "web", "--quiet"]), tasks_before);
-}
-
-#[test]
-fn node_advertises_generic_resources() {
-    let flag = "--generic-node-resources";
-    let node = Swarmd::start(&[flag, "fpga=2,gpu=one,gpu=two"]);
-    let inspection = node.ctl_json(&["node", "inspect", "--raw", "self"]);
-    let resources = &inspection["description"]["resources"]["generic"];
-    assert_eq!(
-        resources[0]["discreteResourceSpec"]["value"], 2,
-        "{inspection}"
-    );
-    assert_eq!(
-        resources[2]["namedResourceSpec"]["value"], "two",
-        "{inspection}"
-    );
-    for invalid in [&[flag, "gpu"][..], &[flag, "gpu=1", "--executor", "none"]] {
-        let output = Swarmd::prepare(invalid).command().output();
-        let output = output.expect("swarmd runs");
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && text.contains(flag), "{text}");
-    }
 }
 
 #[test]
@@ -104,7 +81,7 @@ fn state_is_readable_only_by_owner() {
 
 #[test]
 fn failed_task_is_replaced_and_reports_its_exit_code() {
-    let node = Swarmd::start(&[]);
+    let node = Swarmd::start(PROCESS_EXECUTOR);
     node.ctl(&[
         "service",
         "create",
@@ -140,7 +117,7 @@ fn failed_task_is_replaced_and_reports_its_exit_code() {
 
 #[test]
 fn a_container_image_is_not_run_by_the_process_executor() {
-    let node = Swarmd::start(&[]);
+    let node = Swarmd::start(PROCESS_EXECUTOR);
     node.ctl(&[
         "service",
         "create",

@@ -1,5 +1,6 @@
 //! Global services, jobs and rebalancing through the CLI.
 
+use crate::harness::members::PROCESS_EXECUTOR;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 use crate::membership::nodes::{create_sleep_service, join_worker};
@@ -7,7 +8,7 @@ use std::collections::BTreeSet;
 
 #[test]
 fn global_services_and_jobs_from_the_command_line() {
-    let node = Swarmd::start(&[]);
+    let node = Swarmd::start(PROCESS_EXECUTOR);
     let create = |name: &str, flags: &[&str]| {
         let mut args = vec!["service", "create", "--name", name];
         args.extend_from_slice(flags);
@@ -76,9 +77,9 @@ fn global_services_and_jobs_from_the_command_line() {
 /// A new node stays empty until a rebalance.
 #[test]
 fn rebalance_moves_tasks_to_new_node() {
-    let manager = Swarmd::start(&[]);
+    let manager = Swarmd::start(PROCESS_EXECUTOR);
     create_sleep_service(&manager, "4");
-    let _worker = join_worker(&manager, &[]);
+    let _worker = join_worker(&manager, PROCESS_EXECUTOR);
     let plan = wait_for("the plan moves two tasks", TIMEOUT, || {
         let plan = manager.ctl_json(&["service", "rebalance", "--dry-run"]);
         match plan["moves"].as_array().map_or(0, Vec::len) {

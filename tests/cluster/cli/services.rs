@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::harness::members::{NO_EXECUTOR, id_of, start_managers};
+use crate::harness::members::{NO_EXECUTOR, PROCESS_EXECUTOR, id_of, start_joiner, start_managers};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 
@@ -121,7 +121,7 @@ fn concurrent_updates_are_all_applied() {
 
 #[test]
 fn waiting_reports_crash_loops_blocked_tasks_and_skipped_nodes() {
-    let node = Swarmd::start(&[]);
+    let node = Swarmd::start(PROCESS_EXECUTOR);
     let create = "service create --name loop --restart-delay 0s --update-monitor 1h";
     let (_, report) = run(
         &node,
@@ -158,7 +158,7 @@ fn waiting_reports_crash_loops_blocked_tasks_and_skipped_nodes() {
 
 #[test]
 fn job_is_awaited_after_update_scale_and_rollback() {
-    let node = Swarmd::start(&[]);
+    let node = Swarmd::start(PROCESS_EXECUTOR);
     // Each task appends one byte to this file.
     let run_counter = node.dir.path().join("runs");
     let create = format!(
@@ -280,7 +280,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
 
 #[test]
 fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
-    let node = Swarmd::start(&[]);
+    let node = Swarmd::start(PROCESS_EXECUTOR);
     run_ok(
         &node,
         "service create --name web --update-monitor 1ms host sleep 1000",
@@ -294,12 +294,7 @@ fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
     });
     assert!(run_ok(&node, "service ls").contains("1/1"));
 
-    let worker = Swarmd::start(&[
-        "--join-addr",
-        &node.remote(),
-        "--join-token",
-        &node.token("worker"),
-    ]);
+    let worker = start_joiner(&node, "worker", PROCESS_EXECUTOR);
     run_ok(&node, "node drain --start-first self");
     let tasks = node.ctl_json(&["service", "ps", "web"]);
     assert_eq!(tasks[0]["node_id"], id_of(&worker), "{tasks}");

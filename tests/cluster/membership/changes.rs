@@ -67,27 +67,6 @@ fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
     });
 }
 
-/// A manager that cannot create its task executor exits before it counts toward quorum.
-#[test]
-fn manager_with_broken_executor_does_not_join() {
-    let first = Swarmd::start(NO_EXECUTOR);
-    let (address, token) = (first.remote(), first.token("manager"));
-    let mut node = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
-    let worker = node.state_dir().join("worker");
-    std::fs::create_dir_all(&worker).expect("create the worker directory");
-    // The executor cannot create its `run` directory where a file is in the way.
-    std::fs::write(worker.join("run"), "").expect("create the blocking file");
-    node.spawn();
-    assert!(!node.wait_ready_or_exit());
-    assert!(!node.wait_exit().success());
-    let output = node.read_log().join("\n");
-    assert!(
-        output.contains("cannot create the task executor"),
-        "{output}"
-    );
-    assert_eq!(raft_ids(&first).len(), 1);
-}
-
 #[test]
 fn node_objects_converge_with_raft_membership() {
     let mut nodes = start_managers(3);

@@ -1,8 +1,8 @@
 //! Killing or stopping managers under load loses no acknowledged write, and the cluster recovers.
 
 use crate::harness::members::{
-    NO_EXECUTOR, config_spec, id_of, kill_together, leader_of, reachable_voters, start_joiner,
-    status, wait_acknowledged, wait_converged,
+    NO_EXECUTOR, PROCESS_EXECUTOR, config_spec, id_of, kill_together, leader_of, reachable_voters,
+    start_joiner, status, wait_acknowledged, wait_converged,
 };
 use crate::harness::swarmd::{EXIT_NO_LEADER, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, eventually, pace_writer, scaled, wait_for};
@@ -282,7 +282,7 @@ async fn last_survivor_forces_new_cluster() {
             .await
             .expect("create a config");
     }
-    let worker = join_worker(&nodes[leader], &[]);
+    let worker = join_worker(&nodes[leader], PROCESS_EXECUTOR);
     create_sleep_service(&nodes[leader], "3");
     let list_tasks = ["service", "ps", "web", "--quiet"];
     let tasks_before = nodes[leader].ctl(&list_tasks);

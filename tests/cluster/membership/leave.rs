@@ -33,7 +33,13 @@ fn remaining_files(node: &Swarmd) -> Vec<String> {
 fn leaving_worker_stops_its_tasks_and_erases_its_state() {
     let manager = Swarmd::start(&["--executor", "none"]);
     let (address, token) = (manager.remote(), manager.token("worker"));
-    let flags = ["--join-addr", &address, "--join-token", &token];
+    let flags = [
+        "--join-addr",
+        &address,
+        "--join-token",
+        &token,
+        "--executor=process",
+    ];
     let mut worker = Swarmd::start(&flags);
     let pid_file = worker.dir.path().join("pid");
     let script = format!("echo $$ > {}; exec sleep 100000", pid_file.display());

@@ -1,15 +1,15 @@
 //! Node status across leader changes, network faults and node failures.
 
 use crate::harness::members::{
-    NO_EXECUTOR, id_of, leader_of, start_joiner, start_managers, status, wait_converged,
+    NO_EXECUTOR, PROCESS_EXECUTOR, id_of, leader_of, start_joiner, start_managers, status,
+    wait_converged,
 };
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, cleanup, scaled, short_or_full, wait_for};
 use serde_json::Value;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
-use swarm_manager::agent::exec::none::NoneExecutor;
+use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::node::{Node, NodeConfig};
 
@@ -102,7 +102,7 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             rejoin: false,
             claimed_flag: None,
             keys: Default::default(),
-            executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
+            executor: Executor::None,
         })
     });
     let mut workers = Vec::new();
@@ -201,7 +201,7 @@ fn frozen_leader_marks_no_node_down() {
     let set_heartbeat = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
     managers[0].ctl(&set_heartbeat);
     let workers = [
-        join_worker(&managers[1], &[]),
+        join_worker(&managers[1], PROCESS_EXECUTOR),
         join_worker(&managers[2], NO_EXECUTOR),
     ];
     create_sleep_service(&managers[0], "5");
@@ -264,12 +264,12 @@ fn frozen_leader_marks_no_node_down() {
 fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(NO_EXECUTOR);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
-    let hostname_flag = ["--hostname", "duplicate"];
-    let mut dead_worker = join_worker(&manager, &hostname_flag);
+    let flags = ["--hostname=duplicate", "--executor=process"];
+    let mut dead_worker = join_worker(&manager, &flags);
     let id = id_of(&dead_worker);
     create_sleep_service(&manager, "3");
     dead_worker.kill();
-    let live_worker = join_worker(&manager, &hostname_flag);
+    let live_worker = join_worker(&manager, &flags);
     let live_id = id_of(&live_worker);
     wait_state(&manager, &id, "DOWN");
     wait_for("the tasks are replaced", TIMEOUT, || {

@@ -1,7 +1,9 @@
 //! Joining, promotion, demotion, request forwarding and worker failover with real processes.
 
 use crate::harness::authority::Authority;
-use crate::harness::members::{NO_EXECUTOR, config_spec, id_of, leader_of, raft_ids, start_joiner};
+use crate::harness::members::{
+    NO_EXECUTOR, PROCESS_EXECUTOR, config_spec, id_of, leader_of, raft_ids, start_joiner,
+};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for, wait_for_file};
 use serde_json::Value;
@@ -152,7 +154,7 @@ async fn managers_join_and_forward_calls() {
 fn promotion_and_demotion_do_not_restart_tasks() {
     let first = Swarmd::start(NO_EXECUTOR);
     let second = start_joiner(&first, "manager", NO_EXECUTOR);
-    let worker = start_joiner(&first, "worker", &[]);
+    let worker = start_joiner(&first, "worker", PROCESS_EXECUTOR);
     let id = id_of(&worker);
     let pid_file = worker.dir.path().join("pid");
     let script = format!("echo $$ > {}; exec sleep 100000", pid_file.display());

@@ -183,7 +183,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
 }
 
 #[test]
-fn worker_waits_for_disk_space_at_startup() {
+fn worker_starts_on_a_full_disk() {
     let Some((mut worker, disk)) = prepare_on_small_disk() else {
         return;
     };
@@ -196,8 +196,5 @@ fn worker_waits_for_disk_space_at_startup() {
     worker.kill();
 
     disk.fill_leaving(0);
-    worker.spawn();
-    worker.wait_line("waiting for disk space");
-    disk.remove_filler();
-    worker.wait_ready();
+    worker.start_and_wait_ready();
 }

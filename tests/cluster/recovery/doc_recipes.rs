@@ -26,7 +26,7 @@ fn recipe_commands(name: &str) -> String {
 /// Returns the recipes' `$FLAGS` for a node, except for its listen address.
 fn flags_without_address(node: &Swarmd) -> String {
     format!(
-        "--listen-control-api {} --executor none --task-tmpfs /dev/shm",
+        "--listen-control-api {} --executor none",
         node.socket().display()
     )
 }
@@ -333,7 +333,7 @@ fn readme_failover_example_works() {
     assert!(jobs.output.contains("3 of 3 reachable"), "{}", jobs.output);
 }
 
-/// A guard that kills the managers and tasks that outlive the shell.
+/// A guard that kills the managers that outlive the shell.
 struct Cleanup<'a>(&'a Path);
 
 impl Drop for Cleanup<'_> {

@@ -520,8 +520,7 @@ fn verify_rejects_what_a_start_rejects() {
         "certificates/swarm-root-ca.crt",
         "certificates/swarm-node.crt",
     );
-    let garbage_files =
-        [root, certificate, "worker/key", "state.json"].map(|file| (file, b"rubbish".to_vec()));
+    let garbage_files = [root, certificate, "state.json"].map(|file| (file, b"rubbish".to_vec()));
     let foreign_files = [root, certificate]
         .map(|file| (file, std::fs::read(other.state_dir().join(file)).unwrap()));
     // Change the first character of the second base64 line. The first line follows a blank one,
@@ -643,28 +642,6 @@ fn certificate_expiry_of_a_down_node_is_reported() {
     // The "2" is the first digit of a timestamp.
     assert_contains(&manager.ctl(&["ca", "show"]), "Next expiry:  2");
     wait_output(&manager, &["node", "ls"], "the first expires at 2");
-}
-
-#[test]
-fn task_with_the_reserved_user_id_is_rejected() {
-    let node = Swarmd::start(&[]);
-    node.ctl(&[
-        "service",
-        "create",
-        "-d",
-        "--name",
-        "u",
-        "--user",
-        // `(uid_t) -1`, which system calls take to mean "leave the ID unchanged".
-        "4294967295",
-        "host",
-        "true",
-    ]);
-    wait_output(
-        &node,
-        &["--format", "json", "task", "ls", "--all"],
-        "invalid user or group ID",
-    );
 }
 
 /// Creates a config of 400 kB that does not compress.

@@ -105,6 +105,7 @@ fn worker_with_valid_token_joins_and_runs_tasks() {
         &manager.remote(),
         "--join-token",
         &manager.token("worker"),
+        "--executor=sim",
     ]);
     worker.spawn();
     worker.wait_ready();
@@ -116,13 +117,11 @@ fn worker_with_valid_token_joins_and_runs_tasks() {
         "--replicas",
         "2",
         "--update-monitor=1ms",
-        "host",
-        "sleep",
-        "100000",
+        "web:1",
     ]);
     let nodes = manager.ctl_json(&["node", "ls"]);
     assert_eq!(nodes.as_array().map(Vec::len), Some(2));
-    // A killed worker restarts and reattaches to its running tasks.
+    // A killed worker rejoins, and its tasks are not replaced.
     let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     worker.kill();
     worker.start_and_wait_ready();

@@ -28,7 +28,7 @@ fn search(dir: &Path, needles: &[(&str, Vec<u8>)], leaks: &mut Vec<String>) {
 
 #[test]
 fn state_directory_contains_no_plaintext() {
-    let mut node = Swarmd::start(&[]);
+    let mut node = Swarmd::start(&["--executor=sim"]);
     let mut secret = std::process::Command::new(env!("CARGO_BIN_EXE_swarmctl"))
         .arg("--socket")
         .arg(node.socket())
@@ -55,9 +55,7 @@ fn state_directory_contains_no_plaintext() {
         "--secret",
         "needle-secret-name",
         "--update-monitor=1ms",
-        "host",
-        "sleep",
-        "100000",
+        "web:1",
     ]);
 
     let token = node.token("worker");

@@ -3,30 +3,21 @@
 //! It starts no processes and stores nothing. A [`Plan`] sets the duration and failure rate of each
 //! step, and a task can override it with `sim.*` container labels. Outcomes are derived from the
 //! task ID, so runs are reproducible.
-//!
-//! [`SimExecutor`] is a regular executor with one controller per task. To fit thousands of nodes in
-//! one process, [`crate::agent::Agent::start_simulated`] uses a lightweight worker instead.
 
-pub(crate) mod controller;
-pub(crate) mod plan;
-#[cfg(test)]
-mod tests;
+mod plan;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::time::Instant;
 
-use super::{Controller, Executor, ExecutorError, TaskError};
+use super::Progress;
 use crate::agent::host;
+use crate::agent::machine::{Step, TaskError};
 use crate::api::types::{NodeDescription, Platform, Resources, Task};
-use controller::SimController;
 
 pub use plan::Plan;
-use plan::PlanError;
+use plan::{PlanError, Stage, Timeline};
 
 /// Prefix of the container labels that override a task's plan.
 const LABEL_PREFIX: &str = "sim.";
-/// The engine label whose value [`SimExecutor::change_description`] increments.
-const RECONNECTS_LABEL: &str = "sim.round";
 /// The advertised plugins as (type, name), so that services with the usual drivers can be placed.
 const PLUGINS: &[(&str, &str)] = &[
     ("Log", "json-file"),
@@ -52,67 +43,77 @@ impl Default for Capacity {
     }
 }
 
-/// An executor of simulated tasks.
-pub struct SimExecutor {
-    pub(crate) plan: Plan,
-    capacity: Capacity,
-    /// The number of `change_description` calls, which is the value of `RECONNECTS_LABEL`.
-    reconnects: AtomicU64,
-}
-
-impl SimExecutor {
-    pub fn new(plan: Plan, capacity: Capacity) -> SimExecutor {
-        SimExecutor {
-            plan,
-            capacity,
-            reconnects: AtomicU64::new(0),
-        }
-    }
-
-    /// Changes the description of the node, which makes its agent open a new session.
-    pub(crate) fn change_description(&self) {
-        self.reconnects.fetch_add(1, Ordering::Relaxed);
+/// Describes a simulated node. It advertises no executor, so it is given container tasks.
+pub(crate) fn describe(capacity: Capacity) -> NodeDescription {
+    NodeDescription {
+        hostname: "sim".to_owned(),
+        platform: Some(Platform {
+            architecture: std::env::consts::ARCH.to_owned(),
+            os: "linux".to_owned(),
+        }),
+        resources: Some(Resources {
+            nano_cpus: i64::from(capacity.cpus) * 1_000_000_000,
+            memory_bytes: capacity.memory_bytes,
+            generic: Vec::new(),
+        }),
+        engine: Some(host::engine(PLUGINS)),
+        ..Default::default()
     }
 }
 
-/// Applies a task's `sim.*` labels to the node's plan.
-pub(crate) fn plan_for_task(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
-    let mut plan = base.clone();
-    for (label, value) in &task.spec().container().labels {
-        if let Some(key) = label.strip_prefix(LABEL_PREFIX) {
-            plan.set(key, value)?;
-        }
-    }
-    Ok(plan)
+/// A simulated task.
+pub(in crate::agent) struct SimTask {
+    timeline: Timeline,
+    /// The latest step and its deadline.
+    current: Option<(Step, Instant)>,
 }
 
-#[tonic::async_trait]
-impl Executor for SimExecutor {
-    async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
-        let reconnects = self.reconnects.load(Ordering::Relaxed);
-        let mut engine = host::engine(PLUGINS);
-        if reconnects > 0 {
-            engine.labels = [(RECONNECTS_LABEL.to_owned(), reconnects.to_string())].into();
+impl SimTask {
+    /// Applies the task's `sim.*` labels to the node's plan, and samples the result.
+    pub(super) fn new(task: &Task, node_plan: &Plan) -> Result<SimTask, PlanError> {
+        let mut plan = node_plan.clone();
+        for (label, value) in &task.spec().container().labels {
+            if let Some(key) = label.strip_prefix(LABEL_PREFIX) {
+                plan.set(key, value)?;
+            }
         }
-        Ok(NodeDescription {
-            hostname: "sim".to_owned(),
-            platform: Some(Platform {
-                architecture: std::env::consts::ARCH.to_owned(),
-                os: "linux".to_owned(),
-            }),
-            resources: Some(Resources {
-                nano_cpus: i64::from(self.capacity.cpus) * 1_000_000_000,
-                memory_bytes: self.capacity.memory_bytes,
-                generic: Vec::new(),
-            }),
-            engine: Some(engine),
-            ..Default::default()
+        Ok(SimTask {
+            timeline: plan.timeline(&task.id),
+            current: None,
         })
     }
 
-    async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
-        let plan = plan_for_task(&task, &self.plan)
-            .map_err(|error| TaskError::fatal(error.to_string()))?;
-        Ok(Arc::new(SimController::new(&plan, &task.id)))
+    pub(super) fn poll(&mut self, step: Step, now: Instant) -> Progress {
+        let timeline = &self.timeline;
+        let duration = match (step, timeline.run) {
+            (Step::Prepare, _) => timeline.prepare.duration,
+            (Step::Start, _) => timeline.start.duration,
+            (Step::Wait, Some(run)) => run,
+            (Step::Wait, None) => return Progress::Waiting,
+            (Step::Shutdown, _) => timeline.stop,
+        };
+        let deadline = match self.current {
+            Some((current, deadline)) if current == step => deadline,
+            _ => now + duration,
+        };
+        self.current = Some((step, deadline));
+        if deadline > now {
+            return Progress::Until(deadline);
+        }
+        Progress::Done(match step {
+            Step::Prepare => stage_result(timeline.prepare, "prepare"),
+            Step::Start => stage_result(timeline.start, "start"),
+            Step::Wait => TaskError::check_exit(timeline.exit),
+            Step::Shutdown => Ok(()),
+        })
+    }
+}
+
+/// Returns the result of preparing or starting a task. `action` names the step in the error.
+fn stage_result(stage: Stage, action: &str) -> Result<(), TaskError> {
+    if stage.fails {
+        Err(TaskError::Fatal(format!("simulated failure to {action}")))
+    } else {
+        Ok(())
     }
 }

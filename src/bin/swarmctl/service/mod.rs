@@ -32,7 +32,7 @@ use wait::WaitOptions;
 pub enum Command {
     /// Create a service
     #[command(after_help = "Examples:
-  swarmctl service create --name web --replicas 3 host sleep 1000
+  swarmctl service create --name web --replicas 3 nginx:1.27
   swarmctl service create --name api -e MODE=prod -p 8080:80 registry/api:1.2
   swarmctl service create --mode replicated-job --replicas 100 --max-concurrent 10 registry/import
 

@@ -342,7 +342,7 @@ fn terminated_task_releases_everything() {
     let resources = gpu_node.description.as_mut().unwrap().resources.as_mut();
     let resources = resources.unwrap();
     resources.memory_bytes = 100;
-    resources.generic = generic::parse("gpu=a,gpu=b,disk=5").unwrap();
+    resources.generic = generic::parse("gpu=a,gpu=b,disk=5");
     let mut holder = running(task("holder", "web", 3, &[]), "n1");
     let reserved = holder.spec.as_mut().unwrap().resources.as_mut().unwrap();
     reserved.reservations.as_mut().unwrap().memory_bytes = 40;
@@ -393,7 +393,7 @@ fn named_resources_are_assigned_once() {
         .resources
         .as_mut()
         .unwrap()
-        .generic = generic::parse("gpu=a,gpu=b").unwrap();
+        .generic = generic::parse("gpu=a,gpu=b");
     let requesting = |id: &str, amount| {
         let mut task = task(id, "web", 1, &[]);
         let resources = task.spec.as_mut().unwrap().resources.as_mut().unwrap();

@@ -1,0 +1,116 @@
+//! Spawning of child processes. All children of `swarmd` must be started through this module.
+//!
+//! raft-engine opens its files without close-on-exec, so a child could keep the raft log open, and
+//! its disk space in use, after the manager has exited. Every descriptor above 2 is therefore
+//! marked close-on-exec after the fork.
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+
+use rustix::process::{Resource, Rlimit};
+
+/// The original `RLIMIT_NOFILE`, if it has been raised.
+static ORIGINAL_NOFILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
+
+/// Raises the soft limit on open files to the hard limit. A manager needs a connection per node,
+/// and the usual limit is 1024. Children get the original limit.
+pub fn raise_open_files_limit() {
+    let original = rustix::process::getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: original.maximum,
+        maximum: original.maximum,
+    };
+    match rustix::process::setrlimit(Resource::Nofile, raised) {
+        Ok(()) => {
+            ORIGINAL_NOFILE_LIMIT.get_or_init(|| original);
+        }
+        Err(error) => eprintln!("Warning: cannot raise the limit on open files: {error}"),
+    }
+}
+
+/// Returns a command with an empty environment, no standard input, its own process group and the
+/// umask 022.
+pub(crate) fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().stdin(Stdio::null()).process_group(0);
+    let nofile_limit = ORIGINAL_NOFILE_LIMIT.get().copied();
+    let setup = move || {
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+        close_on_exec_above_stdio()?;
+        if let Some(limit) = nofile_limit {
+            rustix::process::setrlimit(Resource::Nofile, limit)?;
+        }
+        Ok(())
+    };
+    // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe
+    // calls are allowed. It only makes system calls; it neither allocates nor takes a lock.
+    unsafe {
+        command.pre_exec(setup);
+    }
+    command
+}
+
+fn close_on_exec_above_stdio() -> io::Result<()> {
+    let flags = libc::CLOSE_RANGE_CLOEXEC as libc::c_int;
+    // SAFETY: the call takes no pointers; it only sets flags of descriptors.
+    if unsafe { libc::close_range(3, libc::c_uint::MAX, flags) } == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    if !matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EINVAL)) {
+        return Err(error);
+    }
+    // Kernels before 5.11 lack `CLOSE_RANGE_CLOEXEC`.
+    let limit = rustix::process::getrlimit(Resource::Nofile).current;
+    // If the limit is unset or huge, stop at the kernel's default maximum (`fs.nr_open`).
+    let fd_limit = libc::c_int::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(1 << 20);
+    for descriptor in 3..fd_limit {
+        // SAFETY: the call takes no pointers. Unused descriptors fail harmlessly with EBADF.
+        unsafe {
+            libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{Mode, OFlags};
+
+    use super::*;
+
+    fn shell(script: &str) -> String {
+        let output = command("/bin/sh").args(["-c", script]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    #[test]
+    fn children_get_original_open_files_limit() {
+        let before = shell("ulimit -Sn");
+        raise_open_files_limit();
+        let own = rustix::process::getrlimit(Resource::Nofile);
+        assert_eq!(own.current, own.maximum);
+        assert_eq!(shell("ulimit -Sn"), before);
+    }
+
+    #[test]
+    fn descriptors_are_not_inherited() {
+        let dir = tempfile::tempdir().unwrap();
+        // Open without close-on-exec, as raft-engine does.
+        let flags = OFlags::CREATE | OFlags::RDWR;
+        let _file = rustix::fs::open(dir.path().join("raftlog"), flags, Mode::RUSR).unwrap();
+        let listing = shell("ls -l /proc/self/fd/");
+        assert!(!listing.contains("raftlog"), "{listing}");
+    }
+
+    #[test]
+    fn environment_is_not_inherited() {
+        assert_eq!(
+            shell("echo ${CARGO_PKG_NAME-unset}; umask"),
+            "unset\n0022\n"
+        );
+    }
+}
