@@ -118,11 +118,6 @@ impl Dek {
         Ok(Dek(Zeroizing::new(bytes.try_into().map_err(wrong_length)?)))
     }
 
-    /// Returns the secret bytes, for the node key file.
-    pub(crate) fn expose(&self) -> &[u8; DEK_BYTES] {
-        &self.0
-    }
-
     /// Derives the key's public ID.
     pub fn id(&self) -> Result<KeyId, SealError> {
         let derived = self.derive::<4>(&[], &[b"swarm-manager key id"])?;

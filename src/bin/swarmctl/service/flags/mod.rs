@@ -70,8 +70,8 @@ enum EndpointMode {
 
 #[derive(Args)]
 pub struct CreateFlags {
-    /// Image, command and arguments. The image `host` runs the command as a process on a swarmd
-    /// node
+    /// Image, command and arguments. The image `host` runs the command as a process on a node
+    /// with `swarmd --executor process`
     #[arg(required = true, trailing_var_arg = true, num_args = 1.., value_names = ["IMAGE", "COMMAND"])]
     words: Vec<String>,
     /// Name of the service
