@@ -12,7 +12,7 @@ export SWARMD_CONFIG = /dev/null
 .PHONY: help demo demo-engine test test-compat soak churn bench bench-compare lint doc build check-build release dist test-dist deps deps-test
 
 help:
-	@echo "make demo         build, start a one-manager cluster, run a service, kill the manager, start it again"
+	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
 	@echo "make demo-engine  deploy a stack on two Docker Engines with the docker CLI (root)"
 	@echo "make test         every test, a tenth of the full counts (without root, lists those that it skips)"
 	@echo "make test-compat  tests with newer Engines, third-party clients and QEMU (root; downloads them)"
@@ -35,8 +35,9 @@ deps-test:
 build: deps
 	$(CARGO) build --locked $(PROGRAMS:%=--bin %)
 
-demo: build
-	@scripts/demo
+demo: deps
+	$(CARGO) build --locked --bin swarmd --bin swarmctl --bin swarm-db --example demo
+	@$(TARGET_DIR)/debug/examples/demo
 
 demo-engine: deps-test build
 	@scripts/demo-engine

@@ -1,5 +1,6 @@
 //! `swarmctl`, and `swarmd` as a process.
 
+pub mod demo;
 pub mod explain;
 pub mod output;
 pub mod process;

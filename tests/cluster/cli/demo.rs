@@ -1,0 +1,16 @@
+//! `make demo`.
+
+#[expect(dead_code, reason = "the test replaces `main`")]
+#[path = "../../../examples/demo.rs"]
+mod example;
+
+use crate::harness::{cleanup, free_port};
+use std::path::Path;
+
+#[tokio::test]
+async fn demo_runs_to_its_end() {
+    let programs = Path::new(env!("CARGO_BIN_EXE_swarmd")).parent().unwrap();
+    let mut demo = example::Demo::new(programs, cleanup::directory());
+    let ports = std::array::from_fn(|_| free_port());
+    example::story(&mut demo, ports).await.unwrap();
+}
