@@ -5,13 +5,13 @@ use axum::response::Response;
 use http::Method;
 use serde_json::Value;
 
-use super::engine::{self, Engine};
+use super::upstream::{self, Upstream};
 use crate::docker_api::{Api, Result};
 
 /// This process's implementation of the swarm routes (the *swarm API*), and the host's Engine.
 pub struct Backends {
     pub api: Api,
-    pub engine: Engine,
+    pub engine: Upstream,
 }
 
 impl Backends {
@@ -19,13 +19,13 @@ impl Backends {
     pub async fn swarm_request(&self, method: Method, uri: &str) -> Result<Response> {
         Ok(self
             .api
-            .handle(engine::request(method, uri, Body::empty())?)
+            .handle(upstream::request(method, uri, Body::empty())?)
             .await)
     }
 
     /// Sends a GET request to the swarm API and decodes the response.
     pub async fn swarm_get(&self, uri: &str) -> Result<Value> {
-        engine::decode(self.swarm_request(Method::GET, uri).await?).await
+        upstream::decode(self.swarm_request(Method::GET, uri).await?).await
     }
 }
 

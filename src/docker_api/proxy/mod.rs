@@ -6,10 +6,10 @@
 //! Engine.
 
 mod backends;
-mod engine;
 mod events;
 mod networks;
 mod system;
+mod upstream;
 
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
 
-pub use engine::Engine;
+pub use upstream::Upstream;
 
 use super::{Api, ApiVersion, Result};
 use backends::Backends;
 
 /// Returns a router that presents `api` and `engine` as one Docker Engine.
-pub fn router(api: Api, engine: Engine) -> Router {
+pub fn router(api: Api, engine: Upstream) -> Router {
     let backends = Arc::new(Backends { api, engine });
     Router::new().fallback(move |request: Request| async move {
         let mut response = route(&backends, request).await.into_response();

@@ -11,7 +11,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
-use super::engine::decode;
+use super::upstream::decode;
 use crate::docker_api::models::Input;
 use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::json;
@@ -136,7 +136,7 @@ async fn create(backends: &Backends, request: Request) -> Result<Response> {
         return Err(Error::new(StatusCode::CONFLICT, message));
     }
 
-    let request = super::engine::request(Method::POST, &uri, body.to_string().into())?;
+    let request = super::upstream::request(Method::POST, &uri, body.to_string().into())?;
     if is_swarm {
         Ok(backends.api.handle(request).await)
     } else {

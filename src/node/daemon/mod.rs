@@ -37,7 +37,7 @@ use super::{Node, NodeConfig};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
-use crate::docker_api::proxy::{self, Engine};
+use crate::docker_api::proxy::{self, Upstream};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
 use crate::identity::{UnlockKey, files};
 use crate::node::preflight::open_state_dir;
@@ -167,7 +167,7 @@ impl Daemon {
             status.send_modify(|status| status.state = NodeState::Pending);
         }
         let (lifecycle, commands) = Lifecycle::channel();
-        let engine = daemon.engine_socket.map(Engine::new);
+        let engine = daemon.engine_socket.map(Upstream::engine);
         let (mut api_server, mut created_socket) = (None, None);
         if let Some(socket) = daemon.api_socket {
             created_socket = socket.inherited.is_none().then(|| socket.path.clone());
@@ -678,7 +678,7 @@ impl Daemon {
     }
 }
 
-fn listen(socket: ApiSocket, engine: Option<&Engine>) -> anyhow::Result<Listener> {
+fn listen(socket: ApiSocket, engine: Option<&Upstream>) -> anyhow::Result<Listener> {
     let path = &socket.path;
     let listener = match socket.inherited {
         Some(listener) => {

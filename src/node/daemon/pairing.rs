@@ -30,7 +30,7 @@ use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{IssueNodeCertificateRequest, ListClustersRequest};
-use crate::docker_api::proxy::Engine;
+use crate::docker_api::proxy::Upstream;
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;
 use crate::identity::{SecurityConfig, UnlockKey};
@@ -68,7 +68,7 @@ impl SwarmInfo {
 
 /// The pairing operations on this host's Engine.
 pub struct Pairing {
-    engine: Engine,
+    engine: Upstream,
     state_dir: Arc<StateDir>,
     /// The Docker API socket that this process created, and the time at which it was bound. Cleared
     /// by [`Pairing::kill_tasks_with_stale_socket`].
@@ -79,7 +79,7 @@ pub struct Pairing {
 impl Pairing {
     /// `created_socket` is the path of the API socket if this process has just created it.
     pub fn new(
-        engine: Engine,
+        engine: Upstream,
         state_dir: Arc<StateDir>,
         created_socket: Option<PathBuf>,
     ) -> Pairing {

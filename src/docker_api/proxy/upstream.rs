@@ -1,4 +1,4 @@
-//! An HTTP client for the socket of this host's Docker Engine.
+//! An HTTP client for a Docker API socket on this host.
 
 use std::fmt::Display;
 use std::io;
@@ -22,17 +22,25 @@ use crate::docker_api::error::{Error, Result};
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_JSON_BYTES: usize = 64 << 20;
 
-/// A Docker Engine on this host. Each request uses a new connection, so an Engine restart leaves
-/// no stale state. All methods fail with status 503 if the Engine is unreachable.
+/// The Docker Engine or the manager of this host. Each request uses a new connection, so a restart
+/// leaves no stale state. All methods fail with status 503 if the server is unreachable.
 #[derive(Clone, Debug)]
-pub struct Engine {
+pub struct Upstream {
+    name: &'static str,
     socket: PathBuf,
 }
 
-impl Engine {
-    /// Creates a client without connecting.
-    pub fn new(socket: PathBuf) -> Engine {
-        Engine { socket }
+impl Upstream {
+    /// Creates a client of a Docker Engine, without connecting.
+    pub fn engine(socket: PathBuf) -> Upstream {
+        let name = "the Docker Engine";
+        Upstream { name, socket }
+    }
+
+    /// Creates a client of a `swarmd`, without connecting.
+    pub(super) fn manager(socket: PathBuf) -> Upstream {
+        let name = "swarmd";
+        Upstream { name, socket }
     }
 
     pub fn socket(&self) -> &Path {
@@ -87,11 +95,9 @@ impl Engine {
             .map_err(|e| self.unreachable(e))?
     }
 
-    fn unreachable(&self, cause: impl Display) -> Error {
-        let socket = self.socket.display();
-        Error::unavailable(format!(
-            "cannot reach the Docker Engine at {socket}: {cause}"
-        ))
+    pub(super) fn unreachable(&self, cause: impl Display) -> Error {
+        let (name, socket) = (self.name, self.socket.display());
+        Error::unavailable(format!("cannot reach {name} at {socket}: {cause}"))
     }
 }
 
