@@ -31,7 +31,7 @@ dpkg -i /dist/*.deb
 [ "$(property docker MainPID)" = "$engine" ]
 [ "$(property swarmd ActiveState) $(property swarmd UnitFileState)" = "inactive disabled" ]
 fails systemctl start swarmd.socket 2>/dev/null
-systemd-analyze verify --man=no swarmd.service swarmd.socket 2>&1 | fails grep .
+systemd-analyze verify --man=no swarmd.service swarmd-proxy.service swarmd.socket 2>&1 | fails grep .
 ls /usr/share/man/man1/swarm{d,ctl-service-create,-db}.1.gz \
     /usr/share/bash-completion/completions/swarmctl /usr/share/swarmd/monitoring/* >/dev/null
 
@@ -46,30 +46,51 @@ prints inactive property swarmd ActiveState
 step "a failed pairing is undone"
 echo 'backup-dri = "/x"' >$config
 fails swarmd-pair enable
+echo 'state-dir = "/proc/swarmd"' >$config
+fails swarmd-pair enable
 fails swarmd-pair status
 prints plain docker ps -a
 
 step "pairing"
-printf '%s\n' 'listen-metrics = "127.0.0.1:9323"' 'backup-dir = "/var/backups/swarmd"' >$config
+printf '%s\n' 'listen-metrics = "127.0.0.1:9325"' 'backup-dir = "/var/backups/swarmd"' >$config
 swarmd-pair enable
 swarmd-pair enable
 systemd-analyze verify --man=no swarmd.service swarmd.socket docker.socket
 docker swarm init --advertise-addr 192.0.2.1 >/dev/null
 prints manager property swarmd StatusText
-prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9323/metrics
+prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9325/metrics
 swarmctl backup create
 docker service create -d --name web --no-resolve-image --stop-grace-period 0s \
     --mount type=bind,src=/run/docker.sock,dst=/run/docker.sock busybox busybox sleep 9999
 prints 1/1 docker service ls
 
-step "a mounted socket survives a crash and an upgrade"
+step "streams and mounts survive a crash, a freeze, a typo and an upgrade of the manager"
 mounted=unix:///proc/$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf name=web)")/root/run/docker.sock
-kill -KILL "$(property swarmd MainPID)"
-prints 1/1 docker -H "$mounted" service ls
+docker exec plain busybox sh -c 'echo first; until [ -e /end ]; do busybox sleep 1; done
+    echo last; exit 7' >/tmp/dump &
+dump=$!
+prints first cat /tmp/dump
+for signal in KILL STOP; do
+    kill -$signal "$(property swarmd MainPID)"
+    docker ps | grep plain >/dev/null
+    prints 1/1 docker -H "$mounted" service ls
+done
+manager=$(property swarmd MainPID)
+echo 'backup-dri = "/x"' >>$config
+dpkg -i /dist/*.deb
+[ "$(property swarmd MainPID)" = "$manager" ]
+fails systemctl restart swarmd
+docker ps | grep plain >/dev/null
+[ "$(property swarmd ActiveState)" = failed ]
+sed -i '$d' $config
+systemctl restart swarmd
 manager=$(property swarmd MainPID)
 dpkg -i /dist/*.deb
 [ "$(property swarmd MainPID)" != "$manager" ]
 prints 1/1 docker -H "$mounted" service ls
+docker exec plain busybox touch /end
+wait $dump || echo "exit $?" >>/tmp/dump
+[ "$(xargs </tmp/dump)" = "first last exit 7" ]
 
 step "unpairing is reversible, and neither step restarts the Engine"
 swarmd-pair disable | grep web.1
@@ -80,6 +101,13 @@ prints web docker service ls
 
 step "the moved socket survives a restart of the Engine"
 systemctl restart docker
+prints web.1 docker ps
+
+step "a stopped Engine stays stopped until a client needs it"
+systemctl stop docker
+systemctl restart swarmd
+prints "it is stopped" journalctl -o cat "_SYSTEMD_INVOCATION_ID=$(property swarmd InvocationID)"
+[ "$(property docker ActiveState)" = inactive ]
 prints web.1 docker ps
 
 step "the pair starts with the system"

@@ -3,6 +3,7 @@
 use crate::identity::Clock;
 use crate::identity::tls::connect::{Address, TransportSecurity, connect};
 use hyper_util::rt::TokioIo;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::UnixStream;
@@ -14,19 +15,35 @@ pub const DEFAULT_SOCKET: &str = "/var/run/swarmd.sock";
 /// Short, because a local socket accepts immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A call or stream fails if the manager is silent for this long and then ignores an HTTP/2 ping
+/// for [`PING_TIMEOUT`].
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time that a manager which answers pings may take to begin its response. The slowest calls read or
+/// rewrite the whole store.
+const CALL_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Connects to the control socket of a `swarmd`.
 pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
     // Make a trial connection first, because tonic would hide the OS error.
     if let Err(error) = UnixStream::connect(path).await {
+        let remedy = match error.kind() {
+            ErrorKind::PermissionDenied => {
+                "use sudo, or join the group in swarmd's --control-group"
+            }
+            _ => "`systemctl status swarmd` shows whether this node is a running manager",
+        };
         anyhow::bail!(
-            "cannot reach the manager at {}: {error}; is swarmd running, and does --socket match \
-             its --listen-control-api?",
+            "cannot reach the manager at {}: {error}; {remedy}",
             path.display()
         );
     }
     let target: PathBuf = path.to_path_buf();
     let channel = Endpoint::from_static("http://localhost")
         .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .connect_with_connector(tower::service_fn(move |_: Uri| {
             let target = target.clone();
             async move { UnixStream::connect(target).await.map(TokioIo::new) }

@@ -66,7 +66,9 @@ pub(super) async fn observe(router: Router, request: Request) -> Result<Response
     let span = tracing::info_span!("request", id);
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let mut response = router.oneshot(request).instrument(span.clone()).await?;
-    response.headers_mut().insert("x-request-id", id.into());
+    // `swarmd proxy` keeps the ID under which the manager has logged the request.
+    let header = response.headers_mut().entry("x-request-id");
+    header.or_insert(id.into());
     let (path, status, elapsed) = (uri.path(), response.status(), started.elapsed());
     if let Some(duration) = &*REQUEST_DURATION {
         let route = route_label(method.as_str(), path);

@@ -54,6 +54,13 @@ impl fmt::Display for ApiVersion {
     }
 }
 
+/// Returns the API version of a request, and its percent-decoded path without the version prefix.
+pub fn decode_path(uri: &http::Uri) -> (ApiVersion, String) {
+    let (version, path) = ApiVersion::split_path(uri.path());
+    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+    (version, path.into_owned())
+}
+
 /// A request that has been read completely.
 pub struct Call {
     pub method: Method,
@@ -78,14 +85,12 @@ impl Call {
                 )
             })?
             .map_err(|error| Error::invalid(format!("cannot read request body: {error}")))?;
-        let (version, path) = ApiVersion::split_path(head.uri.path());
+        let (version, path) = decode_path(&head.uri);
         let query = head.uri.query().unwrap_or_default();
         Ok(Call {
             method: head.method,
             version,
-            path: percent_encoding::percent_decode_str(path)
-                .decode_utf8_lossy()
-                .into_owned(),
+            path,
             query: form_urlencoded::parse(query.as_bytes())
                 .into_owned()
                 .collect(),

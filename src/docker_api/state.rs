@@ -20,6 +20,8 @@ pub struct LocalNode {
     pub managers: Vec<Peer>,
     /// The reason why pairing with the host's Engine (see `api::pair`) failed, shown by `/info`.
     pub pairing_error: Option<String>,
+    /// The names of the containers that mount a former Docker socket.
+    pub stale_mounts: Vec<String>,
     /// In-process reads that bypass gRPC. Available only while this node runs a manager.
     pub reader: Weak<DirectReader>,
 }

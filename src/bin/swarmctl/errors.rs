@@ -20,6 +20,13 @@ pub fn error_line(error: &anyhow::Error) -> String {
     else {
         return error_chain(error);
     };
+    if std::error::Error::source(status).is_some() {
+        // The status was made on this side, from a transport error.
+        return format!(
+            "the manager did not respond: {}; see `systemctl status swarmd`",
+            error.root_cause()
+        );
+    }
     let message = status.message().replace(['\n', '\r'], " ");
     match conflicting_versions(status) {
         _ if message.is_empty() => format!("the manager returned {}", status.code()),

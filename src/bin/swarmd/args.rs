@@ -32,6 +32,9 @@ Examples:
 pub struct Cli {
     #[command(flatten)]
     config: ConfigFlag,
+    /// Check the flags and the configuration file, and exit
+    #[arg(long)]
+    pub check_config: bool,
     #[command(flatten)]
     pub node: NodeFlags,
     #[command(flatten)]
@@ -85,6 +88,21 @@ pub enum Command {
         /// moves its state to the quarantine directory
         #[arg(short, long)]
         force: bool,
+    },
+    /// Serve the Docker socket of a pair, so that the Engine's routes do not depend on the manager
+    #[command(
+        after_help = "Example:\n  swarmd proxy --listen /run/docker.sock --engine /run/docker-engine.sock --manager /run/swarmd-docker.sock"
+    )]
+    Proxy {
+        /// Socket to serve, which systemd may pass in
+        #[arg(long, value_name = "PATH")]
+        listen: PathBuf,
+        /// Socket of the Docker Engine
+        #[arg(long, value_name = "PATH")]
+        engine: PathBuf,
+        /// Socket that the manager serves with --listen-docker-api
+        #[arg(long, value_name = "PATH")]
+        manager: PathBuf,
     },
     /// Print a completion script for a shell
     Completion { shell: clap_complete::Shell },
@@ -196,7 +214,15 @@ pub struct NodeFlags {
         conflicts_with = "executor"
     )]
     pub pair_engine: Option<PathBuf>,
-    /// Listen address for /metrics and /healthz, such as 127.0.0.1:9323
+    /// systemd unit of the paired Engine; swarmd does not start it through its socket
+    #[arg(
+        long,
+        value_name = "UNIT",
+        help_heading = "Docker",
+        requires = "pair_engine"
+    )]
+    pub pair_engine_unit: Option<String>,
+    /// Listen address for /metrics and /healthz, such as 127.0.0.1:9325
     #[arg(long)]
     pub listen_metrics: Option<std::net::SocketAddr>,
     /// Loopback address for the read-only status page, such as 127.0.0.1:9324

@@ -15,7 +15,7 @@ use toml::de::{DeTable, DeValue};
 use crate::args::Cli;
 
 const DEFAULT_PATH: &str = "/etc/swarmd/swarmd.toml";
-const COMMAND_LINE_ONLY: [&str; 4] = ["config", "dry-run", "help", "version"];
+const COMMAND_LINE_ONLY: [&str; 5] = ["check-config", "config", "dry-run", "help", "version"];
 
 /// One key of the file and the equivalent arguments.
 struct Setting {

@@ -28,7 +28,7 @@ use args::{Cli, Command, KeyFlags, LogLevel, NodeFlags};
 use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
-use swarm_manager::node::daemon::{Daemon, DaemonConfig, claim_flag};
+use swarm_manager::node::daemon::{Daemon, DaemonConfig, claim_flag, run_proxy};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::BackupOptions;
 use swarm_manager::spawn::raise_open_files_limit;
@@ -86,9 +86,37 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 async { dev::run(state_dir, listen_control_api, shutdown_on_signal()?).await };
             build_runtime()?.block_on(run)?;
         }
+        Some(Command::Proxy {
+            listen,
+            engine,
+            manager,
+        }) => {
+            start_logging(LogLevel::default(), /* json */ false)?;
+            let socket = settings::api_socket(listen, None)?;
+            // One thread is enough to copy bytes, and keeps the process small.
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            runtime.block_on(run_proxy(socket, engine, manager))?;
+        }
+        None if cli.check_config => {
+            if let Err(error) = check_config(cli) {
+                eprintln!("Error: {}", error_chain(&error));
+                return Ok(ExitCode::from(EXIT_USAGE));
+            }
+        }
         None => return start_node(cli),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Builds the configuration as a start does, without opening the state directory or any socket.
+fn check_config(cli: Cli) -> anyhow::Result<()> {
+    settings::validate_flags(&cli.node, &cli.backups)?;
+    settings::backup_options(cli.backups)?;
+    settings::daemon_config(&cli.node)?;
+    CaPassphrases::from_env()?;
+    settings::node_config(cli.node).map(drop)
 }
 
 /// Runs `swarmd` without a subcommand.

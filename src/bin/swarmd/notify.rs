@@ -1,7 +1,7 @@
-//! Readiness and status notifications for systemd, as described in sd_notify(3).
+//! Readiness, status and watchdog notifications for systemd, as described in sd_notify(3).
 
 use std::convert::Infallible;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -21,6 +21,7 @@ const STATUS_CHARS_MAX: usize = 500;
 /// key; otherwise booting this host would wait for other hosts or for an operator.
 pub async fn report(mut node: watch::Receiver<LocalNode>) -> Infallible {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+        tokio::spawn(feed_watchdog(socket.clone()));
         node.mark_changed();
         while node.changed().await.is_ok() {
             let message = notification(&node.borrow_and_update().state);
@@ -30,6 +31,20 @@ pub async fn report(mut node: watch::Receiver<LocalNode>) -> Infallible {
         }
     }
     std::future::pending().await
+}
+
+/// Tells systemd that the runtime still runs tasks, if the unit has a watchdog.
+async fn feed_watchdog(socket: OsString) {
+    let timeout = std::env::var("WATCHDOG_USEC").ok();
+    let Some(micros) = timeout.and_then(|text| text.parse().ok()) else {
+        return;
+    };
+    loop {
+        if let Err(error) = send(&socket, "WATCHDOG=1") {
+            tracing::warn!(%error, "cannot notify the service manager");
+        }
+        tokio::time::sleep(Duration::from_micros(micros) / 4).await;
+    }
 }
 
 fn notification(state: &NodeState) -> String {

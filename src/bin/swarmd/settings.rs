@@ -17,29 +17,35 @@ use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 /// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Builds the daemon's configuration. Must run before any thread is started, because taking the
-/// socket that systemd has passed in modifies the environment.
+/// Builds the daemon's configuration. See [`api_socket`] for when this may be called.
 pub fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
-    let mut api_socket = None;
-    if let Some(path) = flags.listen_docker_api.clone() {
-        let own_group = rustix::process::getegid().as_raw();
-        let group = match &flags.docker_api_group {
-            Some(name) => group_id(name)?,
-            None if rustix::process::geteuid().is_root() => group_id("docker").unwrap_or(own_group),
-            None => own_group,
-        };
-        let inherited = listenfd::ListenFd::from_env().take_unix_listener(0);
-        let inherited = inherited.context("cannot use the inherited socket")?;
-        api_socket = Some(ApiSocket {
-            path,
-            group,
-            inherited,
-        });
-    }
+    let api_socket = |path| api_socket(path, flags.docker_api_group.as_deref());
     Ok(DaemonConfig {
         wait_for_init: flags.wait_for_init,
-        api_socket,
+        api_socket: flags
+            .listen_docker_api
+            .clone()
+            .map(api_socket)
+            .transpose()?,
         engine_socket: flags.pair_engine.clone(),
+        engine_unit: flags.pair_engine_unit.clone(),
+    })
+}
+
+/// Describes a Docker API socket. Must run before any thread is started, because taking the socket
+/// that systemd has passed in modifies the environment.
+pub fn api_socket(path: PathBuf, group: Option<&str>) -> anyhow::Result<ApiSocket> {
+    let own_group = rustix::process::getegid().as_raw();
+    let group = match group {
+        Some(name) => group_id(name)?,
+        None if rustix::process::geteuid().is_root() => group_id("docker").unwrap_or(own_group),
+        None => own_group,
+    };
+    let inherited = listenfd::ListenFd::from_env().take_unix_listener(0);
+    Ok(ApiSocket {
+        path,
+        group,
+        inherited: inherited.context("cannot use the inherited socket")?,
     })
 }
 

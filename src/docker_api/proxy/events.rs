@@ -18,11 +18,8 @@ use tokio_util::io::StreamReader;
 
 use super::backends::Backends;
 use crate::docker_api::Result;
-use crate::docker_api::filters::Filters;
 use crate::docker_api::request::Call;
 
-/// Event types that only a manager emits. The host's Engine is a worker, so it never emits them.
-const SWARM_TYPES: [&str; 4] = ["service", "node", "secret", "config"];
 const MAX_EVENT_BYTES: usize = 1 << 20;
 /// The swarm API and the Engine both send their past events first, but neither marks where those
 /// end. All events that arrive this soon after the start of the stream are therefore sorted by
@@ -38,7 +35,7 @@ pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
     let call = Call::read(request).await?;
     let cluster = backends.swarm_request(Method::GET, &uri).await?;
-    if !cluster.status().is_success() || is_swarm_only(call.param("filters")) {
+    if !cluster.status().is_success() {
         return Ok(cluster);
     }
     let engine = backends.engine.stream(&uri).await?;
@@ -56,18 +53,6 @@ pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     };
     let body = Body::from_stream(events.map(|line| Ok::<_, Infallible>(line + "\n")));
     Ok(Response::from_parts(head, body))
-}
-
-/// Returns whether the filters exclude all of the Engine's events.
-fn is_swarm_only(filters: &str) -> bool {
-    Filters::parse(filters).is_ok_and(|filters| {
-        let types = filters.get("type");
-        filters.get("scope") == ["swarm"]
-            || (!types.is_empty()
-                && types
-                    .iter()
-                    .all(|kind| SWARM_TYPES.contains(&kind.as_str())))
-    })
 }
 
 /// Splits a body into lines, up to the first error.
@@ -129,13 +114,5 @@ mod tests {
     async fn merged_stream_ends_when_one_source_ends() {
         let merged = until_either_ends(unending_stream(&[]), lines(Body::from("a\nb\n")));
         assert_eq!(merged.collect::<Vec<_>>().await, ["a", "b"]);
-    }
-
-    #[test]
-    fn engine_is_skipped_only_for_swarm_filters() {
-        assert!(is_swarm_only(r#"{"type":{"service":true,"node":true}}"#));
-        assert!(is_swarm_only(r#"{"scope":["swarm"]}"#));
-        assert!(!is_swarm_only(r#"{"type":["service","network"]}"#));
-        assert!(!is_swarm_only(""));
     }
 }

@@ -3,12 +3,14 @@
 //!
 //! Routing is per request, because clients reuse connections. Forwarding depends on neither quorum
 //! nor the node's state. System, network and event routes combine the responses of [`Api`] and the
-//! Engine.
+//! Engine. [`standalone`] puts a second process in front, which shares the route table.
 
 mod backends;
 mod events;
 mod networks;
+pub mod standalone;
 mod system;
+mod table;
 mod upstream;
 
 use std::sync::Arc;
@@ -19,41 +21,46 @@ use axum::response::{IntoResponse as _, Response};
 
 pub use upstream::Upstream;
 
-use super::{Api, ApiVersion, Result};
+use super::{Api, Result};
 use backends::Backends;
+use table::Route;
 
 /// Returns a router that presents `api` and `engine` as one Docker Engine.
 pub fn router(api: Api, engine: Upstream) -> Router {
     let backends = Arc::new(Backends { api, engine });
+    into_router(move |request| {
+        let backends = backends.clone();
+        async move { route(&backends, request).await }
+    })
+}
+
+fn into_router<F>(route: impl Fn(Request) -> F + Clone + Send + Sync + 'static) -> Router
+where
+    F: Future<Output = Result<Response>> + Send + 'static,
+{
     Router::new().fallback(move |request: Request| async move {
-        let mut response = route(&backends, request).await.into_response();
+        let mut response = route(request).await.into_response();
         system::clamp_version_header(response.headers_mut());
         response
     })
 }
 
 async fn route(backends: &Backends, request: Request) -> Result<Response> {
-    let (method, uri) = (request.method().clone(), request.uri().clone());
-    let (_, path) = ApiVersion::split_path(uri.path());
-    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-    let path = path.trim_start_matches('/');
-    let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
-    match (method.as_str(), resource, rest) {
-        ("POST", "services", _) => {
+    let uri = request.uri().clone();
+    match Route::of(request.method(), &uri) {
+        Route::ServiceWrite => {
             let request = networks::resolve_local_targets(backends, request).await?;
             Ok(backends.api.handle(request).await)
         }
-        (_, "swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", _) => {
-            Ok(backends.api.handle(request).await)
-        }
-        ("GET" | "HEAD", "_ping", "") => system::ping(backends, request).await,
-        ("GET", "version", "") => system::version(backends, &uri.to_string()).await,
-        ("GET", "info", "") => system::info(backends, &uri.to_string()).await,
-        ("GET", "events", "") => events::stream(backends, request).await,
+        Route::Swarm => Ok(backends.api.handle(request).await),
+        Route::Ping => system::ping(backends, request).await,
+        Route::Version => system::version(backends, &uri.to_string()).await,
+        Route::Info => system::info(backends, &uri.to_string()).await,
+        Route::Events => events::stream(backends, request).await,
         // `channel` succeeds only on a manager. On other nodes, the Engine alone serves networks.
-        (_, "networks", _) if backends.api.state().channel().is_ok() => {
-            networks::route(backends, rest, request).await
+        Route::Networks(rest) if backends.api.state().channel().is_ok() => {
+            networks::route(backends, &rest, request).await
         }
-        _ => backends.engine.forward(request).await,
+        Route::Networks(_) | Route::Engine => backends.engine.forward(request).await,
     }
 }

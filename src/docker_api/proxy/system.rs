@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
 use crate::docker_api::routes::response::json;
-use crate::docker_api::{ApiVersion, Result};
+use crate::docker_api::{ApiVersion, Error, Result};
 
 /// Every CLI command starts with a ping, so a hung Engine must not block it for long.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,12 +30,17 @@ pub async fn ping(backends: &Backends, request: Request) -> Result<Response> {
 }
 
 pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
-    let mut version = match backends.engine.get(uri).await {
+    let version = match backends.engine.get(uri).await {
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
             backends.swarm_get(uri).await?
         }
         result => result?,
     };
+    Ok(clamp_versions(version))
+}
+
+/// Returns a `/version` response with only the API versions that `swarmd` supports.
+pub fn clamp_versions(mut version: Value) -> Response {
     // The versions appear at the top level, and again in the first component, which is the Engine.
     for parent in ["", "/Components/0/Details"] {
         for key in ["ApiVersion", "MinAPIVersion"] {
@@ -46,7 +51,7 @@ pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
             }
         }
     }
-    Ok(json(&version))
+    json(&version)
 }
 
 pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
@@ -57,18 +62,27 @@ pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
     let (mut info, extra_warnings) = match engine_info {
         Ok(info) => (info, array_elements(&swarm["Warnings"]).collect()),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
-            (swarmd_info, vec![Value::from(format!("WARNING: {error}"))])
+            (swarmd_info, vec![warning(&error)])
         }
         Err(error) => return Err(error),
     };
-    let warnings = array_elements(&info["Warnings"])
-        .chain(extra_warnings)
-        .collect();
     if let Some(info) = info.as_object_mut() {
         info.insert("Swarm".into(), swarm);
+    }
+    Ok(with_warnings(info, extra_warnings))
+}
+
+/// Returns an `/info` response with additional warnings.
+pub fn with_warnings(mut info: Value, extra: impl IntoIterator<Item = Value>) -> Response {
+    let warnings = array_elements(&info["Warnings"]).chain(extra).collect();
+    if let Some(info) = info.as_object_mut() {
         info.insert("Warnings".into(), warnings);
     }
-    Ok(json(&info))
+    json(&info)
+}
+
+pub fn warning(error: &Error) -> Value {
+    format!("WARNING: {error}").into()
 }
 
 /// Clamps the Engine's `Api-Version` header to the range that `swarmd` supports.

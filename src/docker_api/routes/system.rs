@@ -136,6 +136,9 @@ impl Fields for Info {
         let pairing_error = self.local.pairing_error.iter();
         let warnings: Vec<String> = pairing_error
             .map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
+            .chain(self.local.stale_mounts.iter().map(|name| {
+                format!("WARNING: container {name} mounts a former Docker socket; restart it")
+            }))
             .chain(
                 (self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS_WARNING.into()),
             )

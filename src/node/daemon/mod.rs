@@ -11,6 +11,7 @@
 //! holds the state directory's lock throughout and executes one command at a time.
 
 mod launch;
+mod mounts;
 mod pairing;
 mod settings;
 mod status;
@@ -63,6 +64,8 @@ pub struct DaemonConfig {
     pub api_socket: Option<ApiSocket>,
     /// The socket of the Docker Engine to pair with, so that clients see the two as one node.
     pub engine_socket: Option<PathBuf>,
+    /// The systemd unit of that Engine, if a connection to its socket would start it.
+    pub engine_unit: Option<String>,
 }
 
 /// The socket of the Docker API.
@@ -168,11 +171,11 @@ impl Daemon {
         }
         let (lifecycle, commands) = Lifecycle::channel();
         let engine = daemon.engine_socket.map(Upstream::engine);
-        let (mut api_server, mut created_socket) = (None, None);
+        let api_path = daemon.api_socket.as_ref().map(|socket| socket.path.clone());
+        let mut api_server = None;
         if let Some(socket) = daemon.api_socket {
-            created_socket = socket.inherited.is_none().then(|| socket.path.clone());
-            let listener =
-                listen(socket, engine.as_ref()).context("cannot serve the Docker API")?;
+            let listener = listen(socket, engine.iter().map(Upstream::socket))
+                .context("cannot serve the Docker API")?;
             let api = Api::new(status.subscribe(), lifecycle.clone());
             let router = match &engine {
                 Some(engine) => proxy::router(api, engine.clone()),
@@ -183,7 +186,9 @@ impl Daemon {
         Ok(Daemon {
             config,
             wait_for_init: daemon.wait_for_init,
-            pairing: engine.map(|engine| Pairing::new(engine, state_dir.clone(), created_socket)),
+            pairing: engine.map(|engine| {
+                Pairing::new(engine, daemon.engine_unit, state_dir.clone(), api_path)
+            }),
             state_dir,
             status,
             lifecycle,
@@ -678,7 +683,19 @@ impl Daemon {
     }
 }
 
-fn listen(socket: ApiSocket, engine: Option<&Upstream>) -> anyhow::Result<Listener> {
+/// Runs `swarmd proxy`, which serves `socket` in front of an Engine and the manager paired with it.
+pub async fn run_proxy(socket: ApiSocket, engine: PathBuf, manager: PathBuf) -> anyhow::Result<()> {
+    let listener = listen(socket, [engine.as_path(), manager.as_path()])?;
+    match listener
+        .serve(proxy::standalone::router(engine, manager))
+        .await {}
+}
+
+/// Opens the socket. Fails if it is one of the `upstreams` that requests are forwarded to.
+fn listen<'a>(
+    socket: ApiSocket,
+    upstreams: impl IntoIterator<Item = &'a Path>,
+) -> anyhow::Result<Listener> {
     let path = &socket.path;
     let listener = match socket.inherited {
         Some(listener) => {
@@ -696,8 +713,9 @@ fn listen(socket: ApiSocket, engine: Option<&Upstream>) -> anyhow::Result<Listen
         None => Listener::bind(path, socket.group)?,
     };
     ensure!(
-        !engine.is_some_and(|engine| is_same_file(engine.socket(), path)),
-        "--pair-engine and --listen-docker-api name the same socket; move the Engine's socket"
+        !upstreams.into_iter().any(|other| is_same_file(other, path)),
+        "cannot forward requests from {} to the same socket; give each process its own",
+        path.display()
     );
     Ok(listener)
 }

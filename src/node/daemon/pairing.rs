@@ -9,11 +9,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
@@ -22,6 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::launch::{Launch, first_reachable};
+use super::mounts;
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
@@ -70,26 +70,48 @@ impl SwarmInfo {
 pub struct Pairing {
     engine: Upstream,
     state_dir: Arc<StateDir>,
-    /// The Docker API socket that this process created, and the time at which it was bound. Cleared
-    /// by [`Pairing::kill_tasks_with_stale_socket`].
-    created_socket: Mutex<Option<(PathBuf, SystemTime)>>,
+    /// The Engine's systemd unit; see [`Pairing::check_started`].
+    engine_unit: Option<String>,
+    /// The path of this process's Docker API socket.
+    api_socket: Option<PathBuf>,
     migrating: AtomicBool,
 }
 
 impl Pairing {
-    /// `created_socket` is the path of the API socket if this process has just created it.
     pub fn new(
         engine: Upstream,
+        engine_unit: Option<String>,
         state_dir: Arc<StateDir>,
-        created_socket: Option<PathBuf>,
+        api_socket: Option<PathBuf>,
     ) -> Pairing {
-        let created_socket = Mutex::new(created_socket.map(|path| (path, SystemTime::now())));
         Pairing {
             engine,
             state_dir,
-            created_socket,
+            engine_unit,
+            api_socket,
             migrating: AtomicBool::new(false),
         }
+    }
+
+    /// Fails if systemd has stopped the Engine or is stopping it. Background work must check this
+    /// first, because any connection to the Engine's socket would start it again.
+    pub async fn check_started(&self) -> anyhow::Result<()> {
+        let Some(unit) = &self.engine_unit else {
+            return Ok(());
+        };
+        let mut systemctl = tokio::process::Command::new("systemctl");
+        systemctl.args(["is-active", "--", unit]).kill_on_drop(true);
+        systemctl.env_remove("NOTIFY_SOCKET");
+        let output = tokio::time::timeout(RPC_TIMEOUT, systemctl.output()).await?;
+        let output = output.context("cannot run systemctl")?;
+        ensure!(
+            !matches!(
+                output.stdout.trim_ascii(),
+                b"inactive" | b"deactivating" | b"failed"
+            ),
+            "it is stopped; run `systemctl start {unit}`"
+        );
+        Ok(())
     }
 
     pub async fn check_reachable(&self) -> anyhow::Result<()> {
@@ -257,46 +279,18 @@ impl Pairing {
 
     /// Waits until the Engine exits. Returns at once if it is unreachable.
     pub async fn wait_for_engine_exit(&self) {
-        if let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await {
+        if self.check_started().await.is_ok()
+            && let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await
+        {
             let mut events = response.into_body().into_data_stream();
             while let Some(Ok(_)) = events.next().await {}
         }
     }
 
-    /// Kills the task containers that mount a previous process's API socket. A file mount pins the
-    /// inode, so they can never connect again. A container that is stopped gracefully could exit
-    /// with status 0, and the `on-failure` restart policy would then not replace it.
-    pub async fn kill_tasks_with_stale_socket(&self) -> anyhow::Result<()> {
-        let Some((socket, bound_at)) = self.created_socket.lock().clone() else {
-            return Ok(());
-        };
-        let socket = socket.canonicalize()?;
-        let is_socket = |mount: &Value| {
-            std::fs::canonicalize(text(&mount["Source"])).is_ok_and(|source| source == socket)
-        };
-        let containers = self.engine.get("/containers/json").await?;
-        for container in containers.as_array().into_iter().flatten() {
-            if !container["Mounts"]
-                .as_array()
-                .is_some_and(|mounts| mounts.iter().any(is_socket))
-            {
-                continue;
-            }
-            let uri = format!("/containers/{}", text(&container["Id"]));
-            let details = self.engine.get(&format!("{uri}/json")).await?;
-            if humantime::parse_rfc3339(text(&details["State"]["StartedAt"]))? > bound_at {
-                continue;
-            }
-            let name = text(&details["Name"]);
-            if container["Labels"]["com.docker.swarm.task.id"].is_string() {
-                tracing::warn!(name, "replacing task that mounts a stale Docker socket");
-                self.engine.post(&format!("{uri}/kill"), None).await?;
-            } else {
-                tracing::warn!(name, "container mounts a stale Docker socket; restart it");
-            }
-        }
-        *self.created_socket.lock() = None;
-        Ok(())
+    /// Replaces the tasks that mount a dead Docker socket. Returns the names of the other
+    /// containers that mount a former one.
+    pub async fn check_mounts(&self) -> anyhow::Result<Vec<String>> {
+        mounts::check(&self.engine, self.api_socket.as_deref()).await
     }
 
     async fn join(
@@ -485,6 +479,6 @@ async fn engine_token(
     }
 }
 
-fn text(value: &Value) -> &str {
+pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

@@ -127,9 +127,9 @@ impl StatusTask<'_> {
         }
     }
 
-    /// Makes one pairing attempt. Then kills the tasks that still mount the Docker socket of a
-    /// previous `swarmd` run, because they can no longer connect to it.
+    /// Makes one pairing attempt. Then checks the containers that mount the Docker socket.
     async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
+        pairing.check_started().await?;
         // Do not hold the `RunningManager`: its open database would block a manager restart.
         let manager = self
             .node
@@ -155,7 +155,12 @@ impl StatusTask<'_> {
             tracing::info!(engine_id, "paired with the Docker Engine");
             self.update_silently(|status| status.id = engine_id);
         }
-        pairing.kill_tasks_with_stale_socket().await
+        // A failure here is not a failure to pair.
+        match pairing.check_mounts().await {
+            Ok(names) => self.update_silently(|status| status.stale_mounts = names),
+            Err(error) => tracing::warn!(%error, "cannot check the mounts of the Docker socket"),
+        }
+        Ok(())
     }
 
     /// Changes the status without waking its subscribers, which would restart their streams.

@@ -1,0 +1,112 @@
+//! `swarmd proxy`: the Docker socket of a pair, in a process that outlives the manager.
+//!
+//! The proxy has no state. The Engine's routes go straight to the Engine, and all others to the
+//! manager, which merges the Engine's part in. While the manager is down or hung, swarm routes fail
+//! with status 503 and merged routes get the Engine's answer.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use futures::StreamExt as _;
+use http::Method;
+
+use super::table::Route;
+use super::upstream::{self, Upstream};
+use super::{into_router, system};
+use crate::docker_api::{Error, Result};
+
+/// Time after which a manager that has not answered a probe counts as hung.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Shorter, because every CLI command starts with a ping, and the CLI waits only two seconds.
+const PING_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns a router that presents the Engine and the manager at these sockets as one Docker Engine.
+pub fn router(engine: PathBuf, manager: PathBuf) -> Router {
+    let proxy = Proxy {
+        engine: Upstream::engine(engine),
+        manager: Upstream::manager(manager),
+    };
+    into_router(move |request| proxy.clone().route(request))
+}
+
+#[derive(Clone)]
+struct Proxy {
+    engine: Upstream,
+    manager: Upstream,
+}
+
+impl Proxy {
+    async fn route(self, request: Request) -> Result<Response> {
+        let route = Route::of(request.method(), request.uri());
+        let timeout = match route {
+            Route::Engine => return self.engine.forward(request).await,
+            Route::Ping => PING_PROBE_TIMEOUT,
+            _ => PROBE_TIMEOUT,
+        };
+        // A write that was sent to a hung manager could take effect long after it has failed.
+        if let Err(error) = self.probe(timeout).await {
+            return self.route_without_manager(route, request, error).await;
+        }
+        tokio::select! {
+            response = self.manager.forward(request) => response,
+            error = self.manager_lost() => Err(error),
+        }
+    }
+
+    async fn route_without_manager(
+        self,
+        route: Route,
+        request: Request,
+        cause: Error,
+    ) -> Result<Response> {
+        let error = Error::unavailable(format!("{cause}; see `systemctl status swarmd`"));
+        let uri = request.uri().to_string();
+        match route {
+            Route::Swarm | Route::ServiceWrite => Err(error),
+            Route::Version => Ok(system::clamp_versions(self.engine.get(&uri).await?)),
+            Route::Info => {
+                let info = self.engine.get(&uri).await?;
+                Ok(system::with_warnings(info, [system::warning(&error)]))
+            }
+            // The client must reconnect once the manager is back, or it would miss swarm events.
+            Route::Events => {
+                let response = self.engine.forward(request).await?;
+                let back = self.manager_back();
+                Ok(
+                    response
+                        .map(|body| Body::from_stream(body.into_data_stream().take_until(back))),
+                )
+            }
+            Route::Engine | Route::Ping | Route::Networks(_) => self.engine.forward(request).await,
+        }
+    }
+
+    /// Sends a request that the manager answers in any state, without asking the Engine.
+    async fn probe(&self, timeout: Duration) -> Result<()> {
+        let request = upstream::request(Method::OPTIONS, "/swarm", Body::empty())?;
+        let response = tokio::time::timeout(timeout, self.manager.forward(request)).await;
+        let hung = |_| self.manager.unreachable("it does not respond");
+        response.map_err(hung)?.map(drop)
+    }
+
+    /// Waits until a probe fails.
+    async fn manager_lost(&self) -> Error {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            if let Err(error) = self.probe(PROBE_TIMEOUT).await {
+                return error;
+            }
+        }
+    }
+
+    async fn manager_back(self) {
+        while self.probe(PROBE_TIMEOUT).await.is_err() {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+}

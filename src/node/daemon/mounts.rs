@@ -1,0 +1,65 @@
+//! Containers that mount a former Docker socket.
+//!
+//! A file mount holds the inode, not the path. After the socket has been bound anew, such a
+//! container reaches nothing, or only the Engine, until it restarts.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use tokio::net::UnixStream;
+
+use super::pairing::text;
+use crate::docker_api::proxy::Upstream;
+
+const DOCKER_SOCKET: &str = "/run/docker.sock";
+
+/// Kills the task containers whose mount of the Docker socket or of `api_socket` is dead, so that
+/// they are replaced. Returns the names of all other containers that mount a former socket.
+pub async fn check(engine: &Upstream, api_socket: Option<&Path>) -> anyhow::Result<Vec<String>> {
+    let sockets = api_socket.into_iter().chain([Path::new(DOCKER_SOCKET)]);
+    let sockets: Vec<PathBuf> = sockets.flat_map(Path::canonicalize).collect();
+    let mut names = Vec::new();
+    let containers = engine.get("/containers/json").await?;
+    for container in containers.as_array().into_iter().flatten() {
+        let mounts = container["Mounts"].as_array().into_iter().flatten();
+        let is_mounted = |socket: &&PathBuf| {
+            let source = |mount: &Value| std::fs::canonicalize(text(&mount["Source"]));
+            mounts.clone().flat_map(source).any(|path| path == **socket)
+        };
+        let Some(socket) = sockets.iter().find(is_mounted) else {
+            continue;
+        };
+        let uri = format!("/containers/{}", text(&container["Id"]));
+        // The container may exit at any time.
+        let details = engine.get(&format!("{uri}/json")).await.unwrap_or_default();
+        let process = format!("/proc/{}", details["State"]["Pid"]);
+        let mountinfo = tokio::fs::read_to_string(format!("{process}/mountinfo")).await;
+        let mountinfo = mountinfo.unwrap_or_default();
+        let Some(target) = deleted_mount(&mountinfo, socket) else {
+            continue;
+        };
+        let name = text(&details["Name"]).trim_start_matches('/');
+        let connected = UnixStream::connect(format!("{process}/root{target}")).await;
+        let is_dead = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+        if is_dead && container["Labels"]["com.docker.swarm.task.id"].is_string() {
+            tracing::warn!(name, "replacing task that mounts a dead Docker socket");
+            // After a graceful stop it could exit with status 0, and the `on-failure` restart
+            // policy would then not replace it.
+            engine.post(&format!("{uri}/kill"), None).await?;
+        } else {
+            names.push(name.to_owned());
+        }
+    }
+    Ok(names)
+}
+
+/// Returns the mount point of a deleted file that was named like `socket`. See proc(5).
+fn deleted_mount<'a>(mountinfo: &'a str, socket: &Path) -> Option<&'a str> {
+    let suffix = format!("/{}//deleted", socket.file_name()?.display());
+    mountinfo.lines().find_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        let (source, target) = (fields.next()?, fields.next()?);
+        source.ends_with(&suffix).then_some(target)
+    })
+}
