@@ -8,6 +8,7 @@ mod attachments;
 mod compare;
 mod docker_cli;
 mod failover;
+mod hosts;
 mod import;
 mod lifecycle;
 mod logs;

@@ -67,6 +67,39 @@ fn kill(process: Pid) {
     let _ = kill_process(process, Signal::KILL);
 }
 
+/// Returns the children of a process.
+fn children(parent: u32) -> Vec<Pid> {
+    let is_child = |process: &Pid| {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
+        let stat = stat.unwrap_or_default();
+        // The line reads `pid (name) state parent_pid ...`, and the name may contain any character.
+        let fields = stat.rsplit(") ").next().unwrap_or_default();
+        let parent_pid = fields.split(' ').nth(1);
+        parent_pid.is_some_and(|parent_pid| parent_pid == parent.to_string())
+    };
+    processes().filter(is_child).collect()
+}
+
+/// Kills all processes in the network namespace of `member`, and their descendants. They are
+/// stopped first, so that none can react to the death of another.
+pub fn kill_network_namespace(member: u32) {
+    let namespace = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+    let id = |process: &Pid| process.as_raw_nonzero().get().unsigned_abs();
+    let doomed = namespace(member).expect("the namespace exists");
+    assert_ne!(Some(&doomed), namespace(std::process::id()).as_ref());
+    let is_inside = |process: &Pid| namespace(id(process)).as_ref() == Some(&doomed);
+    let mut queue: Vec<Pid> = processes().filter(is_inside).collect();
+    let mut stopped = Vec::new();
+    while let Some(process) = queue.pop() {
+        if !stopped.contains(&process) {
+            let _ = kill_process(process, Signal::STOP);
+            queue.extend(children(id(&process)));
+            stopped.push(process);
+        }
+    }
+    stopped.into_iter().for_each(kill);
+}
+
 /// Kills the processes whose arguments or environment mention `dir`.
 pub fn kill_processes_using(dir: &Path) {
     let dir_text = dir.to_string_lossy().into_owned();

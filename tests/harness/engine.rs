@@ -14,7 +14,7 @@ pub const IMAGE: &str = "busybox-test:1";
 /// Environment variable naming a directory with the programs of another Engine release.
 const ENGINE_DIR_VARIABLE: &str = "SWARM_TEST_ENGINE_DIR";
 
-fn program(name: &str) -> PathBuf {
+pub fn program(name: &str) -> PathBuf {
     match std::env::var_os(ENGINE_DIR_VARIABLE) {
         Some(dir) => PathBuf::from(dir).join(name),
         None => which(name).expect("an installed Docker Engine"),
@@ -99,6 +99,28 @@ impl Engine {
     pub fn restart(&mut self) {
         self.stop();
         self.spawn();
+    }
+
+    /// Starts the Engine on `host`, after its previous host has lost power.
+    pub fn boot_on(&mut self, host: &Host) {
+        self.stop();
+        // On a real host, these are on a tmpfs.
+        self.unmount_all();
+        std::fs::remove_dir_all(self.dir.path().join("exec"))
+            .expect("remove the runtime directory");
+        std::fs::remove_file(self.dir.path().join("pid")).expect("remove the PID file");
+        self.host = Some(host.clone());
+        self.spawn();
+    }
+
+    /// Unmounts what the Engine has left behind, such as network namespaces.
+    fn unmount_all(&self) {
+        let _ = Command::new("sh")
+            .arg("-c")
+            .arg("grep -F \"$1\" /proc/self/mounts | cut -d' ' -f2 | sort -r | xargs -r umount -l")
+            .arg("sh")
+            .arg(self.dir.path())
+            .status();
     }
 
     pub fn stop(&mut self) {
@@ -210,13 +232,6 @@ impl Drop for Engine {
             self.docker_output(&args);
         }
         self.stop();
-        // The Engine may leave network namespaces mounted under its runtime directory.
-        let exec = self.dir.path().join("exec");
-        let _ = Command::new("sh")
-            .arg("-c")
-            .arg("grep -F \"$1\" /proc/self/mounts | cut -d' ' -f2 | sort -r | xargs -r umount -l")
-            .arg("sh")
-            .arg(exec)
-            .status();
+        self.unmount_all();
     }
 }

@@ -94,8 +94,24 @@ impl Lan {
     pub fn add_host(&self) -> Host {
         let number = self.next_host_number.fetch_add(1, Ordering::Relaxed);
         let (name, ip) = (format!("host{number}"), Ipv4Addr::new(192, 0, 2, number));
+        Host::attach(&self.switch, name, ip)
+    }
+}
+
+/// A host on a [`Lan`]. It exists until its last clone is dropped.
+#[derive(Clone)]
+pub struct Host {
+    pub name: String,
+    pub ip: Ipv4Addr,
+    namespace: Arc<Namespace>,
+    /// Keeps the bridge alive after the `Lan` is dropped.
+    switch: Arc<Namespace>,
+}
+
+impl Host {
+    fn attach(switch: &Arc<Namespace>, name: String, ip: Ipv4Addr) -> Host {
         let namespace = Namespace::new();
-        self.switch.run(&format!(
+        switch.run(&format!(
             "ip link add {name} type veth peer name eth0 netns {}
              ip link set {name} master lan up",
             namespace.0.id()
@@ -110,22 +126,22 @@ impl Lan {
             name,
             ip,
             namespace,
-            _switch: self.switch.clone(),
+            switch: switch.clone(),
         }
     }
-}
 
-/// A host on a [`Lan`]. It exists until its last clone is dropped.
-#[derive(Clone)]
-pub struct Host {
-    pub name: String,
-    pub ip: Ipv4Addr,
-    namespace: Arc<Namespace>,
-    /// Keeps the bridge alive after the `Lan` is dropped.
-    _switch: Arc<Namespace>,
-}
+    /// Unplugs the host, so that its peers see no connection close, and then kills its processes
+    /// and their containers.
+    pub fn power_off(&self) {
+        self.switch.run(&format!("ip link del {}", self.name));
+        super::cleanup::kill_network_namespace(self.namespace.0.id());
+    }
 
-impl Host {
+    /// Returns the successor of a host that was powered off: the same name, and new namespaces.
+    pub fn boot_at(&self, ip: Ipv4Addr) -> Host {
+        Host::attach(&self.switch, self.name.clone(), ip)
+    }
+
     /// Returns a command that runs `program` on this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         self.namespace.command(program)

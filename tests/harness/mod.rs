@@ -10,6 +10,7 @@ pub mod group;
 pub mod history;
 pub mod image;
 pub mod lan;
+pub mod machine;
 pub mod members;
 pub mod mounts;
 pub mod network;

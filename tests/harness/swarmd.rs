@@ -32,7 +32,9 @@ pub struct Swarmd {
     pub env: Vec<(String, String)>,
     child: Option<Child>,
     /// The test host that the node runs on. `None` is the test's own network namespace.
-    host: Option<Host>,
+    pub host: Option<Host>,
+    /// Whether the node gets no `--listen-addr`, as on a packaged host.
+    pub has_default_address: bool,
     /// The log lines that have not been read yet. `None` before the first start.
     log: Option<mpsc::Receiver<String>>,
     /// The log lines that have been read since the last start.
@@ -49,6 +51,7 @@ impl Swarmd {
             env: Vec::new(),
             child: None,
             host: None,
+            has_default_address: false,
             log: None,
             log_lines: Vec::new(),
         }
@@ -103,11 +106,12 @@ impl Swarmd {
     /// Returns the command that starts this node.
     pub fn command(&self) -> Command {
         let mut command = command_on(self.host.as_ref(), env!("CARGO_BIN_EXE_swarmd"));
+        if !self.has_default_address {
+            command.arg("--listen-remote-api").arg(self.remote());
+        }
         command
             .arg("--state-dir")
             .arg(self.state_dir())
-            .arg("--listen-remote-api")
-            .arg(self.remote())
             .arg("--listen-control-api")
             .arg(self.socket())
             .args(&self.flags)

@@ -76,6 +76,15 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
 }
 
 #[test]
+fn check_config_changes_nothing() {
+    let mut node = Swarmd::prepare(&["--check-config"]);
+    assert!(node.command().status().unwrap().success());
+    assert!(!node.state_dir().exists());
+    node.flags.push("--advertise-addr=nowhere0".into());
+    assert_eq!(node.command().output().unwrap().status.code(), Some(2));
+}
+
+#[test]
 fn failures_that_must_not_be_retried_exit_with_2() {
     for (setting, error) in [
         ("colour = true", "swarmd.toml:1: unknown key"),
