@@ -6,6 +6,8 @@
 //! written in the same transaction as the original. A `node.role` constraint therefore reads only
 //! the Engine's node, and a role change wakes every control loop that watches that node.
 
+use std::net::SocketAddr;
+
 use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 
 /// Request metadata, with any value, that makes the node RPCs treat each pair as a single node
@@ -28,6 +30,7 @@ const ENGINE_KEY: &str = "swarmmanager.pair.engine";
 const SWARMD_KEY: &str = "swarmmanager.pair.swarmd";
 const ROLE_KEY: &str = "swarmmanager.pair.role";
 const JOIN_ADDR_KEY: &str = "swarmmanager.pair.join-addr";
+const LOCAL_ADDR_KEY: &str = "swarmmanager.pair.local-addr";
 
 /// Returns the ID of the Engine that a `swarmd` node is paired with.
 pub fn engine_id(node: &Node) -> Option<&str> {
@@ -39,6 +42,17 @@ pub fn swarmd_id(node: &Node) -> Option<&str> {
     entry_value(node, SWARMD_KEY)
 }
 
+/// Returns the ID of the `swarmd` node that clients do not see behind an Engine. While the Engine
+/// is itself a manager, both are raft members and are shown.
+pub fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
+    swarmd_id(engine).filter(|_| is_worker(engine))
+}
+
+/// Returns whether a node is a worker and is not being promoted.
+pub(crate) fn is_worker(node: &Node) -> bool {
+    node.role() == NodeRole::Worker && node.spec().desired_role() == NodeRole::Worker
+}
+
 /// Returns the [`NodeRole`] used for placement: a paired Engine that is a worker has the role of
 /// its `swarmd`. Certificates and authorization use `node.role` instead.
 pub fn effective_role(node: &Node) -> i32 {
@@ -48,7 +62,7 @@ pub fn effective_role(node: &Node) -> i32 {
         .map_or(node.role, i32::from)
 }
 
-/// Records the pair in both nodes, replacing any previous record except the [`join_addr`].
+/// Records the pair in both nodes, replacing any previous record except its addresses.
 pub fn link(swarmd: &mut Node, engine: &mut Node) {
     set_record(
         swarmd.spec.get_or_insert_default(),
@@ -58,10 +72,10 @@ pub fn link(swarmd: &mut Node, engine: &mut Node) {
         entry(SWARMD_KEY, &swarmd.id),
         entry(ROLE_KEY, swarmd.role().as_str_name()),
     ];
-    let join_addr = join_addr(engine).map(|addr| entry(JOIN_ADDR_KEY, addr));
+    let addresses = Vec::from_iter(record_entries(engine).filter(|e| is_address(e)).cloned());
     set_record(
         engine.spec.get_or_insert_default(),
-        entries.into_iter().chain(join_addr),
+        entries.into_iter().chain(addresses),
     );
 }
 
@@ -71,12 +85,24 @@ pub fn join_addr(engine: &Node) -> Option<&str> {
     entry_value(engine, JOIN_ADDR_KEY)
 }
 
-/// Sets or removes the [`join_addr`] of a paired Engine.
-pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
+/// Returns the address at which a paired Engine reaches the manager of its own host, normally on
+/// loopback. `None` unless that `swarmd` is a manager and the Engine is not.
+pub(crate) fn local_addr(engine: &Node) -> Option<SocketAddr> {
+    hidden_swarmd_id(engine).filter(|_| effective_role(engine) == NodeRole::Manager as i32)?;
+    entry_value(engine, LOCAL_ADDR_KEY)?.parse().ok()
+}
+
+/// Sets or removes the [`join_addr`] and the [`local_addr`] of a paired Engine.
+pub fn set_addresses(engine: &mut Node, join_addr: Option<&str>, local_addr: Option<&str>) {
     let mut record: Vec<_> = record_entries(engine).cloned().collect();
-    record.retain(|entry| entry.key != JOIN_ADDR_KEY);
-    record.extend(addr.map(|addr| entry(JOIN_ADDR_KEY, addr)));
+    record.retain(|entry| !is_address(entry));
+    record.extend(join_addr.map(|addr| entry(JOIN_ADDR_KEY, addr)));
+    record.extend(local_addr.map(|addr| entry(LOCAL_ADDR_KEY, addr)));
     set_record(engine.spec.get_or_insert_default(), record);
+}
+
+fn is_address(entry: &IndexEntry) -> bool {
+    matches!(entry.key.as_str(), JOIN_ADDR_KEY | LOCAL_ADDR_KEY)
 }
 
 /// Gives a new Engine the labels and availability of the `previous` Engine of its host. Without

@@ -3,7 +3,7 @@
 //! An unspecified address is never advertised, because a worker given `0.0.0.0` would dial itself.
 //! The default is the host's only usable address; with several, the operator must choose.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The port that `docker swarm join HOST` dials by default.
 pub const DEFAULT_REMOTE_PORT: u16 = crate::identity::tls::connect::DEFAULT_PORT;
@@ -188,6 +188,35 @@ fn choose_advertise(
         return Ok(bound);
     }
     Ok(SocketAddr::new(only_address(usable)?, bound.port()))
+}
+
+/// Returns the address at which processes on this host reach `listen`, whatever its interfaces.
+pub(super) fn loopback_or_bound(listen: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() {
+        (Ipv4Addr::LOCALHOST, listen.port()).into()
+    } else {
+        listen
+    }
+}
+
+/// Returns an address of an interface at which this host reaches `listen`: the advertised one,
+/// unless it belongs to another machine, such as a NAT gateway.
+pub(super) fn on_interface(listen: SocketAddr, advertise: IpAddr) -> std::io::Result<SocketAddr> {
+    let ip = if !listen.ip().is_unspecified() {
+        Some(listen.ip())
+    } else if is_local(advertise) {
+        Some(advertise)
+    } else {
+        let usable = usable_addresses()?.into_iter().map(|address| address.ip);
+        let covered = usable.filter(|ip| listen.is_ipv6() || ip.is_ipv4());
+        covered.min_by_key(|ip| ip.is_ipv4() != advertise.is_ipv4())
+    };
+    Ok(ip.map_or(loopback_or_bound(listen), |ip| (ip, listen.port()).into()))
+}
+
+/// Returns whether an interface of this host has the address `ip`.
+pub(super) fn is_local(ip: IpAddr) -> bool {
+    all_addresses().is_ok_and(|all| all.iter().any(|address| address.ip == ip))
 }
 
 /// Returns a warning if `address` is not in `all`. Such an address is expected behind NAT, but on a

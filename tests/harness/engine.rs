@@ -47,7 +47,8 @@ impl Engine {
             child: None,
             host,
         };
-        engine.spawn();
+        // An empty configuration keeps dockerd from reading /etc/docker/daemon.json.
+        engine.reconfigure("{}");
         let tar = image::write_tar(engine.dir.path());
         let tar = tar.to_string_lossy().into_owned();
         engine.docker(&["import", &tar, IMAGE]);
@@ -59,9 +60,7 @@ impl Engine {
             self.host.is_some() || is_isolated(),
             "the Engine would change this machine's firewall"
         );
-        // An empty configuration keeps dockerd from reading /etc/docker/daemon.json.
         let config = self.dir.path().join("daemon.json");
-        std::fs::write(&config, "{}").expect("write daemon.json");
         let log = std::fs::File::create(self.dir.path().join("log")).expect("create the log");
         let child = command_on(self.host.as_ref(), program("dockerd"))
             .arg("--config-file")
@@ -93,6 +92,12 @@ impl Engine {
                 ))
             }
         });
+    }
+
+    /// Restarts the Engine with this `daemon.json`.
+    pub fn reconfigure(&mut self, config: &str) {
+        std::fs::write(self.dir.path().join("daemon.json"), config).expect("write daemon.json");
+        self.restart();
     }
 
     /// Stops the Engine gracefully and starts it again.

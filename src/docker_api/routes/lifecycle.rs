@@ -33,14 +33,8 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
     };
     let operation = async {
         match verb {
-            "init" => {
-                // The spec must be applied even if the client disconnects.
-                let task = tokio::spawn(init(cx.clone(), call.json()?, call.version));
-                return task
-                    .await
-                    .map_err(|error| Error::internal(error.to_string()))?;
-            }
-            "join" => cx.lifecycle.execute(decode_join(call)?).await?,
+            "init" => return detached(init(cx.clone(), call.json()?, call.version)).await,
+            "join" => detached(start_node(cx.clone(), decode_join(call)?)).await?,
             "leave" => leave(cx, call.flag("force")).await?,
             _ => cx.lifecycle.execute(decode_unlock(call)?).await?,
         };
@@ -57,14 +51,34 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
         })?
 }
 
+/// Runs the steps of an operation to their end, even if the client disconnects or times out.
+async fn detached<T: Send + 'static>(
+    operation: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let result = tokio::spawn(operation).await;
+    result.map_err(|error| Error::internal(error.to_string()))?
+}
+
+/// Executes a command that starts the node. A new node that cannot be paired leaves again, because
+/// it could run no containers. A recovered one keeps its state and keeps trying.
+async fn start_node(cx: Context, command: Command) -> Result<Outcome> {
+    let is_new_node = !matches!(command, Command::ForceNewCluster(_));
+    match cx.lifecycle.execute(command).await {
+        Err(error) if error.status == PAIRING_FAILED && is_new_node => {
+            cx.lifecycle.execute(Command::Leave { force: true }).await?;
+            Err(Error::internal(error.message))
+        }
+        Err(error) if error.status == PAIRING_FAILED => Err(Error::internal(format!(
+            "recovered the cluster, but {error}"
+        ))),
+        outcome => outcome,
+    }
+}
+
 async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response> {
     let command = decode_init(Input::new(&body, version))?;
     let is_new_cluster = matches!(command, Command::Init(..));
-    // If only pairing with the Engine failed, the cluster exists, so apply the spec before failing.
-    let outcome = match cx.lifecycle.execute(command).await {
-        Err(error) if error.status != PAIRING_FAILED => return Err(error),
-        outcome => outcome,
-    };
+    let outcome = start_node(cx.clone(), command).await?;
     for attempt in 1.. {
         match apply_spec(&cx, &body, version).await {
             Ok(()) => break,
@@ -82,7 +96,7 @@ async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response>
             }
         }
     }
-    Ok(json(&outcome?.node_id))
+    Ok(json(&outcome.node_id))
 }
 
 /// Merges the spec of an init request into the cluster's. Omitted settings keep their values.

@@ -1,5 +1,6 @@
 //! Node start parameters, from `docker swarm init` or `join`. A rejected request changes nothing.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -27,9 +28,19 @@ const MAX_JOIN_ADDRS: usize = 5;
 pub struct Launch {
     pub config: NodeConfig,
     pub settings: Settings,
+    /// The managers given to `docker swarm join`, until one of them answers.
+    silent_managers: Vec<String>,
 }
 
 impl Launch {
+    pub fn new(config: NodeConfig, settings: Settings) -> Launch {
+        Launch {
+            config,
+            settings,
+            silent_managers: Vec::new(),
+        }
+    }
+
     /// Drops the options that apply to a single start.
     pub fn without_one_shot_options(mut self) -> Launch {
         let config = &mut self.config;
@@ -48,6 +59,7 @@ impl Launch {
     pub fn init(mut self, node: NodeOptions, cluster: ClusterOptions) -> Result<Launch> {
         self.set_node_options(node)?;
         self.check_advertise_addr()?;
+        self.check_monitoring_ports()?;
         self.config.keys.autolock |= cluster.autolock;
         let network = &mut self.config.network;
         if !cluster.address_pools.is_empty() {
@@ -86,7 +98,7 @@ impl Launch {
         Ok(launch)
     }
 
-    /// Applies the options of `docker swarm join` and selects a reachable manager.
+    /// Applies the options of `docker swarm join`. Fails if every manager refuses connections.
     pub async fn join(
         mut self,
         node: NodeOptions,
@@ -98,14 +110,47 @@ impl Launch {
             return Err(Error::invalid("at least 1 RemoteAddr is required to join"));
         }
         JoinToken::parse(&token).map_err(|error| Error::internal(error.to_string()))?;
-        let (manager, source) = first_reachable(managers).await?;
-        if self.advertise_addr().is_none() && self.listen_addr().ip().is_unspecified() {
-            self.settings.advertise_addr = Some(source.to_string());
-        }
-        self.check_advertise_addr()?;
-        self.settings.join_addr = Some(manager);
+        self.check_monitoring_ports()?;
         self.config.join_token = Some(token);
+        self.silent_managers = managers.to_vec();
+        self.try_managers().await?;
         Ok(self)
+    }
+
+    /// Waits until one of the managers given to `docker swarm join` answers. Like Docker, this has
+    /// no limit: boot scripts join while the network or the manager is still coming up.
+    pub async fn wait_for_manager(&mut self) -> Result<()> {
+        while !self.silent_managers.is_empty() {
+            self.try_managers().await?;
+        }
+        Ok(())
+    }
+
+    async fn try_managers(&mut self) -> Result<()> {
+        if let Some((manager, source)) = find_manager(&self.silent_managers).await? {
+            self.settings.source_addr = Some(source);
+            self.check_advertise_addr()?;
+            self.settings.join_addr = Some(manager);
+            self.silent_managers.clear();
+        }
+        Ok(())
+    }
+
+    /// Fails if a port is taken. The manager would notice only after the cluster has admitted it.
+    fn check_monitoring_ports(&self) -> Result<()> {
+        for (flag, addr) in [
+            ("listen-metrics", self.config.metrics),
+            ("listen-ui", self.config.ui),
+        ] {
+            if let Some(addr) = addr
+                && let Err(error) = std::net::TcpListener::bind(addr)
+            {
+                return Err(Error::unavailable(format!(
+                    "cannot listen on {addr}: {error}; change {flag} and restart swarmd"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn set_node_options(&mut self, node: NodeOptions) -> Result<()> {
@@ -140,17 +185,11 @@ impl Launch {
             .unwrap_or(self.config.listen_remote)
     }
 
-    fn advertise_addr(&self) -> Option<&str> {
-        self.settings
-            .advertise_addr
-            .as_deref()
-            .or(self.config.advertise_remote.as_deref())
-    }
-
     /// Returns the address that the node would advertise, if it is valid.
     pub fn check_advertise_addr(&self) -> Result<SocketAddr> {
         let usable = addresses::usable_addresses().map_err(|e| Error::internal(e.to_string()))?;
-        match addresses::advertise(self.advertise_addr(), self.listen_addr(), &usable) {
+        let advertise = self.settings.advertise_addr(&self.config);
+        match addresses::advertise(advertise.as_deref(), self.listen_addr(), &usable) {
             Ok(addr) => Ok(addr),
             Err(AddressError::Invalid { .. }) => Err(Error::invalid(
                 "advertise address must be a non-zero IP address or network interface (with \
@@ -179,10 +218,10 @@ async fn reason_not_serving(manager: &str) -> Option<NotServing> {
     response.ok()?.err()?.not_serving()
 }
 
-/// Returns the first manager that serves, and our source address on the route to it. Tries
-/// at most [`MAX_JOIN_ADDRS`] managers.
-pub(super) async fn first_reachable(managers: &[String]) -> Result<(String, IpAddr)> {
-    let mut failures = Vec::new();
+/// Returns the first manager that serves, and our source address on the route to it. Returns
+/// `None` if none does but one is silent, and fails if all refuse. Tries at most [`MAX_JOIN_ADDRS`].
+pub(super) async fn find_manager(managers: &[String]) -> Result<Option<(String, IpAddr)>> {
+    let (mut failures, mut is_any_silent) = (Vec::new(), false);
     for manager in managers.iter().take(MAX_JOIN_ADDRS) {
         let addr = addresses::with_default_port(manager);
         if manager.is_empty() || addr.parse::<http::uri::Authority>().is_err() {
@@ -196,10 +235,14 @@ pub(super) async fn first_reachable(managers: &[String]) -> Result<(String, IpAd
         match connect.await {
             Ok(source) => match reason_not_serving(&addr).await {
                 Some(reason) => failures.push(format!("{addr}: {reason}")),
-                None => return Ok((addr, source.ip())),
+                None => return Ok(Some((addr, source.ip()))),
             },
+            Err(error) if error.kind() == ErrorKind::TimedOut => is_any_silent = true,
             Err(error) => failures.push(format!("{addr}: {error}")),
         }
+    }
+    if is_any_silent {
+        return Ok(None);
     }
     Err(Error::unavailable(format!(
         "cannot connect to manager {}",

@@ -250,7 +250,7 @@ impl Daemon {
         } else {
             Settings::default()
         };
-        let launch = Launch { config, settings };
+        let launch = Launch::new(config, settings);
         if launch.config.keys.unlock_key.is_none() && locked::is_locked(&self.state_dir) {
             return Ok(Phase::Locked(launch.into()));
         }
@@ -276,10 +276,7 @@ impl Daemon {
                 "the state directory is not empty; restart swarmd",
             ));
         }
-        let launch = Launch {
-            config: self.config.clone(),
-            settings: Settings::default(),
-        };
+        let launch = Launch::new(self.config.clone(), Settings::default());
         let mut launch = launch.without_one_shot_options();
         if !launch.config.keys.autolock {
             launch.config.keys.unlock_key = None;
@@ -363,7 +360,6 @@ impl Daemon {
         } = start;
         self.set_state(NodeState::Pending);
         let is_new_node = !locked::has_node(&self.state_dir);
-        launch.settings.apply(&mut launch.config, &self.state_dir);
         let cancel = CancellationToken::new();
         let started = {
             let mut starting = pin!(self.start_node(&mut launch, &cancel));
@@ -399,6 +395,9 @@ impl Daemon {
         launch: &mut Launch,
         cancel: &CancellationToken,
     ) -> anyhow::Result<Node> {
+        let waited = cancel.run_until_cancelled(launch.wait_for_manager()).await;
+        waited.context("the join was cancelled")??;
+        launch.settings.apply(&mut launch.config, &self.state_dir);
         self.check_free_space()?;
         let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
         // During a migration a Docker Engine may lead. It knows nothing of pairs, and would

@@ -20,7 +20,7 @@ use time::format_description::well_known::Rfc3339;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::launch::{Launch, first_reachable};
+use super::launch::{Launch, find_manager};
 use super::mounts;
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
@@ -34,8 +34,8 @@ use crate::docker_api::proxy::Upstream;
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;
 use crate::identity::{SecurityConfig, UnlockKey};
-use crate::node::NodeConfig;
 use crate::node::control::{get_node, update_node};
+use crate::node::{NodeConfig, addresses};
 use crate::services::server::bind_remote;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -189,11 +189,17 @@ impl Pairing {
         advertise: SocketAddr,
         config: &NodeConfig,
     ) -> anyhow::Result<String> {
+        let mut listen = config.listen_remote;
+        if listen.port() == 0 {
+            listen.set_port(advertise.port());
+        }
+        let local_addr = addresses::loopback_or_bound(listen);
         let mut swarm = self.swarm_info().await?;
         if swarm.is_inactive() {
             let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
-            // Through loopback, the node's address would be recorded as 127.0.0.1.
-            let (addr, ip) = (advertise.to_string(), advertise.ip().to_string());
+            // After a join through loopback, the Engine would bind its overlays to 127.0.0.1.
+            let addr = addresses::on_interface(listen, advertise.ip())?.to_string();
+            let ip = advertise.ip().to_string();
             swarm = self.join(config, &addr, &ip, &token, "pause").await?;
         } else if swarm.local_node_state == "locked" && config.allow_engine_managers {
             swarm = self.unlock(manager.clone()).await?;
@@ -219,6 +225,7 @@ impl Pairing {
             activate: settings.engine_joining,
             join_addr: join_addr.unwrap_or_default(),
             initial_availability: settings.initial_availability.unwrap_or_default(),
+            local_addr: local_addr.to_string(),
         });
         request.set_timeout(RPC_TIMEOUT);
         self.migrating
@@ -233,9 +240,8 @@ impl Pairing {
         };
         match paired {
             Ok(()) => {
-                let engine_id = self.save_engine_id(swarm.node_id.clone())?;
-                self.check_knows_a_manager(&swarm, advertise).await?;
-                Ok(engine_id)
+                self.check_knows_a_manager(&swarm, local_addr).await?;
+                self.save_engine_id(swarm.node_id)
             }
             Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
             Err(status) => bail!("{}", status.message()),
@@ -306,15 +312,15 @@ impl Pairing {
             ..Settings::load(&self.state_dir)?
         };
         settings.save(&self.state_dir)?;
-        let mut listen = config.listen_remote;
+        let mut listen = SocketAddr::new(config.listen_remote.ip(), pair::ENGINE_PORT);
         if listen.ip().is_unspecified() {
             // The Engine's own default, which it applies to both address families.
             listen.set_ip(std::net::Ipv4Addr::UNSPECIFIED.into());
         }
         let request = json!({
-            // A worker binds only the gossip port on this address. No port is given, so after a
-            // promotion the Engine uses its default.
-            "ListenAddr": listen.ip(),
+            // A worker binds only the gossip port on this address. The port given here is for
+            // after a promotion.
+            "ListenAddr": listen,
             "AdvertiseAddr": advertise,
             "DataPathAddr": settings.data_path_addr,
             "RemoteAddrs": [manager],
@@ -337,15 +343,15 @@ impl Pairing {
     async fn check_knows_a_manager(
         &self,
         engine: &SwarmInfo,
-        advertise: SocketAddr,
+        local_addr: SocketAddr,
     ) -> anyhow::Result<()> {
         let addrs = engine.manager_addrs();
         ensure!(
             addrs.is_empty()
-                || addrs.contains(&advertise.to_string())
-                || first_reachable(&addrs).await.is_ok(),
-            "the Engine knows only the former manager address {}; to have it join {advertise} as a \
-             new node, run `docker -H unix://{} swarm leave`",
+                || addrs.contains(&local_addr.to_string())
+                || matches!(find_manager(&addrs).await, Ok(Some(_))),
+            "the Engine knows only the former manager address {}; listen there again or, to have \
+             it join as a new node, run `docker -H unix://{} swarm leave`",
             addrs.join(", "),
             self.engine.socket().display()
         );

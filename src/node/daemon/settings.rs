@@ -1,11 +1,11 @@
 //! Node settings that were given through the Docker API, kept in `node.json` until the node leaves.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use crate::node::NodeConfig;
+use crate::node::{NodeConfig, addresses};
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 
@@ -15,6 +15,8 @@ use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 pub struct Settings {
     pub listen_addr: Option<SocketAddr>,
     pub advertise_addr: Option<String>,
+    /// This host's address on the route to the manager that it joined through.
+    pub source_addr: Option<IpAddr>,
     pub data_path_addr: Option<String>,
     /// The manager to dial until the agent has saved a list of managers.
     pub join_addr: Option<String>,
@@ -47,12 +49,22 @@ impl Settings {
         Ok(write_atomic(&dir.node_json(), &content, FILE_MODE)?)
     }
 
+    /// Returns the address to advertise: the one that was given or, unless the listener is bound
+    /// to one, the source address of the join for as long as this host has it.
+    pub fn advertise_addr(&self, config: &NodeConfig) -> Option<String> {
+        let listen = self.listen_addr.unwrap_or(config.listen_remote);
+        let is_usable = |ip: &IpAddr| listen.ip().is_unspecified() && addresses::is_local(*ip);
+        let given = self
+            .advertise_addr
+            .clone()
+            .or(config.advertise_remote.clone());
+        given.or_else(|| Some(self.source_addr.filter(is_usable)?.to_string()))
+    }
+
     /// Overrides the listen and advertise addresses. The saved join address is only a fallback.
     pub fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
         config.listen_remote = self.listen_addr.unwrap_or(config.listen_remote);
-        if self.advertise_addr.is_some() {
-            config.advertise_remote.clone_from(&self.advertise_addr);
-        }
+        config.advertise_remote = self.advertise_addr(config);
         // With `--rejoin`, the join address selects the epoch to join, which is up to the operator.
         if config.join_addr.is_none() && !config.rejoin && !dir.state_json().exists() {
             config.join_addr.clone_from(&self.join_addr);

@@ -17,13 +17,14 @@ use crate::node::addresses::parse_socket_addr;
 use crate::node::{Node, NodeConfig};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between pairing checks, which detect an Engine that was told, through its own
 /// socket, to leave the swarm. Also caps the retry delay.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The recheck interval in a migration. Only a `swarmd` leader can record the pair, and one may
 /// take over at any time.
 const MIGRATION_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Number of pairing failures after which a waiting Docker client gets the error. Retries continue.
+/// Number of pairing failures after which a waiting Docker client gets the error.
 const FAILURES_BEFORE_REPLY: u32 = 4;
 
 /// The background task of one run of the node.
@@ -61,8 +62,13 @@ impl StatusTask<'_> {
                     Some(running.advertise()),
                     running.reader.clone(),
                 ),
-                (None, Role::Manager) => (NodeState::Pending, advertise, Weak::new()),
-                (None, Role::Worker) => (NodeState::Worker, advertise, Weak::new()),
+                // Like Docker, a worker stays active while it is being promoted.
+                (None, Role::Manager)
+                    if !matches!(self.status.borrow().state, NodeState::Worker) =>
+                {
+                    (NodeState::Pending, advertise, Weak::new())
+                }
+                (None, _) => (NodeState::Worker, advertise, Weak::new()),
             };
             let peers = remotes.borrow_and_update().clone().into_iter();
             self.status.send_if_modified(|status| {
@@ -102,7 +108,12 @@ impl StatusTask<'_> {
         };
         let (mut manager, mut failures) = (self.node.watch_manager(), 0);
         loop {
-            manager.mark_unchanged();
+            // A manager may take long to start, which is not a failure to pair.
+            while manager.borrow_and_update().is_none()
+                && self.node.security().current().role() == Role::Manager
+            {
+                tokio::time::sleep(START_POLL_INTERVAL).await;
+            }
             let paired = self.pair(pairing).await;
             let error = paired.err().map(|error| format!("{error:#}"));
             self.update_silently(|status| status.pairing_error.clone_from(&error));
@@ -110,7 +121,7 @@ impl StatusTask<'_> {
                 failures += 1;
                 tracing::warn!(error, "cannot pair with the Docker Engine");
                 if failures == FAILURES_BEFORE_REPLY {
-                    let message = format!("the node is running, but pairing failed: {error}");
+                    let message = format!("cannot pair with the Docker Engine: {error}");
                     self.respond(&mut reply, Err(Error::new(PAIRING_FAILED, message)));
                 }
                 tokio::time::sleep(RECHECK_INTERVAL.min(RETRY_DELAY * failures)).await;
@@ -149,7 +160,7 @@ impl StatusTask<'_> {
                 pairing.check_joined().await?;
                 None
             }
-            None => anyhow::bail!("the manager is not running yet"),
+            None => anyhow::bail!("the manager has stopped"),
         };
         if let Some(engine_id) = engine_id.filter(|id| *id != self.status.borrow().id) {
             tracing::info!(engine_id, "paired with the Docker Engine");

@@ -20,6 +20,7 @@ use tracing::{info, warn};
 
 use super::batching::Pacer;
 use super::counters::Counters;
+use super::local_path::UNLOCK_GRACE;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
     AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, PeriodInUse, RECONNECT_TIME,
@@ -55,6 +56,7 @@ pub struct ClusterInfo {
     pub network_keys: Vec<EncryptionKey>,
     /// Passed through unchanged, because agents compare the bytes.
     pub root_ca: Vec<u8>,
+    pub autolock: bool,
 }
 
 impl ClusterInfo {
@@ -63,6 +65,7 @@ impl ClusterInfo {
             heartbeat_period: heartbeat_period(cluster),
             network_keys: cluster.network_bootstrap_keys.clone(),
             root_ca: cluster.root_ca().ca_cert.clone(),
+            autolock: cluster.spec().encryption_config().auto_lock_managers,
         }
     }
 }
@@ -88,6 +91,8 @@ pub struct ActiveTerm {
     pub tracker: TaskTracker,
     /// A node that misses its heartbeat deadline gets until this time; see `extra_grace`.
     pub grace_until: Mutex<Instant>,
+    /// This manager's node ID.
+    pub node_id: String,
     cluster_id: String,
     /// Wakes `run_timers` when the registry's next deadline has moved earlier.
     reset_timer: Notify,
@@ -120,6 +125,7 @@ impl ActiveTerm {
             cancel: term.cancel.child_token(),
             tracker: TaskTracker::new(),
             grace_until: Mutex::new(Instant::now()),
+            node_id: term.node_id.clone(),
             cluster_id: term.cluster_id.clone(),
             reset_timer: Notify::new(),
         };
@@ -349,7 +355,8 @@ impl ActiveTerm {
 
     /// Returns how much longer to wait for a node that has reached its deadline: the longest of its
     /// `heartbeat-grace` label, `RECONNECT_TIME` if the follower that forwards its calls has
-    /// failed, and the time left until `grace_until`. Capped at `orphan_tasks_after`.
+    /// failed, `UNLOCK_GRACE` if it waits for its own manager, and the time left until
+    /// `grace_until`. Capped at `orphan_tasks_after`.
     fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
         let now = Instant::now();
         let mut grace = self.grace_until.lock().saturating_duration_since(now);
@@ -358,6 +365,9 @@ impl ActiveTerm {
         }
         if registry.has_lost_forwarder(node_id, now, self.jittered_period() * GRACE_PERIODS) {
             grace = grace.max(RECONNECT_TIME);
+        }
+        if registry.was_turned_away(node_id) {
+            grace = grace.max(UNLOCK_GRACE);
         }
         grace.min(self.settings.orphan_tasks_after)
     }

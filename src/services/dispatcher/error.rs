@@ -54,6 +54,10 @@ pub enum DispatcherError {
     Busy(String),
     #[error("manager addresses are not known yet; try again")]
     ManagersUnknown,
+    #[error(
+        "autolock is on, so only the manager of this host may serve it; run `docker swarm unlock`"
+    )]
+    NotLocal,
     #[error("store error: {0}")]
     Store(#[from] StoreError),
     #[error("cannot decode a queued task: {0}")]
@@ -70,6 +74,7 @@ impl From<DispatcherError> for Status {
             | DispatcherError::TooLarge { .. } => Code::InvalidArgument,
             DispatcherError::TooManyRegistrations(_)
             | DispatcherError::Busy(_)
+            | DispatcherError::NotLocal
             | DispatcherError::ManagersUnknown => Code::Unavailable,
             DispatcherError::ForeignTask | DispatcherError::Anonymous => Code::PermissionDenied,
             DispatcherError::TooManyStreams { .. } => Code::ResourceExhausted,

@@ -26,6 +26,7 @@ mod counters;
 mod driver_secrets;
 mod error;
 mod feed;
+mod local_path;
 mod registry;
 mod rpc;
 mod session;

@@ -10,20 +10,21 @@ use tonic::{Request, Response, Status};
 use super::active::ActiveTerm;
 use super::error::DispatcherError;
 use super::feed::Feed;
+use super::local_path::LocalPath;
 use super::registry::session::LiveSession;
 use super::session::{self, Registration};
 use super::settings::{STATUS_BYTES_MAX, STATUS_TEXT_BYTES_MAX};
 use super::writes::{NodeUpdate, TaskReport};
 use super::{Dispatcher, assignments, task_stream};
-use crate::api::time;
 use crate::api::types::dispatcher_server::Dispatcher as DispatcherApi;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
 use crate::api::types::{
-    AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, SessionMessage,
-    SessionRequest, Task, TaskState, TaskStatus, TasksMessage, TasksRequest,
+    AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, Node,
+    SessionMessage, SessionRequest, Task, TaskState, TaskStatus, TasksMessage, TasksRequest,
     UpdateTaskStatusRequest, UpdateTaskStatusResponse, UpdateVolumeStatusRequest,
     UpdateVolumeStatusResponse,
 };
+use crate::api::{pair, time};
 use crate::identity::Caller;
 
 impl Dispatcher {
@@ -112,11 +113,30 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<SessionRequest>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let (caller, active) = self.accept(&request)?;
+        let (mut caller, active) = self.accept(&request)?;
         let request = request.into_inner();
+        let node = active.store.view(|tx| tx.get::<Node>(&caller.node_id));
+        let node = node.map_err(DispatcherError::from)?;
+        if let Some(path) = node.as_deref().and_then(LocalPath::of) {
+            if path.carries(&caller, &active.node_id) {
+                // The address of a local connection says nothing about the host.
+                caller.remote_addr = None;
+            } else if active.cluster_info.borrow().autolock {
+                return Ok(Response::new(
+                    session::redirect(&active, &caller, &path).await,
+                ));
+            }
+        }
         let registration = {
             let managers = active.managers.borrow();
-            Registration::new(&caller, request.session_id, request.description, &managers)?
+            let manager_id = node.as_deref().and_then(pair::swarmd_id);
+            Registration::new(
+                &caller,
+                manager_id,
+                request.session_id,
+                request.description,
+                &managers,
+            )?
         };
         let session = active.open_session(registration).await?;
         let stream = session.open_stream()?;

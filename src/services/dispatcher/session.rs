@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::active::{ActiveTerm, ClusterInfo};
 use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
+use super::local_path::{LocalPath, REDIRECT_DELAY};
 use super::registry::duplicate_node::MESSAGE_DUPLICATE;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
 use super::settings::{AGENT_TIMEOUT, DESCRIPTION_BYTES_MAX};
@@ -63,6 +64,25 @@ pub async fn start(
     Ok(feed)
 }
 
+/// Returns a stream that gives an Engine no session, but only its list of managers. It may not
+/// know its local path yet.
+pub async fn redirect(
+    active: &ActiveTerm,
+    caller: &Caller,
+    path: &LocalPath<'_>,
+) -> Feed<SessionMessage> {
+    active.registry.lock().turn_away(&caller.node_id);
+    tokio::time::sleep(REDIRECT_DELAY).await;
+    let mut message = SessionMessage {
+        managers: usable_managers(&active.managers.borrow()),
+        ..Default::default()
+    };
+    path.apply(&mut message.managers);
+    let (feed_sender, feed) = feed();
+    feed_sender.end_with(message, DispatcherError::NotLocal);
+    feed
+}
+
 /// Sends session messages until the session ends. When the leadership term ends, the agent first
 /// receives the latest manager list.
 async fn run(
@@ -102,10 +122,14 @@ struct SessionStream {
 
 impl SessionStream {
     fn message(&self) -> SessionMessage {
+        let mut managers = self.managers.clone();
+        if let Some(path) = LocalPath::of(&self.node) {
+            path.apply(&mut managers);
+        }
         SessionMessage {
             session_id: self.session_id.clone(),
             node: Some(Node::clone(&self.node)),
-            managers: self.managers.clone(),
+            managers,
             network_bootstrap_keys: self.cluster.network_keys.clone(),
             root_ca: self.cluster.root_ca.clone(),
         }
@@ -210,10 +234,11 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Validates a request. A manager's own agent uses the control socket and has no remote
-    /// address, so its host comes from `managers`.
+    /// Validates a request. A caller without a remote address is a manager's own agent, or the
+    /// Engine that is paired with `manager_id`, so its host comes from `managers`.
     pub fn new(
         caller: &Caller,
+        manager_id: Option<&str>,
         session_id: String,
         description: Option<NodeDescription>,
         managers: &[WeightedPeer],
@@ -228,7 +253,7 @@ impl Registration {
         }
         let host = match caller.remote_addr {
             Some(addr) => Some(addr.ip().to_canonical().to_string()),
-            None => advertised_host(&caller.node_id, managers),
+            None => advertised_host(manager_id.unwrap_or(&caller.node_id), managers),
         };
         Ok(Registration {
             node_id: caller.node_id.clone(),
@@ -421,7 +446,7 @@ mod tests {
     }
 
     fn host(remote_addr: Option<&str>, managers: &[WeightedPeer]) -> Option<String> {
-        Registration::new(&caller(remote_addr), String::new(), None, managers)
+        Registration::new(&caller(remote_addr), None, String::new(), None, managers)
             .unwrap()
             .host
     }
@@ -452,7 +477,8 @@ mod tests {
             hostname: "x".repeat(DESCRIPTION_BYTES_MAX),
             ..Default::default()
         };
-        let rejected = Registration::new(&caller(None), String::new(), Some(description), &[]);
+        let rejected =
+            Registration::new(&caller(None), None, String::new(), Some(description), &[]);
         assert!(matches!(rejected, Err(DispatcherError::TooLarge { .. })));
     }
 }

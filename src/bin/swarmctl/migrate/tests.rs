@@ -206,7 +206,7 @@ fn revert_finds_engines_whose_join_address_would_not_respond() {
         let (mut state, mut engines) = (mixed_group(), vec!["e1", "e2"]);
         for (id, addr) in engines.iter().zip(join_addrs) {
             demote(node(&mut state, id));
-            pair::set_join_addr(node(&mut state, id), addr);
+            pair::set_addresses(node(&mut state, id), addr, None);
         }
         let report = finding_summaries(ToEngines, &state, &Inventory::default()).concat();
         engines.retain(|id| report.contains(id));

@@ -93,7 +93,7 @@ impl ControlService {
                 }
                 Ok(())
             };
-            if let Some(id) = pairs::hidden_swarmd_id(&node).filter(|_| merge_pairs) {
+            if let Some(id) = pair::hidden_swarmd_id(&node).filter(|_| merge_pairs) {
                 // The role belongs to the swarmd node; the Engine stays a worker.
                 let mut swarmd = fetch_for_update::<Node>(tx, id)?;
                 check_role(tx, &swarmd)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::api::admin::PairEngineRequest;
 use crate::api::naming::is_docker_engine;
-use crate::api::pair;
+use crate::api::pair::{self, hidden_swarmd_id, is_worker};
 use crate::api::types::{Node, NodeRole};
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::{fetch, fetch_for_update};
@@ -27,13 +27,15 @@ pub(super) fn create(
         pair::JOIN_ADDR_UNKNOWN if stored_addr.is_some() => stored_addr.as_deref(),
         addr => Some(addr),
     };
-    // If they are already paired, only update the join address. Each node stores its partner's ID.
+    let local_addr = Some(request.local_addr.as_str()).filter(|addr| !addr.is_empty());
+    // If they are already paired, only update the addresses. Each node stores its partner's ID.
     // Check both, because a Docker Engine that leads the cluster erases that ID from any node that
     // it updates.
     if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
     {
-        if pair::join_addr(&engine) != join_addr {
-            pair::set_join_addr(&mut engine, join_addr);
+        let stored = engine.spec.clone();
+        pair::set_addresses(&mut engine, join_addr, local_addr);
+        if engine.spec != stored {
             tx.update(engine)?;
         }
         return Ok(());
@@ -67,7 +69,7 @@ pub(super) fn create(
         unpair(tx, &mut engine)?;
     }
     pair::link(&mut swarmd, &mut engine);
-    pair::set_join_addr(&mut engine, join_addr);
+    pair::set_addresses(&mut engine, join_addr, local_addr);
     tx.update(swarmd)?;
     tx.update(engine)?;
     Ok(())
@@ -126,14 +128,4 @@ pub(super) fn merged_view(
         node.manager_status = swarmd.manager_status;
     }
     Ok(Some(node))
-}
-
-/// Returns the `swarmd` node ID that the merged view hides behind an Engine. While the Engine is
-/// itself a manager, both are raft members and are shown.
-pub(super) fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
-    pair::swarmd_id(engine).filter(|_| is_worker(engine))
-}
-
-fn is_worker(node: &Node) -> bool {
-    node.role() == NodeRole::Worker && node.spec().desired_role() == NodeRole::Worker
 }

@@ -59,6 +59,8 @@ struct Entry {
     is_late: bool,
     /// Whether the extra grace period has been granted since the last heartbeat.
     grace_granted: bool,
+    /// Whether the node has been refused a session since its last heartbeat; see `local_path`.
+    was_turned_away: bool,
     /// Sequence number of this node's latest `Session` call that was granted a session.
     latest_request: u64,
     /// The node ID of the follower through which the node last registered, if any.
@@ -88,7 +90,7 @@ impl Entry {
 
     fn set_presence(&mut self, presence: Presence) {
         self.presence = presence;
-        (self.is_late, self.grace_granted) = (false, false);
+        (self.is_late, self.grace_granted, self.was_turned_away) = (false, false, false);
     }
 
     fn end_session(&mut self, reason: EndReason) {
@@ -272,7 +274,7 @@ impl Registry {
         let entry = self.entries.get_mut(node_id);
         let entry = entry.ok_or(DispatcherError::NotRegistered)?;
         self.deadlines.set(entry, Some(deadline));
-        entry.grace_granted = false;
+        (entry.grace_granted, entry.was_turned_away) = (false, false);
         Ok(std::mem::take(&mut entry.is_late).then(|| Arc::clone(&entry.node_id)))
     }
 
@@ -308,6 +310,19 @@ impl Registry {
         }
         entry.history.push(SessionRecord { host, ended: None });
         (session, was_late_or_down)
+    }
+
+    /// Records that a node is alive, but must wait for the manager of its own host.
+    pub fn turn_away(&mut self, node_id: &str) {
+        if let Some(entry) = self.entries.get_mut(node_id) {
+            entry.was_turned_away = true;
+        }
+    }
+
+    pub fn was_turned_away(&self, node_id: &str) -> bool {
+        self.entries
+            .get(node_id)
+            .is_some_and(|entry| entry.was_turned_away)
     }
 
     /// Records the follower through which a node is connected.

@@ -1,0 +1,63 @@
+//! The path from a paired Engine to the manager of its own host.
+//!
+//! That manager's advertised address may be translated, filtered or out of date, so the Engine is
+//! given a local address instead. It stores the list and so finds the manager after any reboot.
+//!
+//! With autolock, this path is the only one. The Engine's key is not encrypted on disk, so without
+//! that rule a locked host, or a copy of its disk, would get the tasks and secrets of a manager.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::api::pair;
+use crate::api::types::{Node, Peer, WeightedPeer};
+use crate::identity::Caller;
+
+/// Extra time before an Engine that is turned away is marked down, in which an operator can unlock
+/// a restarted manager.
+pub const UNLOCK_GRACE: Duration = Duration::from_secs(120);
+/// Delay before an Engine is turned away. It retries at once, because it has received a message.
+pub const REDIRECT_DELAY: Duration = Duration::from_secs(1);
+/// The weight of the managers on other hosts, low enough that the Engine tries its own first.
+const REMOTE_WEIGHT: i64 = 1;
+
+/// The local path of one Engine.
+pub struct LocalPath<'a> {
+    engine_id: &'a str,
+    pub manager_id: &'a str,
+    addr: SocketAddr,
+}
+
+impl LocalPath<'_> {
+    /// Returns the path of `node`, if it is an Engine that is paired with a manager.
+    pub fn of(node: &Node) -> Option<LocalPath<'_>> {
+        Some(LocalPath {
+            engine_id: &node.id,
+            manager_id: pair::swarmd_id(node)?,
+            addr: pair::local_addr(node)?,
+        })
+    }
+
+    /// Returns whether a call that has reached the leader `leader_id` took this path.
+    pub fn carries(&self, caller: &Caller, leader_id: &str) -> bool {
+        let is_local = |from: SocketAddr| from.ip().is_loopback() || from.ip() == self.addr.ip();
+        caller.forwarded_by.as_deref().unwrap_or(leader_id) == self.manager_id
+            && caller.remote_addr.is_some_and(is_local)
+    }
+
+    /// Replaces the advertised address of the Engine's manager with the local one. The new entry
+    /// has the Engine's own ID, which keeps the Engine from using it for gossip.
+    pub fn apply(&self, managers: &mut Vec<WeightedPeer>) {
+        managers.retain(|manager| manager.peer().node_id != self.manager_id);
+        for manager in managers.iter_mut() {
+            manager.weight = REMOTE_WEIGHT;
+        }
+        managers.push(WeightedPeer {
+            peer: Some(Peer {
+                node_id: self.engine_id.to_owned(),
+                addr: self.addr.to_string(),
+            }),
+            weight: super::MANAGER_WEIGHT,
+        });
+    }
+}

@@ -1,0 +1,91 @@
+//! Sessions of an Engine that is paired with a manager.
+
+use super::*;
+use crate::api::pair;
+use crate::api::types::NodeRole;
+
+const LOCAL: &str = "127.0.0.1:2378";
+
+/// Starts a leader, with the Engine `e2` paired with the follower `m2`.
+async fn paired(autolock: bool) -> Harness {
+    let mut harness = Harness::new(without_rate_limit(), &[]).await;
+    let (mut swarmd, mut engine) = (node("m2", NodeState::Ready), node("e2", NodeState::Ready));
+    swarmd.set_role(NodeRole::Manager);
+    pair::link(&mut swarmd, &mut engine);
+    pair::set_addresses(&mut engine, None, Some(LOCAL));
+    harness.create(swarmd).await;
+    harness.create(engine).await;
+    harness
+        .managers
+        .send_modify(|managers| managers.push(manager("m2", "10.0.0.2:2378")));
+    let set_autolock = |cluster: &mut Cluster| {
+        let config = &mut cluster.spec.get_or_insert_default().encryption_config;
+        config.get_or_insert_default().auto_lock_managers = autolock;
+    };
+    harness.change(CLUSTER, set_autolock).await;
+    harness.lead().await;
+    harness
+}
+
+/// Returns the first message of a session that `e2` opens from the address `from`.
+async fn connect(harness: &Harness, from: &str, through: Option<&str>) -> SessionMessage {
+    let mut request = request_from("e2", SessionRequest::default());
+    let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
+    caller.remote_addr = Some(format!("{from}:40000").parse().unwrap());
+    caller.forwarded_by = through.map(str::to_owned);
+    let mut feed = harness
+        .dispatcher
+        .session(request)
+        .await
+        .unwrap()
+        .into_inner();
+    feed.next().await.unwrap().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_is_sent_to_its_manager_and_keeps_the_address_of_the_host() {
+    let harness = paired(false).await;
+    for (from, through) in [("10.0.0.2", None), ("127.0.0.1", Some("m2"))] {
+        let message = connect(&harness, from, through).await;
+        let peers = message.managers.iter().map(WeightedPeer::peer);
+        let peers: Vec<_> = peers.map(|peer| (&*peer.node_id, &*peer.addr)).collect();
+        assert_eq!(peers, [(LEADER, "10.0.0.1:2377"), ("e2", LOCAL)]);
+        assert_eq!(message.node.unwrap().status().addr, "10.0.0.2");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn autolock_admits_only_the_local_path() {
+    let harness = paired(true).await;
+    for (from, through) in [
+        ("10.0.0.2", None),
+        ("10.0.0.9", Some("m2")),
+        ("127.0.0.1", None),
+        ("127.0.0.1", Some("m3")),
+    ] {
+        let mut message = connect(&harness, from, through).await;
+        assert_eq!(message.managers.pop().unwrap().peer().addr, LOCAL);
+        message.managers.clear();
+        assert_eq!(message, SessionMessage::default(), "{from} {through:?}");
+    }
+    assert_ne!(
+        connect(&harness, "127.0.0.1", Some("m2")).await.session_id,
+        ""
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_waits_for_an_unlock_is_down_only_after_two_minutes() {
+    let harness = paired(true).await;
+    connect(&harness, "127.0.0.1", Some("m2")).await;
+    // Further attempts do not extend the time.
+    for expected in [
+        NodeState::Disconnected,
+        NodeState::Disconnected,
+        NodeState::Down,
+    ] {
+        connect(&harness, "10.0.0.2", None).await;
+        tokio::time::sleep(seconds(60)).await;
+        assert_eq!(harness.node_status("e2").0, expected);
+    }
+}
