@@ -32,6 +32,12 @@ const ROLE_KEY: &str = "swarmmanager.pair.role";
 const JOIN_ADDR_KEY: &str = "swarmmanager.pair.join-addr";
 const LOCAL_ADDR_KEY: &str = "swarmmanager.pair.local-addr";
 
+/// Adds [`METADATA_MERGE`] to a request.
+pub fn merged<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
+    request.metadata_mut().insert(METADATA_MERGE, 1.into());
+    request
+}
+
 /// Returns the ID of the Engine that a `swarmd` node is paired with.
 pub fn engine_id(node: &Node) -> Option<&str> {
     entry_value(node, ENGINE_KEY)

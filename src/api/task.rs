@@ -193,8 +193,10 @@ pub fn is_down(node: &Node) -> bool {
     node.status().state == node_status::State::Down as i32
 }
 
+/// Returns true if the node is drained. The `swarmd` of a pair always is, whatever it reports:
+/// clients do not see it, so they could not drain it.
 pub fn is_drained(node: &Node) -> bool {
-    node.spec().availability == Availability::Drain as i32
+    node.spec().availability == Availability::Drain as i32 || super::pair::engine_id(node).is_some()
 }
 
 pub(crate) fn is_paused(node: &Node) -> bool {

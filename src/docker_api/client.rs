@@ -29,22 +29,15 @@ pub struct MergePairs;
 
 impl Interceptor for MergePairs {
     fn call(&mut self, request: Request<()>) -> tonic::Result<Request<()>> {
-        Ok(merge_pairs(request))
+        Ok(pair::merged(request))
     }
-}
-
-fn merge_pairs<T>(mut request: Request<T>) -> Request<T> {
-    request
-        .metadata_mut()
-        .insert(pair::METADATA_MERGE, 1.into());
-    request
 }
 
 /// Calls a read RPC, in-process if this manager is the leader.
 macro_rules! read {
     ($client:ident.$rpc:ident($request:ident)) => {
         if let Some(reader) = $client.reader.upgrade()
-            && let direct = merge_pairs(Request::new($request.clone()))
+            && let direct = pair::merged(Request::new($request.clone()))
             && let Some(response) = reader.read(|service| Control::$rpc(service, direct)).await
         {
             Ok(response)
@@ -141,14 +134,14 @@ impl Client {
     pub(super) async fn pages<R: Scan>(&self, request: R) -> Result<Pages<R::Object>> {
         if let Some(reader) = self.reader.upgrade()
             && let Some(pages) = reader
-                .pages(merge_pairs(Request::new(request.clone())))
+                .pages(pair::merged(Request::new(request.clone())))
                 .await
         {
             return Ok(pages);
         }
         let pages = Box::pin(list::pages(
             &self.channel,
-            merge_pairs(Request::new(request)),
+            pair::merged(Request::new(request)),
         ));
         Ok(pages.await?.into_inner())
     }

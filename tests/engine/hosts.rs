@@ -215,3 +215,42 @@ fn autolock_covers_the_engine() {
         "hunter2",
     );
 }
+
+#[test]
+fn swarmctl_treats_a_host_as_one_node() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let [first, second, mut third] = [1, 2, 3].map(|_| Machine::start(&lan, Setup::Pair));
+    first.sh("docker swarm init");
+    first.create_service("agent", "--mode global");
+    second.join(&first, "manager");
+    third.join(&first, "manager");
+    first.wait_output(REPLICAS, "3/3");
+    assert_eq!(first.sh("docker service ps -q agent | wc -l"), "3");
+    let voters = "swarmctl cluster status | grep -o '. of . reachable'";
+    first.wait_output(voters, "3 of 3 reachable");
+    for list in [
+        "node ls --format {{.ID}}:{{.Hostname}}:{{.Self}}",
+        "node inspect self -f {{.ID}}",
+    ] {
+        assert_eq!(
+            second.sh(&format!("swarmctl {list}")),
+            second.sh(&format!("docker {list}"))
+        );
+    }
+
+    let lost = third.sh(NODE_ID);
+    third.power_off();
+    first.sh(&format!(
+        "swarmctl node demote --wait {lost}; swarmctl node rm --force {lost}"
+    ));
+    assert_eq!(first.sh(voters), "2 of 2 reachable");
+    first.sh("swarmctl node demote --wait host2");
+    assert_eq!(first.sh(voters), "1 of 1 reachable");
+    assert_eq!(
+        first.sh("swarmctl node ls --format {{.Hostname}} | xargs"),
+        "host1 host2"
+    );
+}

@@ -8,9 +8,9 @@ use futures::TryStreamExt as _;
 
 use crate::context::Context;
 use swarm_manager::api::list::ListRequest;
-use swarm_manager::api::network;
 use swarm_manager::api::task::is_down;
 use swarm_manager::api::types::*;
+use swarm_manager::api::{network, pair};
 use swarm_manager::storage::StoreObject;
 
 pub use swarm_manager::api::naming::node_name;
@@ -84,6 +84,7 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
 }
 
 /// Finds a node by ID, hostname, name or ID prefix. `self` is the connected manager's node.
+/// A pair is one node, which the ID of its `swarmd` also names.
 pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node> {
     if reference == "self" {
         let status = context.status().await?;
@@ -92,7 +93,7 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
     let request = GetNodeRequest {
         node_id: reference.to_string(),
     };
-    if let Some(response) = if_found(context.control.get_node(request).await)? {
+    if let Some(response) = if_found(context.control.get_node(merged(request)).await)? {
         return response.node.ok_or_else(|| not_found("node", reference));
     }
     let request = ListNodesRequest {
@@ -101,7 +102,7 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
             ..Default::default()
         }),
     };
-    let matches = context.list(request).await?;
+    let matches = list_nodes(context, request).await?;
     if !matches.is_empty() {
         return single_node(reference, matches);
     }
@@ -177,7 +178,32 @@ fn similarity(one: &str, other: &str) -> usize {
 }
 
 pub async fn nodes(context: &mut Context) -> anyhow::Result<Vec<Node>> {
-    Ok(context.list(ListNodesRequest::default()).await?)
+    list_nodes(context, ListNodesRequest::default()).await
+}
+
+async fn list_nodes(context: &Context, request: ListNodesRequest) -> anyhow::Result<Vec<Node>> {
+    Ok(context.pages(merged(request)).await?.try_concat().await?)
+}
+
+/// Returns a node request in which each host is one node, as in the Docker API.
+pub fn merged<T>(message: T) -> tonic::Request<T> {
+    pair::merged(tonic::Request::new(message))
+}
+
+/// Returns a node as it is stored, which is one half of a pair.
+pub async fn stored_node(context: &mut Context, id: &str) -> anyhow::Result<Node> {
+    let request = GetNodeRequest { node_id: id.into() };
+    let response = context.control.get_node(request).await?.into_inner();
+    response.node.ok_or_else(|| not_found("node", id))
+}
+
+/// Returns the stored node that holds the role of the host `id`: in a pair, its `swarmd`.
+pub async fn role_holder(context: &mut Context, id: &str) -> anyhow::Result<Node> {
+    let node = stored_node(context, id).await?;
+    match pair::hidden_swarmd_id(&node) {
+        Some(swarmd_id) => stored_node(context, swarmd_id).await,
+        None => Ok(node),
+    }
 }
 
 pub async fn services(context: &mut Context) -> anyhow::Result<Vec<Service>> {
@@ -363,7 +389,8 @@ impl Names {
                 .collect(),
             nodes: nodes
                 .iter()
-                .map(|node| (node.id.clone(), node_name(node)))
+                .filter_map(|node| Some((pair::swarmd_id(node)?.to_owned(), node_name(node))))
+                .chain(nodes.iter().map(|node| (node.id.clone(), node_name(node))))
                 .collect(),
             services: services
                 .iter()

@@ -220,7 +220,8 @@ async fn load_rotation(context: &mut Context) -> anyhow::Result<(Cluster, Option
     if cluster.root_ca().root_rotation.is_none() {
         return Ok((cluster, None));
     }
-    let nodes = resolve::nodes(context).await?;
+    // Each half of a pair has its own certificate.
+    let nodes = context.list(ListNodesRequest::default()).await?;
     let rotation = Rotation::of(&cluster, &nodes);
     Ok((cluster, rotation))
 }
@@ -275,7 +276,7 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     }
     let mut text = format!("Root CA:      {}\n", root.ca_cert_hash);
     text += &format!("Name:         {name}\nExpires:      {expires}\nCert expiry:  {validity}\n");
-    let nodes = resolve::nodes(context).await?;
+    let nodes = context.list(ListNodesRequest::default()).await?;
     if let Some(expiry) = crate::node::earliest_expiry_text(nodes.iter()) {
         text += &format!("Next expiry:  {expiry}\n");
     }

@@ -20,6 +20,7 @@ use crate::service::flags::merge_map;
 use crate::task;
 use crate::view::{InspectArgs, ListArgs, ListRow, capitalize};
 use spec::{set_availability, update_and_print};
+use swarm_manager::api::pair;
 use swarm_manager::api::task::is_down;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::node_spec::Availability;
@@ -241,7 +242,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 }
 
 async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Result<()> {
-    let mut request = tonic::Request::new(ListNodesRequest::default());
+    let mut request = resolve::merged(ListNodesRequest::default());
     if stale {
         let local = MetadataValue::from_static(READ_LOCAL);
         request.metadata_mut().insert(METADATA_READ, local);
@@ -305,7 +306,7 @@ fn row(node: &Node, connected_id: &str) -> NodeRow {
         },
         leader: manager.as_ref().is_some_and(|manager| manager.leader),
         address: status.addr,
-        is_self: node.id == connected_id,
+        is_self: node.id == connected_id || pair::swarmd_id(node) == Some(connected_id),
         role: spec.desired_role().as_str_name(),
         labels: spec.annotations.unwrap_or_default().labels,
         engine_labels: engine.labels,
@@ -319,7 +320,10 @@ async fn inspect(context: &mut Context, args: &InspectArgs) -> anyhow::Result<()
     let mut documents = Vec::new();
     for reference in &args.references {
         let node = resolve::node(context, reference).await?;
-        let document = args.document("Node", &node, &node)?;
+        // The ID of a pair's `swarmd` selects that half for `--raw`.
+        let half = pair::swarmd_id(&node).filter(|id| id == reference);
+        let stored = resolve::stored_node(context, half.unwrap_or(&node.id)).await?;
+        let document = args.document("Node", &stored, &node)?;
         if !args.pretty {
             documents.push(document);
             continue;

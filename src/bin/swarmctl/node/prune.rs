@@ -94,7 +94,11 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
                     node_id: row.id.clone(),
                     force: false,
                 };
-                context.control.clone().remove_node(request).await
+                context
+                    .control
+                    .clone()
+                    .remove_node(resolve::merged(request))
+                    .await
             });
             let responses = futures::future::join_all(removals).await;
             for (row, response) in chunk.iter_mut().zip(responses) {
@@ -113,9 +117,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
 /// registered. Returns `None` for other nodes.
 fn down_since(node: &Node) -> Option<prost_types::Timestamp> {
     let spec = node.spec.as_ref()?;
-    let is_worker = spec.desired_role() == NodeRole::Worker
-        && swarm_manager::api::pair::effective_role(node) == NodeRole::Worker as i32
-        && node.manager_status.is_none();
+    let is_worker = spec.desired_role() == NodeRole::Worker && node.manager_status.is_none();
     if !is_worker || spec.membership() == Membership::Pending {
         return None;
     }

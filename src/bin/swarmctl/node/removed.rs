@@ -12,6 +12,7 @@ use crate::resolve::{self, Names};
 use swarm_manager::api::admin::{
     ListRemovedNodesRequest, RemovedNode, RenewNodeCertificateRequest, RestoreNodeRequest,
 };
+use swarm_manager::api::pair;
 use swarm_manager::api::time;
 use swarm_manager::api::types::{NodeRole, RemoveNodeRequest};
 use swarm_manager::cells;
@@ -71,14 +72,20 @@ pub async fn remove(
     for name in references {
         let node = resolve::node(context, name).await?;
         // Demote a manager first, unless we are connected to it: that would close our socket.
-        if force && node.manager_status.is_some() && node.id != context.status().await?.node_id {
+        if force
+            && node.manager_status.is_some()
+            && node.id != resolve::node(context, "self").await?.id
+        {
             demote_for_removal(context, &node.id).await?;
         }
         let request = RemoveNodeRequest {
             node_id: node.id.clone(),
             force,
         };
-        context.control.remove_node(request).await?;
+        context
+            .control
+            .remove_node(resolve::merged(request))
+            .await?;
         print_line(&node.id)?;
     }
     Ok(())
@@ -151,12 +158,12 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
 
 pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
     for reference in references {
-        let node_id = resolve::node(context, reference).await?.id;
-        let request = RenewNodeCertificateRequest {
-            node_id: node_id.clone(),
-        };
-        context.nodes.renew_node_certificate(request).await?;
-        print_line(node_id)?;
+        let node = resolve::node(context, reference).await?;
+        for id in [node.id.as_str()].into_iter().chain(pair::swarmd_id(&node)) {
+            let request = RenewNodeCertificateRequest { node_id: id.into() };
+            context.nodes.renew_node_certificate(request).await?;
+        }
+        print_line(node.id)?;
     }
     Ok(())
 }

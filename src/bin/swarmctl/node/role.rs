@@ -69,7 +69,8 @@ async fn set_roles(
 ) -> anyhow::Result<()> {
     let mut nodes = Vec::new();
     for reference in &args.nodes {
-        nodes.push(resolve::node(context, reference).await?);
+        let id = resolve::node(context, reference).await?.id;
+        nodes.push(resolve::role_holder(context, &id).await?);
     }
     // A demoted manager closes its control socket, so demote the one we are connected to last.
     let connected_id = context.status().await?.node_id;
@@ -79,8 +80,7 @@ async fn set_roles(
     for group in [others, connected] {
         for node in &group {
             let edit = |spec: &mut NodeSpec| spec.set_desired_role(target);
-            update_spec(context, &node.id, force, edit).await?;
-            print_line(&node.id)?;
+            print_line(update_spec(context, &node.id, force, edit).await?)?;
         }
         for node in group.iter().filter(|_| args.wait) {
             if closes_socket(node) {
@@ -118,7 +118,7 @@ async fn wait_for_role(
 ) -> anyhow::Result<()> {
     let mut next_progress = Instant::now() + PROGRESS_INTERVAL;
     loop {
-        let node = resolve::node(context, id).await?;
+        let node = resolve::role_holder(context, id).await?;
         if is_done(&node) {
             return Ok(());
         }

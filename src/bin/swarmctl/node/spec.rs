@@ -3,6 +3,7 @@
 use crate::context::{Context, request_with_flag};
 use crate::errors::ConflictBackoff;
 use crate::resolve;
+use swarm_manager::api::pair;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{NodeSpec, UpdateNodeRequest};
 use swarm_manager::cli::output::print_line;
@@ -49,7 +50,7 @@ pub async fn update_spec(
             spec: Some(spec),
         };
         let request = request_with_flag(update, force.then_some(METADATA_FORCE));
-        match context.control.update_node(request).await {
+        match context.control.update_node(pair::merged(request)).await {
             Ok(_) => return Ok(node.id),
             Err(status) => conflicts.back_off(status).await?,
         }

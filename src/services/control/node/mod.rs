@@ -49,11 +49,12 @@ impl ControlService {
         let members = self.members.members().unwrap_or_default();
         self.read(|tx| {
             let mut node = fetch::<Node>(tx, id)?;
-            members::fill_manager_status(&members, &mut node);
             if merge_pairs {
-                node = pairs::merged_view(tx, &members, node)?
-                    .ok_or_else(|| ControlError::not_found("node", id))?;
+                // The ID of either node of a pair names the host.
+                let engine = pairs::hiding_engine(tx, &node)?;
+                node = pairs::merged_view(tx, &members, engine.unwrap_or(node))?;
             }
+            members::fill_manager_status(&members, &mut node);
             Ok(GetNodeResponse { node: Some(node) })
         })
         .await
@@ -74,8 +75,12 @@ impl ControlService {
         let allow_engines = self.options.allow_engine_managers;
         // This must precede the write, because the role manager acts as soon as it sees the new
         // role.
-        let forced_id =
-            (force && desired_role == NodeRole::Worker).then(|| request.node_id.clone());
+        let forced_id = (force && desired_role == NodeRole::Worker).then(|| {
+            let node = self.store.view(|tx| tx.get::<Node>(&request.node_id));
+            let node = node.ok().flatten().filter(|_| merge_pairs);
+            let swarmd_id = node.as_deref().and_then(pair::hidden_swarmd_id);
+            swarmd_id.unwrap_or(&request.node_id).to_owned()
+        });
         if let Some(id) = &forced_id {
             self.members.set_force_demotion(id, true);
         }
@@ -185,10 +190,12 @@ impl Scan for ListNodesRequest {
             .chain([by_role, by_membership]);
         tx.try_each(first_or_all(by), |node: Arc<Node>| {
             let node = Arc::unwrap_or_clone(node);
-            let node = if merge_pairs {
-                pairs::merged_view(tx, &members, node)?
-            } else {
+            let node = if !merge_pairs {
                 Some(node)
+            } else if pairs::hiding_engine(tx, &node)?.is_none() {
+                Some(pairs::merged_view(tx, &members, node)?)
+            } else {
+                None
             };
             if let Some(mut node) = node.filter(|node| matches_filters(&names, &filters, node)) {
                 members::fill_manager_status(&members, &mut node);

@@ -107,19 +107,18 @@ pub(super) fn remove_swarmd<T>(
     }
 }
 
-/// Returns `node` as the Docker API shows it: a paired Engine takes the role and manager status of
-/// its `swarmd`, and that `swarmd` is hidden (`None`).
-pub(super) fn merged_view(
-    tx: &ReadTx,
-    members: &[Member],
-    mut node: Node,
-) -> ControlResult<Option<Node>> {
-    if let Some(id) = pair::engine_id(&node)
-        && let Some(engine) = tx.get::<Node>(id)?
-        && hidden_swarmd_id(&engine).is_some()
-    {
+/// Returns the Engine that stands for `node` in the merged view, if `node` is a hidden `swarmd`.
+pub(super) fn hiding_engine(tx: &ReadTx, node: &Node) -> ControlResult<Option<Node>> {
+    let Some(id) = pair::engine_id(node) else {
         return Ok(None);
-    }
+    };
+    let engine = tx.get::<Node>(id)?.map(Arc::unwrap_or_clone);
+    Ok(engine.filter(|engine| hidden_swarmd_id(engine).is_some()))
+}
+
+/// Returns `node` as clients see it: a paired Engine takes the role and manager status of its
+/// `swarmd`.
+pub(super) fn merged_view(tx: &ReadTx, members: &[Member], mut node: Node) -> ControlResult<Node> {
     if let Some(id) = hidden_swarmd_id(&node) {
         let mut swarmd = fetch::<Node>(tx, id)?;
         members::fill_manager_status(members, &mut swarmd);
@@ -127,5 +126,5 @@ pub(super) fn merged_view(
         node.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;
         node.manager_status = swarmd.manager_status;
     }
-    Ok(Some(node))
+    Ok(node)
 }

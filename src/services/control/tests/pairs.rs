@@ -51,11 +51,7 @@ async fn send_pair_request(env: &Fixture, caller: &str, request: PairEngineReque
 
 /// Returns a request that asks for each pair to be treated as one node.
 fn merged_request<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request
-        .metadata_mut()
-        .insert(pair::METADATA_MERGE, 1.into());
-    request
+    pair::merged(Request::new(message))
 }
 
 /// Lists the nodes with `role`. A pair appears under its Engine's ID, with its `swarmd`'s role.
@@ -214,5 +210,18 @@ async fn unknown_join_address_does_not_replace_a_known_one() {
     ] {
         assert_eq!(pair_with_join_addr(&env, "m1", "e1", sent).await, "OK");
         assert_eq!(pair::join_addr(&env.get::<Node>("e1").unwrap()), stored);
+    }
+}
+
+#[tokio::test]
+async fn either_id_names_the_host() {
+    let env = paired_cluster().await;
+    for id in ["m1", "e1"] {
+        let request = merged_request(GetNodeRequest { node_id: id.into() });
+        let node = ok(Control::get_node(&env.control, request).await)
+            .node
+            .unwrap();
+        assert_eq!((node.id.as_str(), node.role()), ("e1", Manager));
+        assert!(node.manager_status.is_some());
     }
 }
