@@ -369,6 +369,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         raft_id: 1,
         epoch: 1,
         unlock_key_fingerprint: None,
+        credentials: String::new(),
         address: "127.0.0.1:2377".into(),
         term: 1,
         locked: false,

@@ -114,7 +114,7 @@ impl LocalServices {
             cluster_id: credentials.cluster_id().to_owned(),
             node_id: credentials.node_id().to_owned(),
             address: config.advertise.to_string(),
-            key_file: key_file.clone(),
+            security: config.security.clone(),
             store: store.clone(),
             member: member.clone(),
         };

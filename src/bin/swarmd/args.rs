@@ -335,6 +335,9 @@ pub struct BackupFlags {
     /// File with the passphrase that encrypts backups; read before each backup
     #[arg(long, requires = "backup_dir")]
     pub backup_passphrase_file: Option<PathBuf>,
+    /// Shell command that runs after each verified backup, with its path in $BACKUP
+    #[arg(long, value_name = "COMMAND", requires = "backup_dir")]
+    pub backup_command: Option<String>,
 }
 
 /// The unlock key and its sources.

@@ -129,6 +129,7 @@ pub fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
     Ok(BackupOptions {
         interval: (flags.backup_dir.is_some() && !interval.is_zero()).then_some(interval),
         directory: flags.backup_dir.map(absolute).transpose()?,
+        command: flags.backup_command,
         keep: flags.backup_keep as usize,
         passphrase_file: flags.backup_passphrase_file.map(absolute).transpose()?,
     })

@@ -28,7 +28,13 @@ const BYTES_MAX: u64 = 64 << 20;
 /// Longest path of a file in a backup.
 const PATH_BYTES_MAX: usize = 255;
 /// The only files and directories (ending in `/`) that a restore may write.
-const ALLOWED_PATHS: [&str; 4] = ["certificates/", "raft/db/", "raft/FORMAT", "state.json"];
+const ALLOWED_PATHS: [&str; 5] = [
+    "certificates/",
+    "raft/db/",
+    "raft/FORMAT",
+    "node.json",
+    "state.json",
+];
 
 /// Backup metadata that is readable without the passphrase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +50,9 @@ pub struct BackupHeader {
     pub applied: u64,
     /// Total size of all files.
     pub bytes: u64,
+    /// A digest of the root CA and the unlock key, to notice their rotation; empty if unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub credentials: String,
 }
 
 /// A description of a backup's source member, objects and files.
@@ -259,6 +268,7 @@ mod tests {
 
     fn header() -> BackupHeader {
         BackupHeader {
+            credentials: String::new(),
             product_version: "1.2.3".into(),
             database_version: "7.8.3".into(),
             cluster_id: "c".into(),

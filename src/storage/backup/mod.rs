@@ -4,6 +4,7 @@
 //! backup-<node ID>-<time>/
 //!   BACKUP                     manifest with every file's SHA-256; written last
 //!   certificates/, state.json  the node's identity and data keys
+//!   node.json                  its addresses, ports and paired Engine
 //!   raft/FORMAT, raft/db/      a checkpoint of the database
 //! ```
 //!

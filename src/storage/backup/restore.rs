@@ -25,7 +25,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// Space for an empty raft log and the working files of RocksDB and raft-engine.
 const OVERHEAD_BYTES: u64 = 32 << 20;
 /// The top-level entries of a restored directory.
-const TOP_LEVEL_NAMES: [&str; 3] = ["certificates", "state.json", "raft"];
+const TOP_LEVEL_NAMES: [&str; 4] = ["certificates", "node.json", "state.json", "raft"];
 
 /// Verifies a backup and restores it to an absent or empty directory. Cleans up on error.
 /// `ring` must decrypt the backup's database. A manager starts from the restored directory only

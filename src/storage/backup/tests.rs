@@ -32,6 +32,7 @@ fn source_info() -> SourceInfo {
         raft_id: 7,
         epoch: 1,
         unlock_key_fingerprint: None,
+        credentials: String::new(),
         address: "127.0.0.1:1".into(),
         term: 9,
         locked: false,

@@ -59,6 +59,8 @@ pub struct SourceInfo {
     pub locked: bool,
     /// The fingerprint of the unlock key, if known.
     pub unlock_key_fingerprint: Option<String>,
+    /// See [`BackupHeader::credentials`].
+    pub credentials: String,
     /// True if the raft log was not replayed first, so the backup lacks any unapplied entries.
     pub log_left_out: bool,
 }
@@ -81,7 +83,7 @@ pub struct CompletedBackup {
     pub sealed: bool,
 }
 
-/// Reads the certificates, `state.json` and `raft/FORMAT`.
+/// Reads the certificates, `node.json`, `state.json` and `raft/FORMAT`.
 pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError> {
     let mut small_files = Vec::new();
     let certificates = state_dir.join("certificates");
@@ -102,7 +104,7 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
             });
         }
     }
-    for name in ["state.json", "raft/FORMAT"] {
+    for name in ["node.json", "state.json", "raft/FORMAT"] {
         small_files.extend(read_small_file(state_dir, name.to_owned())?);
     }
     small_files.sort_by(|a, b| a.path.cmp(&b.path));
@@ -235,6 +237,7 @@ fn write_contents(
         created_unix_s: name.started_at.unix_timestamp(),
         applied: checkpoint.applied.index,
         bytes: entries.iter().map(|file| file.bytes).sum(),
+        credentials: source.credentials.clone(),
     };
     let manifest = Manifest {
         raft_id: source.raft_id,

@@ -460,6 +460,44 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
 }
 
 #[test]
+fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
+    let mut node = Swarmd::prepare(&["--executor", "none", "--autolock"]);
+    let (backups, copies) = (
+        node.dir.path().join("backups"),
+        node.dir.path().join("copies"),
+    );
+    std::fs::create_dir(&copies).unwrap();
+    node.flags.extend([
+        format!("--backup-dir={}", backups.display()),
+        format!("--backup-command=cp -r $BACKUP {}/", copies.display()),
+    ]);
+    node.start_and_wait_ready();
+    let wait_for_copies = |count| {
+        wait_for("the backup is copied", TIMEOUT, || {
+            let found = std::fs::read_dir(&copies).unwrap().count();
+            (found == count).then_some(()).ok_or(found.to_string())
+        })
+    };
+    wait_for_copies(1);
+    node.ctl(&["ca", "rotate"]);
+    wait_for_copies(2);
+    node.ctl(&["unlock-key", "--rotate"]);
+    wait_for_copies(3);
+
+    std::fs::rename(&copies, copies.with_extension("gone")).unwrap();
+    std::fs::write(&copies, "").unwrap();
+    let failure = "--backup-command failed";
+    assert_contains(
+        &output_text(&node.ctl_output(&["backup", "create"])),
+        failure,
+    );
+    wait_for("doctor reports it", TIMEOUT, || {
+        let report = output_text(&node.ctl_output(&["doctor"]));
+        report.contains(failure).then_some(()).ok_or(report)
+    });
+}
+
+#[test]
 fn invalid_backup_directory_is_rejected() {
     let node = Swarmd::start(&["--executor", "none"]);
     let inside = node.state_dir().join("backups");

@@ -5,9 +5,13 @@
 //! keys that decrypt it, copies both to the destination, verifies the copy, and only then gives it
 //! its final name. After a scheduled backup, this node's oldest backups are pruned.
 //!
+//! A rotation of the root CA or the unlock key makes a scheduled backup due at once: nodes would not
+//! trust a manager that is restored from an earlier one, or its key may have been discarded.
+//!
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
 //! is also logged and retried.
 
+mod command;
 mod schedule;
 mod stopped;
 
@@ -20,7 +24,8 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-use crate::identity::{KeyFile, UnlockKey};
+use crate::identity::pki::cert::sha256;
+use crate::identity::{SecurityConfig, UnlockKey};
 use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking};
 use crate::storage::backup::throttle::{self, IoThrottle};
@@ -39,6 +44,8 @@ pub use stopped::{OfflineBackupOptions, back_up_stopped};
 const STAGING_DIR: &str = "backup";
 /// Interval for rereading the wall clock, in case it has been changed.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval for noticing a rotation of the root CA or the unlock key.
+const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Poll interval while a joining manager's store has no cluster object yet.
 const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
@@ -54,6 +61,8 @@ pub struct BackupOptions {
     pub keep: usize,
     /// File with the encryption passphrase, reread for each backup.
     pub passphrase_file: Option<PathBuf>,
+    /// Shell command that runs after each verified backup.
+    pub command: Option<String>,
 }
 
 /// An error creating a backup.
@@ -79,6 +88,8 @@ pub enum BackupFailure {
     Unusable(String),
     #[error("cannot start a thread for the backup: {0}")]
     Thread(std::io::Error),
+    #[error("{path} was written, but --backup-command failed: {reason}")]
+    Command { path: PathBuf, reason: String },
     #[error(transparent)]
     Backup(#[from] BackupError),
 }
@@ -91,10 +102,20 @@ pub struct BackupState {
     pub newest_unix_s: Option<i64>,
     /// Size of that backup.
     pub newest_bytes: u64,
+    /// The [`backup::BackupHeader::credentials`] of that backup.
+    newest_credentials: String,
     /// Error and Unix time of the last attempt, if it failed.
     pub error: Option<(String, i64)>,
     /// Unix time of the next scheduled backup.
     pub next_unix_s: Option<i64>,
+}
+
+impl BackupState {
+    fn set_newest(&mut self, header: &backup::BackupHeader) {
+        self.newest_unix_s = Some(header.created_unix_s);
+        self.newest_bytes = header.bytes;
+        self.newest_credentials.clone_from(&header.credentials);
+    }
 }
 
 /// The dependencies of [`Backups`].
@@ -105,7 +126,7 @@ pub struct BackupParts {
     pub node_id: String,
     /// This manager's advertised address.
     pub address: String,
-    pub key_file: Arc<KeyFile>,
+    pub security: Arc<SecurityConfig>,
     pub store: Store,
     /// This manager's raft member.
     pub member: Handle,
@@ -155,6 +176,12 @@ impl Backups {
 
     pub fn state(&self) -> BackupState {
         self.shared.state.lock().clone()
+    }
+
+    /// Returns whether the root CA or the unlock key has changed since the latest backup.
+    pub fn is_outdated(&self) -> bool {
+        let newest = self.state().newest_credentials;
+        !newest.is_empty() && newest != self.shared.credentials()
     }
 
     /// Returns `requested` or the configured directory, which must be absolute.
@@ -216,10 +243,27 @@ impl Backups {
             drop(backup_lock);
             result
         });
-        result
-            .map_err(BackupFailure::Thread)?
-            .await
-            .unwrap_or(Err(BackupFailure::Backup(BackupError::Cancelled)))
+        let written = result.map_err(BackupFailure::Thread)?.await;
+        let written = written.map_err(|_| BackupError::Cancelled)??;
+        self.run_command(&written.path).await?;
+        Ok(written)
+    }
+
+    /// Runs the configured command, if any, for the backup at `path`.
+    async fn run_command(&self, path: &Path) -> Result<(), BackupFailure> {
+        let Some(script) = &self.options().command else {
+            return Ok(());
+        };
+        let run = self
+            .shared
+            .stop
+            .run_until_cancelled(command::run(script, path));
+        run.await.ok_or(BackupError::Cancelled)?.map_err(|error| {
+            let (path, reason) = (path.to_owned(), error.to_string());
+            let failure = BackupFailure::Command { path, reason };
+            self.shared.state.lock().error = Some((failure.to_string(), unix_now()));
+            failure
+        })
     }
 
     async fn run_schedule(&self) {
@@ -250,7 +294,11 @@ impl Backups {
             };
             let next = now.saturating_add(delay.as_secs().try_into().unwrap_or(i64::MAX));
             shared.state.lock().next_unix_s = Some(next);
-            sleep_until(next).await;
+            let may_start_early = failures == 0 && parts.store.len(Table::Cluster) > 0;
+            tokio::select! {
+                () = sleep_until(next) => {}
+                () = self.wait_until_outdated(), if may_start_early => {}
+            }
             if parts.store.len(Table::Cluster) == 0 {
                 continue;
             }
@@ -258,6 +306,12 @@ impl Backups {
                 Ok(written) => {
                     failures = 0;
                     self.prune(directory.clone(), written.path).await;
+                }
+                // The backup itself is good, and more of them would only fill the disk.
+                Err(BackupFailure::Command { path, reason }) => {
+                    tracing::error!(reason, "backup command failed");
+                    failures = 0;
+                    self.prune(directory.clone(), path).await;
                 }
                 // Check again shortly: the backup in progress may make this one unnecessary.
                 Err(BackupFailure::Busy) => sleep_until(unix_now() + 1).await,
@@ -267,6 +321,12 @@ impl Backups {
                     tracing::error!(%error, failures, "scheduled backup failed; will retry");
                 }
             }
+        }
+    }
+
+    async fn wait_until_outdated(&self) {
+        while !self.is_outdated() {
+            tokio::time::sleep(ROTATION_CHECK_INTERVAL).await;
         }
     }
 
@@ -298,6 +358,18 @@ async fn sleep_until(unix_s: i64) {
 }
 
 impl Shared {
+    fn unlock_key_fingerprint(&self) -> Option<String> {
+        let kek = self.parts.security.key_file().kek();
+        Some(UnlockKey::from_bytes(kek.key()?)?.fingerprint())
+    }
+
+    /// Returns the current value of [`backup::BackupHeader::credentials`].
+    fn credentials(&self) -> String {
+        let root = self.parts.security.current().root().digest_text();
+        let both = root + &self.unlock_key_fingerprint().unwrap_or_default();
+        data_encoding::HEXLOWER.encode(&sha256(both.as_bytes()))
+    }
+
     fn staging(&self) -> PathBuf {
         self.parts.state_dir.raft().join(STAGING_DIR)
     }
@@ -318,9 +390,7 @@ impl Shared {
             .flatten()
             .rfind(|backup| backup.is_complete() && backup.name.node_id == self.parts.node_id);
         if let Some(BackupStatus::Complete { header, .. }) = newest.map(|backup| &backup.status) {
-            let mut state = self.state.lock();
-            state.newest_unix_s = Some(header.created_unix_s);
-            state.newest_bytes = header.bytes;
+            self.state.lock().set_newest(header);
         }
     }
 
@@ -361,10 +431,12 @@ impl Shared {
             return Err(BackupError::Cancelled);
         }
         let checkpoint = staging.join("tables");
+        // Read first, so that a rotation during the backup makes it count as outdated.
+        let credentials = self.credentials();
         // Capture the database, keys and certificates under the key file lock. A concurrent key
         // rotation could otherwise leave data that the saved keys cannot decrypt.
         // `locked` is unrelated to that lock: it means that an unlock key encrypts the key file.
-        let (ring, locked, small_files) = parts.key_file.with_lock(|deks, locked| {
+        let (ring, locked, small_files) = parts.security.key_file().with_lock(|deks, locked| {
             let ring = deks
                 .ring()
                 .map_err(|error| BackupError::Keys(error.to_string()))?;
@@ -373,7 +445,6 @@ impl Shared {
             let small_files = backup::read_small_files(parts.state_dir.path())?;
             Ok::<_, BackupError>((ring, locked, small_files))
         })?;
-        let unlock_key = parts.key_file.kek().key().and_then(UnlockKey::from_bytes);
         let source = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),
@@ -382,7 +453,8 @@ impl Shared {
             address: parts.address.clone(),
             term: parts.member.status().term,
             locked,
-            unlock_key_fingerprint: unlock_key.map(|key| key.fingerprint()),
+            unlock_key_fingerprint: self.unlock_key_fingerprint(),
+            credentials,
             log_left_out: false,
         };
         let plan = Plan {
@@ -406,8 +478,7 @@ impl Shared {
                     "backup written and verified"
                 );
                 if self.parts.options.directory.as_deref() == Some(directory) {
-                    state.newest_unix_s = Some(written.header.created_unix_s);
-                    state.newest_bytes = written.header.bytes;
+                    state.set_newest(&written.header);
                 }
                 state.error = None;
             }

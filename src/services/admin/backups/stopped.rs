@@ -132,6 +132,7 @@ fn source_info(
             term: log.hard_state().term,
             locked: options.locked,
             unlock_key_fingerprint: None,
+            credentials: String::new(),
             log_left_out: stores.status.is_err(),
         });
     }
@@ -159,6 +160,7 @@ fn source_info(
         term: 0,
         locked: options.locked,
         unlock_key_fingerprint: None,
+        credentials: String::new(),
         log_left_out: true,
     })
 }
