@@ -12,6 +12,7 @@ mod hosts;
 mod import;
 mod lifecycle;
 mod logs;
+mod migration;
 mod modes;
 mod overlay;
 mod pair;

@@ -63,7 +63,12 @@ fn report(backup: &Backup, dir: &str) -> String {
         "restored {objects} objects of cluster {} as of entry {} into {dir}\n",
         header.cluster_id, header.applied
     );
-    let addresses = Vec::from_iter(manifest.members.iter().map(|member| member.address.as_str()));
+    let addresses = Vec::from_iter(
+        manifest
+            .members
+            .iter()
+            .map(|member| member.address.as_str()),
+    );
     let _ = writeln!(text, "workers reconnect only to: {}", addresses.join(", "));
     if manifest.members.len() > 1 {
         let others = manifest.members.len() - 1;

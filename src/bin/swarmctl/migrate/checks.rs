@@ -63,6 +63,8 @@ pub struct Inventory {
     pub volumes: Vec<String>,
     /// Descriptions of the stored protobuf fields that `swarmd` does not know.
     pub unknown_fields: Vec<String>,
+    /// The TCP addresses at which this host's Engine serves the Docker API.
+    pub tcp_listeners: Vec<String>,
     /// The IDs of all nodes whose certificates `swarmd` rejects; `None` if they were not listed.
     pub removed_nodes: Option<Vec<String>>,
 }
@@ -168,6 +170,21 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         "swarmd would drop fields of a newer Engine",
         inventory.unknown_fields.clone(),
         "Upgrade swarmd, or stop using these settings.",
+    );
+    findings.add(
+        Severity::Risk,
+        "authorization plugins would not be asked about swarm commands on",
+        node_names(state, |node| {
+            let mut plugins = node.description().engine().plugins.iter();
+            is_manager(node) && plugins.any(|plugin| plugin.r#type == "Authorization")
+        }),
+        "Anyone who can use the Docker socket there could then create any service.",
+    );
+    findings.add(
+        Severity::Risk,
+        "this host's Engine would stop serving swarm commands at",
+        inventory.tcp_listeners.clone(),
+        "Move its clients to DOCKER_HOST=ssh://HOST. Run this check on every manager.",
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;

@@ -1,6 +1,6 @@
 //! The connection to this host's manager: `swarmd` if its control socket is open, else the Engine.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use swarm_manager::api::admin::admin_client::AdminClient;
@@ -36,6 +36,7 @@ struct EncodedList {
 pub struct Client {
     channel: Channel,
     is_swarmd: bool,
+    engine_socket: PathBuf,
 }
 
 impl Client {
@@ -51,7 +52,11 @@ impl Client {
                 swarmd_socket.display()
             )
         })?;
-        Ok(Client { channel, is_swarmd })
+        Ok(Client {
+            channel,
+            is_swarmd,
+            engine_socket: engine_socket.to_owned(),
+        })
     }
 
     pub fn admin(&self) -> AdminClient<Channel> {
@@ -106,11 +111,37 @@ impl Client {
                 Direction::ToSwarmd => self.unknown_fields().await?,
                 Direction::ToEngines => Vec::new(),
             },
+            tcp_listeners: self.tcp_listeners().await.unwrap_or_default(),
             removed_nodes: match direction {
                 Direction::ToSwarmd => None,
                 Direction::ToEngines => self.removed_nodes().await?,
             },
         })
+    }
+
+    /// Lists the TCP addresses in the flags and the `daemon.json` of this host's Engine, which its
+    /// API does not report. Returns `None` if that Engine is not a manager.
+    async fn tcp_listeners(&self) -> Option<Vec<String>> {
+        let socket = tokio::net::UnixStream::connect(&self.engine_socket)
+            .await
+            .ok()?;
+        let process = format!("/proc/{}", socket.peer_cred().ok()?.pid()?);
+        let flags = std::fs::read_to_string(format!("{process}/cmdline")).ok()?;
+        let flags = flags.split(['\0', '=']);
+        let path = flags
+            .clone()
+            .skip_while(|flag| *flag != "--config-file")
+            .nth(1);
+        let config = std::fs::read(path.unwrap_or("/etc/docker/daemon.json")).unwrap_or_default();
+        let config: serde_json::Value = serde_json::from_slice(&config).unwrap_or_default();
+        let hosts = config["hosts"].as_array().into_iter().flatten();
+        let hosts = flags.chain(hosts.filter_map(serde_json::Value::as_str));
+        Some(
+            hosts
+                .filter(|host| host.contains("tcp://"))
+                .map(str::to_owned)
+                .collect(),
+        )
     }
 
     /// Lists the IDs of removed nodes, or returns `None` if an Engine serves the request or leads.

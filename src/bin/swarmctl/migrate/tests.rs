@@ -249,3 +249,28 @@ fn revert_finds_revocations_that_engines_would_ignore() {
         ["Note: revoked certificates were not checked in cluster: c1"]
     );
 }
+
+#[test]
+fn authorization_plugins_and_tcp_listeners_are_risks() {
+    let mut state = mixed_group();
+    let description = node(&mut state, "e2").description.get_or_insert_default();
+    description
+        .engine
+        .get_or_insert_default()
+        .plugins
+        .push(PluginDescription {
+            r#type: "Authorization".into(),
+            name: "opa".into(),
+        });
+    let inventory = Inventory {
+        tcp_listeners: vec!["tcp://0.0.0.0:2376".into()],
+        ..Default::default()
+    };
+    assert_eq!(
+        finding_summaries(ToSwarmd, &state, &inventory)[..2],
+        [
+            "Risk: authorization plugins would not be asked about swarm commands on: e2",
+            "Risk: this host's Engine would stop serving swarm commands at: tcp://0.0.0.0:2376",
+        ]
+    );
+}

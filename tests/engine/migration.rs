@@ -1,0 +1,108 @@
+//! A running swarm that moves to `swarmd`. `make test-compat` adds failures along the way.
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{TIMEOUT, engine_available, pair};
+
+const NODES: &str = "docker node ls --format {{.Hostname}}:{{.Status}} | xargs";
+const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
+const BACKUPS: &str = "--backup-dir $STATE-backups";
+
+/// Creates a Docker swarm with a task on each host, and migrates its managers.
+fn migrate(managers: &mut [Machine], worker: &Machine) {
+    managers[0].sh("docker -H $ENGINE swarm init --advertise-addr 192.0.2.1");
+    let token = |role| managers[0].sh(&format!("docker -H $ENGINE swarm join-token -q {role}"));
+    let join = |role| format!("swarm join --token {} 192.0.2.1", token(role));
+    let (join_manager, join_worker) = (join("manager"), join("worker"));
+    for manager in &managers[1..] {
+        manager.sh(&format!("docker -H $ENGINE {join_manager}"));
+    }
+    worker.sh(&format!("docker {join_worker}"));
+    managers[0].sh(
+        "docker -H $ENGINE service create -d --no-resolve-image --name agent --mode global \
+         --stop-grace-period 0s $IMAGE sleep 100000",
+    );
+    let containers = |managers: &[Machine]| {
+        let machines = managers.iter().chain([worker]);
+        Vec::from_iter(machines.map(|machine| machine.engine.wait_running(1, TIMEOUT)))
+    };
+    let before = containers(managers);
+    for manager in managers.iter_mut() {
+        let swarmd = manager.swarmd();
+        swarmd.kill();
+        swarmd.flags.push("--allow-engine-managers".into());
+        pair::spawn(swarmd);
+        manager.sh(&format!("docker {join_manager} --listen-addr 0.0.0.0:2378"));
+    }
+    managers[0].sh(&format!("swarmctl migrate run {BACKUPS}"));
+    assert_eq!(containers(managers), before);
+}
+
+#[test]
+fn migration_and_revert_restart_no_container() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut managers = [Machine::start(&lan, Setup::Pair)];
+    let worker = Machine::start(&lan, Setup::Engine);
+    migrate(&mut managers, &worker);
+    let [manager] = &managers;
+    let containers = || [manager, &worker].map(|machine| machine.sh("docker ps -q"));
+    let before = containers();
+    manager.wait_output(
+        "docker -H $ENGINE info -f {{.Swarm.ControlAvailable}}",
+        "false",
+    );
+    manager.wait_output(NODES, "host1:Ready host2:Ready");
+    manager.sh("echo kept | docker config create migrated -");
+
+    manager.sh(&format!("swarmctl migrate revert {BACKUPS}"));
+    let on_engine = |script: &str| format!("export DOCKER_HOST=$ENGINE; {script}");
+    manager.wait_output(
+        &on_engine("docker config ls --format {{.Name}}"),
+        "migrated",
+    );
+    manager.wait_output(&on_engine(REPLICAS), "2/2");
+    assert_eq!(containers(), before);
+}
+
+#[test]
+#[ignore = "make test-compat"]
+fn backup_brings_back_a_migrated_cluster_that_lost_all_managers() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut managers = [1, 2, 3].map(|_| Machine::start(&lan, Setup::Pair));
+    let worker = Machine::start(&lan, Setup::Engine);
+    migrate(&mut managers, &worker);
+    let container = worker.sh("docker ps -q");
+    let key =
+        managers[0].sh("docker swarm update --autolock >/dev/null; docker swarm unlock-key -q");
+    managers[0].wait_output(
+        "grep -c ENCRYPTED $STATE/certificates/swarm-node.key | sed 's/[1-9]/y/'",
+        "y",
+    );
+    let backup =
+        managers[0].sh("swarmctl backup create --dir $STATE-last >/dev/null; ls -d $STATE-last/*");
+    managers.iter_mut().for_each(Machine::power_off);
+
+    // The new host has the address of another manager than the one that took the backup.
+    let mut spare = Machine::start(&lan, Setup::Pair);
+    spare.reboot_at(managers[1].host.ip);
+    spare.swarmd().kill();
+    spare.sh(&format!(
+        "rm -r $STATE; swarm-db restore --unlock-key {key} {backup} $STATE"
+    ));
+    pair::spawn(spare.swarmd());
+    spare.sh(&format!(
+        "echo {key} | docker swarm unlock; docker swarm init --force-new-cluster"
+    ));
+    spare.wait_output(
+        "docker node inspect host4 host5 -f {{.Status.State}} | xargs",
+        "ready ready",
+    );
+    spare.wait_output("docker ps -q | wc -l", "1");
+    assert_eq!(worker.sh("docker ps -q"), container);
+}
