@@ -147,7 +147,12 @@ impl State {
     }
 
     pub fn observe_node(&mut self, node: &Arc<Node>) -> bool {
-        self.nodes.set_node(node);
+        // Clients do not see the `swarmd` of a pair, so it must not be counted in explanations.
+        if crate::api::pair::engine_id(node).is_some() {
+            self.nodes.remove_node(&node.id);
+        } else {
+            self.nodes.set_node(node);
+        }
         self.unconfirmed.recheck_node(&node.id) || !self.queue.is_empty()
     }
 

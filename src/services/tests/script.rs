@@ -18,6 +18,7 @@
 //! | `update ID [KEY=VALUE...]` | updates a service as the Control API does |
 //! | `rollback ID` | rolls a service back to its previous spec |
 //! | `task SERVICE.SLOT OBSERVED/DESIRED [age=DURATION] [node=ID] [version=N]` | writes a task |
+//! | `pair SWARMD ENGINE` | pairs two nodes |
 //! | `remove-node ID`, `remove-service ID`, `remove-task TASK` | deletes the object |
 //! | `report TASK STATE [ERROR]` | reports a task's status as its agent would |
 //! | `status ID` | prints the update status and the explanation of a service |
@@ -41,7 +42,7 @@ use crate::api::types::{
     Annotations, Cluster, ClusterSpec, Node, OrchestrationConfig, Service, ServiceSpec, Task,
     TaskStatus, Version,
 };
-use crate::api::{generic, time};
+use crate::api::{generic, pair, time};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{replace_spec, roll_back};
 use crate::services::explain::Explainer;
@@ -97,6 +98,13 @@ impl Runner for World {
                 let mut object = self.get::<Node>(&id).unwrap_or_else(|| node(&id));
                 configure_node(&mut object, &mut args)?;
                 self.put(object);
+            }
+            "pair" => {
+                let mut get = || -> ScriptResult<Node> { Ok(self.get(&next_arg()?).ok_or("no such node")?) };
+                let (mut swarmd, mut engine) = (get()?, get()?);
+                pair::link(&mut swarmd, &mut engine);
+                self.put(swarmd);
+                self.put(engine);
             }
             "service" => {
                 let id = next_arg()?;
