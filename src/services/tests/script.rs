@@ -100,7 +100,8 @@ impl Runner for World {
                 self.put(object);
             }
             "pair" => {
-                let mut get = || -> ScriptResult<Node> { Ok(self.get(&next_arg()?).ok_or("no such node")?) };
+                let mut get =
+                    || -> ScriptResult<Node> { Ok(self.get(&next_arg()?).ok_or("no such node")?) };
                 let (mut swarmd, mut engine) = (get()?, get()?);
                 pair::link(&mut swarmd, &mut engine);
                 self.put(swarmd);
