@@ -9,17 +9,17 @@ PROGRAMS = swarmd swarmctl swarm-db
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
-.PHONY: help demo demo-engine test test-compat soak churn bench bench-compare lint doc build check-build release dist test-dist deps deps-test
+.PHONY: help demo test test-compat soak churn bench bench-compare bench-docker-api lint doc build check-build release dist test-dist deps deps-test
 
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
-	@echo "make demo-engine  deploy a stack on two Docker Engines with the docker CLI (root)"
 	@echo "make test         every test, a tenth of the full counts (without root, lists those that it skips)"
-	@echo "make test-compat  tests with newer Engines, third-party clients and QEMU (root; downloads them)"
+	@echo "make test-compat  slow Engine tests, newer Engines, third-party clients and QEMU (root; downloads them)"
 	@echo "make soak         the same tests with full counts, after make churn"
 	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
+	@echo "make bench-docker-api  docker commands on a pair beside an Engine manager (root)"
 	@echo "make lint         formatting, clippy, shellcheck, documentation"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
@@ -36,11 +36,8 @@ build: deps
 	$(CARGO) build --locked $(PROGRAMS:%=--bin %)
 
 demo: deps
-	$(CARGO) build --locked --bin swarmd --bin swarmctl --bin swarm-db --example demo
+	$(CARGO) build --locked $(PROGRAMS:%=--bin %) --example demo
 	@$(TARGET_DIR)/debug/examples/demo
-
-demo-engine: deps-test build
-	@scripts/demo-engine
 
 # Nextest gives each test its own process and a time limit.
 test: deps-test
@@ -55,13 +52,20 @@ test: deps-test
 	[ ! -s "$$skipped" ] || echo "Counted as passed, but skipped in whole or in part:"; \
 	sort -u "$$skipped"; rm "$$skipped"; exit $$status
 
+ENGINE_TESTS = SWARM_TEST_REQUIRE_ALL=1 $(CARGO) test --locked --test engine
+# The ignored Engine tests that a script in scripts/compat runs, and the benchmark.
+RUN_ELSEWHERE = docker_cli::differential import:: overlay:: roles:: latency::
+
 test-compat:
 	@scripts/deps compat
 	$(CARGO) build --locked
 	@failed=; for script in scripts/compat/*; do \
 		[ -f $$script ] && [ -x $$script ] || continue; \
 		echo "== $$script"; $$script || failed="$$failed $$script"; \
-	done; [ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
+	done; \
+	$(ENGINE_TESTS) --features failpoints -- --ignored --test-threads 1 \
+		$(RUN_ELSEWHERE:%=--skip %) || failed="$$failed tests/engine"; \
+	[ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
 
 soak: deps-test churn
 	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI=
@@ -79,6 +83,9 @@ bench-compare: deps-test release
 		echo "== swarm-bench $$workload $$engine"; \
 		PATH=$$PATH:/usr/sbin $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
 	done; done
+
+bench-docker-api: deps-test
+	SWARM_TEST_SCALE=1 $(ENGINE_TESTS) --release -- --ignored --nocapture latency::
 
 bench: deps
 	$(CARGO) bench --locked $(if $(FEATURES),--features $(FEATURES))

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Throwaway hosts with a Docker Engine each, for the demo and the compatibility tests. Needs root.
+# Throwaway hosts with a Docker Engine each, for the compatibility tests. Needs root.
 # A host has its own network, hostname and /run, so the machine's Docker setup is not touched.
 # Source this file from bash; everything is removed on exit.
 set -euo pipefail

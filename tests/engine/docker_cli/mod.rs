@@ -1,5 +1,5 @@
 //! The stock Docker CLI against a pair: `swarmd` in front of its host's Engine.
-//! Stacks that need several hosts are tested by `scripts/compat/stacks` instead.
+//! Stacks that need several hosts are tested in `stacks.rs` instead.
 
 mod differential;
 mod grammar;

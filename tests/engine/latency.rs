@@ -1,0 +1,163 @@
+//! A benchmark of the Docker API on a pair, beside a plain Engine. `make bench-docker-api` runs it
+//! on a release build.
+
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{TIMEOUT, engine_available, scaled, wait_for};
+
+/// Returns the user and system time of a process.
+fn cpu_time(pid: u32) -> Duration {
+    const TICK: Duration = Duration::from_millis(10);
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+    let times = stat.split(' ').skip(13).take(2);
+    TICK * times
+        .map(|ticks| ticks.parse::<u32>().unwrap())
+        .sum::<u32>()
+}
+
+/// Returns the CPU time that a process uses in the next `period`.
+fn cpu_time_during(pid: u32, period: Duration) -> Duration {
+    let before = cpu_time(pid);
+    std::thread::sleep(period);
+    cpu_time(pid) - before
+}
+
+/// Waits until a process is idle, and returns its CPU time.
+fn idle_cpu_time(pid: u32) -> Duration {
+    wait_for("the server is idle", TIMEOUT * 2, || {
+        let used = cpu_time_during(pid, Duration::from_secs(1));
+        (used <= Duration::from_millis(30))
+            .then(|| cpu_time(pid))
+            .ok_or(format!("{used:?}"))
+    })
+}
+
+/// Returns a script that sends `count` requests on one connection, and prints the seconds of each.
+/// `path` must include a query.
+fn requests(path: &str, count: usize) -> String {
+    format!(
+        "exec curl -fsS --unix-socket ${{DOCKER_HOST#unix://}} -o /dev/null -w '%{{time_total}}\\n' \
+         'localhost{path}&n=[1-{count}]'"
+    )
+}
+
+fn print_latency(title: &str, machine: &Machine, requests: &str) {
+    let output = machine.sh(requests);
+    let seconds = output.lines().map(|line| line.parse().unwrap());
+    let mut times: Vec<_> = seconds.map(Duration::from_secs_f64).collect();
+    times.sort();
+    let [p50, p99, max] = [50, 99, 100].map(|percent| times[(times.len() - 1) * percent / 100]);
+    println!("{title}: p50 {p50:.2?}, p99 {p99:.2?}, max {max:.2?}");
+}
+
+/// A script that runs until it is dropped. It must `exec` its only command.
+struct Background(Child);
+
+impl Background {
+    fn start(machine: &Machine, script: &str) -> Background {
+        Background(
+            machine
+                .command(script)
+                .stdout(Stdio::null())
+                .spawn()
+                .unwrap(),
+        )
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        // Unlike SIGKILL, this reaches the script through the `timeout` that runs it.
+        let pid = rustix::process::Pid::from_child(&self.0);
+        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+        let _ = self.0.wait();
+    }
+}
+
+/// Creates a swarm with 1,000 services of ten tasks, in stacks of ten. The node is drained, so the
+/// tasks stay pending and only the manager uses CPU.
+fn populate(machine: &Machine) {
+    machine.sh("docker swarm init --advertise-addr eth0 --availability drain");
+    for number in 0..scaled(1000).max(20) {
+        let spec = serde_json::json!({
+            "Name": format!("s{number}"),
+            "Labels": { "com.docker.stack.namespace": format!("g{}", number / 10) },
+            "Mode": { "Replicated": { "Replicas": 10 } },
+            "TaskTemplate": { "ContainerSpec": { "Image": "busybox" } },
+        });
+        let socket = machine.socket();
+        machine.sh(&format!(
+            "curl -fsS --unix-socket {} --json '{spec}' localhost/services/create",
+            socket.display()
+        ));
+    }
+}
+
+#[test]
+#[ignore = "a benchmark; run by make bench-docker-api"]
+fn commands_on_a_large_swarm() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let [mut pair, engine] = [Setup::Pair, Setup::Engine].map(|setup| Machine::start(&lan, setup));
+    let swarmd = pair.swarmd().pid();
+    let dockerd = std::fs::read_to_string(engine.socket().with_file_name("pid")).unwrap();
+    let servers = [
+        ("swarmd", &pair, swarmd),
+        ("Engine", &engine, dockerd.parse().unwrap()),
+    ];
+    servers.iter().for_each(|(_, machine, _)| populate(machine));
+
+    let deploy = "{ printf 'version: \"3.8\"\\nservices:\\n'
+                    printf '  app%d: {image: busybox}\\n' $(seq 50)
+                  } | docker stack deploy --resolve-image never -c - new$run";
+    for (title, runs, command) in [
+        ("service ls", 20, "docker service ls"),
+        ("service ps", 300, "docker service ps s0"),
+        ("stack ps", 20, "docker stack ps g0"),
+        ("stack deploy, 50 services", 2, deploy),
+    ] {
+        let runs = scaled(runs) as u32;
+        for (server, machine, pid) in servers {
+            let (cpu_before, start) = (idle_cpu_time(pid), Instant::now());
+            machine.sh(&format!(
+                "for run in $(seq {runs}); do {command} >/dev/null; done"
+            ));
+            let time = start.elapsed() / runs;
+            // This includes the work that a command leaves behind, such as creating tasks.
+            let cpu = (idle_cpu_time(pid) - cpu_before) / runs;
+            println!("{title} on {server}: {time:.1?}, server CPU {cpu:.1?}");
+        }
+    }
+    let list = requests("/services?status=true", 20);
+    print_latency("service list with task counts", &pair, &list);
+
+    let scale =
+        |number| Background::start(&pair, &format!("exec docker service scale s{number}=10"));
+    let clients: Vec<_> = (0..10).map(scale).collect();
+    let cpu = cpu_time_during(swarmd, Duration::from_secs(10)) / 10;
+    println!("ten clients showing progress: server CPU {cpu:.0?} per second");
+    drop(clients);
+
+    // `docker stack rm --detach=false` repeats this request until the tasks have stopped.
+    let tasks = r#"/tasks?filters=%7B"label":%5B"com.docker.stack.namespace=g1"%5D%7D"#;
+    let term = |pair: &mut Machine| pair.swarmd().ctl_json(&["cluster", "status"])["term"].clone();
+    let term_before = term(&mut pair);
+    let polling = Background::start(&pair, &requests(tasks, 10_000_000));
+    let inspect = requests("/services/s0?", scaled(10_000));
+    print_latency(
+        "service inspect during the polling of stack rm",
+        &pair,
+        &inspect,
+    );
+    drop(polling);
+    assert_eq!(
+        term(&mut pair),
+        term_before,
+        "the polling caused an election"
+    );
+}
