@@ -373,7 +373,6 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         address: "127.0.0.1:2377".into(),
         term: 1,
         locked: false,
-        log_left_out: false,
     };
     let plan = backup::Plan {
         directory: &directory,

@@ -38,14 +38,18 @@ impl Lifecycle {
 pub struct Outcome {
     /// The ID of the node that started or left, as the Docker API shows it.
     pub node_id: String,
+    /// The result of [`Command::PreviewRecovery`].
+    pub preview: String,
 }
 
 /// A membership change.
 pub enum Command {
     /// Creates a cluster.
     Init(NodeOptions, ClusterOptions),
-    /// Restarts this manager as the only member of its cluster.
-    ForceNewCluster(NodeOptions),
+    /// Restarts this manager as the only member of its cluster, with new settings if any are given.
+    ForceNewCluster(Option<NodeOptions>),
+    /// Describes the data that `ForceNewCluster` would keep.
+    PreviewRecovery,
     /// Joins through the first reachable manager, given as `HOST[:PORT]`.
     Join {
         node: NodeOptions,

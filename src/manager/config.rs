@@ -13,7 +13,6 @@ use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::services::admin::backups::BackupOptions;
 use crate::services::server::Listener;
-use crate::storage::dir::safety::OneShotFlag;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The settings and resources of one manager.
@@ -47,22 +46,6 @@ pub struct ManagerConfig {
     pub can_bootstrap: bool,
     /// The other known managers, as `host:port`.
     pub managers: Vec<String>,
-    /// The manager named by `--join-addr`, as `host:port`.
-    pub join_addr: Option<String>,
-    /// Whether to become the only member of a new raft group. A one-shot flag: once it has acted,
-    /// later starts ignore it.
-    pub force_new_cluster: bool,
-    /// Whether a forced recovery drops entries beyond the known commit index.
-    pub discard_uncommitted: bool,
-    /// Whether a forced recovery proceeds although a table file is corrupt.
-    pub accept_corruption: bool,
-    /// Whether to quarantine the raft data and join under a new raft ID. A one-shot flag.
-    pub rejoin: bool,
-    /// The one-shot flag that this process has disarmed on disk, so that no later start acts on it.
-    /// It still acts in this start.
-    pub claimed_flag: Option<OneShotFlag>,
-    /// Whether a sole manager may start although its raft log lost entries. A one-shot flag.
-    pub accept_log_loss: bool,
     /// The backup schedule.
     pub backups: BackupOptions,
     /// Whether a new cluster locks its managers.

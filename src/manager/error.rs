@@ -1,5 +1,7 @@
 //! Errors that prevent a manager from starting, or stop it.
 
+use std::path::Path;
+
 use super::join::JoinGroupError;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::start_mode::StartError;
@@ -8,7 +10,7 @@ use crate::services::monitor::http::BindError;
 use crate::services::server::ServeError;
 use crate::services::server::control_socket::ControlSocketError;
 use crate::storage::db::DbError;
-use crate::storage::dir::safety::OneShotFlag;
+use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::StateDirError;
 use crate::storage::failure::FailureKind;
 use crate::storage::log::LogError;
@@ -27,10 +29,7 @@ pub enum ManagerError {
     Log(#[from] LogError),
     #[error("can't initialize raft node: {0}")]
     Raft(#[from] RaftError),
-    #[error(
-        "the raft data belongs to node {0}, not to the node in the certificate; put the matching \
-         certificates back, or start with --rejoin"
-    )]
+    #[error("the raft data belongs to node {0}, not to the node in the certificate")]
     DataOfOtherNode(String),
     #[error("cannot open the store: {0}")]
     Store(#[from] StoreError),
@@ -44,35 +43,20 @@ pub enum ManagerError {
     Monitoring(#[from] BindError),
     #[error("joining failed at stage {stage}: {0}", stage = JoinStage::RaftJoin)]
     Join(#[from] JoinGroupError),
-    #[error("rejoin failed (raft data unchanged): {0}")]
-    Rejoin(JoinGroupError),
-    /// The manager at `addr` is in a successor epoch, but may be unable to send a snapshot.
-    #[error(
-        "cannot rejoin (raft data unchanged): cannot verify the recovered cluster's data at \
-         {addr}: {reason}; run `swarmctl cluster status` there, and start again once it is healthy"
-    )]
-    UnverifiedSuccessor { addr: String, reason: String },
-    #[error("{error}. {flag} is set but was already used; run `{rearm}` first")]
-    FlagUsed {
+    /// An error, and the next command to run on this host.
+    #[error("{error}; {advice}")]
+    Advised {
         error: Box<ManagerError>,
-        flag: OneShotFlag,
-        rearm: String,
+        advice: String,
     },
     #[error(transparent)]
     Force(#[from] ForceError),
-    #[error(
-        "cannot force a new cluster (raft data unchanged): {0}. If there is no other copy, add \
-         --accept-corruption"
-    )]
-    CorruptSurvivor(DbError),
+    #[error(transparent)]
+    Db(#[from] DbError),
     /// This member was removed from its raft group. A removal needs a quorum, so the group holds
     /// every entry that the member committed, unless a disk was rolled back.
     #[error("{}", RaftError::MemberRemoved)]
     Removed,
-    /// The manager at the given address has created a new group by forced recovery. This manager
-    /// must be restarted to join it.
-    #[error("the cluster was recovered by the manager at {0}")]
-    Superseded(String),
     /// The manager must be restarted to reopen its data.
     #[error("{}", RaftError::RestartRequired)]
     RestartRequired,
@@ -85,8 +69,21 @@ impl ManagerError {
         ManagerError::Key(error.to_string())
     }
 
-    /// Returns whether opening failed because of the raft data itself. Only then may `--rejoin`
-    /// replace data that it could not examine.
+    /// Adds the instruction for `remedy` on the node in `dir`.
+    pub(crate) fn advise(self, remedy: Remedy<'_>, dir: &Path) -> ManagerError {
+        ManagerError::Advised {
+            error: self.into(),
+            advice: remedy.advice(dir),
+        }
+    }
+
+    /// Returns whether the start failed because the data is restored and awaits a forced recovery.
+    pub(crate) fn awaits_recovery(&self) -> bool {
+        matches!(self, ManagerError::Advised { error, .. }
+            if matches!(**error, ManagerError::Start(StartError::Restored)))
+    }
+
+    /// Returns whether the raft data itself is unusable, so that it has to be replaced.
     pub(super) fn is_corruption(&self) -> bool {
         self.storage_failure() == Some(FailureKind::Corruption)
     }
@@ -98,6 +95,7 @@ impl ManagerError {
 
     fn storage_failure(&self) -> Option<FailureKind> {
         match self {
+            ManagerError::Db(error) => Some(error.kind()),
             ManagerError::Open(error) => Some(error.kind()),
             ManagerError::Store(StoreError::Disk(kind, _)) => Some(*kind),
             ManagerError::Log(error) | ManagerError::Force(ForceError::Log(error)) => {

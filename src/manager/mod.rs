@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use crate::identity::UnlockKey;
 use crate::identity::auth::authorize::Authorizer;
-use crate::raft::membership::start_mode::StartError;
+use crate::raft::membership::start_mode::{RecoveryRequest, StartError};
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, QuorumStatus, RaftError};
 use crate::runtime::TaskSet;
@@ -35,7 +35,6 @@ use crate::services::server::health::{self, HealthService};
 use crate::services::server::proxy::Proxy;
 use crate::services::server::{self, Listener};
 use crate::storage::Store;
-use crate::storage::dir::safety::EpochHistory;
 use join::progress::JoinProgress;
 use recovery::monitor::{MembershipLoss, PeerMonitor};
 use startup::{StartedMember, start_member};
@@ -73,7 +72,10 @@ pub struct Manager {
 
 impl Manager {
     /// Opens the state, starts the raft member and begins serving.
-    pub async fn start(config: ManagerConfig) -> Result<Manager, ManagerError> {
+    pub async fn start(
+        config: ManagerConfig,
+        request: Option<RecoveryRequest>,
+    ) -> Result<Manager, ManagerError> {
         let started_at = Instant::now();
         let unlock_key = initial_unlock_key(&config)?;
         let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
@@ -84,10 +86,8 @@ impl Manager {
             store,
             incoming,
             directory,
-            history,
             joined,
-            covered_copy,
-        } = start_member(&config).await?;
+        } = start_member(&config, request).await?;
         let (mut tasks, mut slow_tasks) = (TaskSet::default(), TaskSet::default());
         if joined {
             let progress = JoinProgress {
@@ -97,7 +97,6 @@ impl Manager {
                 store: store.clone(),
                 incoming: incoming.clone(),
                 state_dir: config.state_dir.clone(),
-                covered_copy,
             };
             tasks.spawn_abortable("join progress", progress.run());
         }
@@ -127,7 +126,7 @@ impl Manager {
         );
         let reader = DirectReader::new(services.control(), local.lookup.clone());
         let proxy = Proxy::new(local.lookup, config.security.clone());
-        let failure_rx = watch_failures(&config, &member, directory, history, &mut tasks);
+        let failure_rx = watch_failures(&config, &member, directory, &mut tasks);
         let serving = |service| {
             let health = HealthService::with_liveness(local.liveness.clone());
             health.set_serving(service, true);
@@ -192,9 +191,6 @@ impl Manager {
         match failure {
             Some(Failure::Membership(MembershipLoss::NodeRemoved(addr))) => {
                 StartError::NodeRemoved(addr).into()
-            }
-            Some(Failure::Membership(MembershipLoss::Superseded(addr))) => {
-                ManagerError::Superseded(addr)
             }
             Some(Failure::Membership(MembershipLoss::MemberRemoved)) => ManagerError::Removed,
             Some(Failure::RestartRequired) => ManagerError::RestartRequired,
@@ -264,7 +260,6 @@ fn watch_failures(
     config: &ManagerConfig,
     member: &Handle,
     directory: Arc<PeerDirectory>,
-    history: EpochHistory,
     tasks: &mut TaskSet,
 ) -> watch::Receiver<Option<Failure>> {
     let update_address = join::update_address(
@@ -278,7 +273,7 @@ fn watch_failures(
         member: member.clone(),
         directory,
         managers: config.managers.clone(),
-        history,
+        state_dir: config.state_dir.path().to_owned(),
     };
     let (sender, receiver) = watch::channel(None);
     let member = member.clone();

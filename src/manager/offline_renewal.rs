@@ -74,16 +74,14 @@ pub fn renew_certificate(
     passphrases: &CaPassphrases,
     clock: &Clock,
 ) -> Result<Renewal, RenewalError> {
-    // Check that the directory exists, because an exclusive open would create it.
-    drop(StateDir::open_shared(dir)?);
-    let dir = StateDir::open(dir)?;
+    let dir = StateDir::open_existing(dir)?;
     let (_, kek) = read_node_key(&dir, unlock_keys)?;
     let key_file = KeyFile::new(&dir.certificates(), kek);
     let old = read_certificate(&key_file)?;
     let subject = old.as_ref().map(|old| old.node_subject()).transpose()?;
     if let Some(worker) = subject
         .as_ref()
-        .filter(|subject| subject.role != Some(Role::Manager))
+        .filter(|subject| subject.role != Some(Role::Manager) && !dir.has_raft_data())
     {
         return Err(RenewalError::Worker(worker.node_id.clone()));
     }

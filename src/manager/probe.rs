@@ -1,36 +1,29 @@
 //! Probing other managers for their leader, their epoch (the ID of their raft history) and whether
 //! they have removed this manager.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tonic::Code;
 
-use crate::api::admin::CapabilitiesRequest;
 use crate::api::admin::peer_client::PeerClient;
+use crate::api::admin::{CapabilitiesRequest, LogEnd};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::tls::connect::{NotServing, claimed_subject, connect_manager};
 use crate::raft::membership::epoch::Epoch;
-use crate::raft::membership::start_mode::{OpaquePeer, PeerReport, Removal};
+use crate::raft::membership::start_mode::{OpaquePeer, PeerReport, Removal, Responses};
 use crate::raft::transport::handshake::{self, Hello};
 use crate::storage::log::LogPosition;
 
 /// The most addresses taken from one peer's response.
 const PEER_ADDRS_MAX: usize = 64;
 
-/// The managers that responded to a round of probes.
-#[derive(Default)]
-pub struct Responses {
-    pub peers: Vec<PeerReport>,
-    /// The managers whose logs cannot be compared with ours, by address.
-    pub opaque: BTreeMap<String, OpaquePeer>,
-}
-
 enum Response {
     Report(PeerReport),
+    Rival(PeerReport),
     Opaque(OpaquePeer),
 }
 
@@ -48,6 +41,7 @@ pub async fn probe_all(
     for (addr, response) in collect_within(timeout, probes.collect()).await {
         match response {
             Response::Report(report) => responses.peers.push(report),
+            Response::Rival(report) => responses.rivals.push(report),
             Response::Opaque(peer) => {
                 responses.opaque.insert(addr, peer);
             }
@@ -99,8 +93,20 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
             }));
         }
     };
-    // A joining manager has no history yet, and an old address may lead back to this process.
-    if peer.last_index == 0 || peer.instance == handshake::instance_id() {
+    // An old address may lead back to this process.
+    if peer.instance == handshake::instance_id() {
+        return None;
+    }
+    if let Some(LogEnd { term, index }) = peer.recovering {
+        return Some(Response::Rival(PeerReport {
+            addr: addr.to_owned(),
+            raft_id: peer.raft_id,
+            last: LogPosition { index, term },
+            ..PeerReport::default()
+        }));
+    }
+    // A joining manager has no history yet.
+    if peer.last_index == 0 {
         return None;
     }
     Some(Response::Report(PeerReport {
@@ -114,7 +120,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
         peer_addrs: peer.peer_addrs.into_iter().take(PEER_ADDRS_MAX).collect(),
         leader: (peer.leader != 0).then_some(peer.leader),
         removal: if peer.caller_removed {
-            Removal::Member(peer.term_starts)
+            Removal::Member
         } else {
             Removal::None
         },

@@ -1,12 +1,10 @@
 //! Starting the raft member.
 //!
 //! Startup opens the local data, probes the known managers, lets [`start_mode::choose`] pick a
-//! mode, and runs the function for that mode. A refused start leaves the raft data unchanged. The
-//! glossary in `ARCHITECTURE.md` defines epoch, fork point, quarantine and rollback.
+//! mode, and runs the function for that mode. A refused start leaves the raft data unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,39 +12,36 @@ use tokio::time::Instant;
 
 use super::config::ManagerConfig;
 use super::error::ManagerError;
-use super::join::{self, ADMITTED_MARKER, Admission, JoinGroupError, Joiner, RaftIdPolicy};
-use super::probe::{Responses, probe_all};
+use super::join::{self, ADMITTED_MARKER, Admission, Joiner, Stub};
+use super::probe::probe_all;
+use super::recovery::Preview;
 use super::verify::verifier;
-use crate::api::admin::VerifyRequest;
+use crate::api::admin::LogEnd;
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::membership::recovery::members_at;
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, OpaquePeer, RaftData, RecoveryRequest, StartError, StartFacts,
-    StartMode,
+    self, LocalLog, OpaquePeer, RaftData, RecoveryRequest, StartError, StartFacts, StartMode,
 };
-use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
-use crate::raft::transport::verify_manager;
-use crate::raft::{self, ForcePlan, Handle, ROLLBACK_MARKER, Transport};
+use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
+use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
-use crate::storage::dir::quarantine::{self, Kind};
-use crate::storage::dir::safety::{EpochHistory, OneShotFlag};
-use crate::storage::log::{FORCED_MARKER, Identity, RESTORED_MARKER, RaftLog};
+use crate::storage::dir::safety::Marker;
+use crate::storage::dir::{ballast, quarantine};
+use crate::storage::log::{Identity, RESTORED_MARKER, RaftLog};
 use crate::storage::snapshot::Incoming;
 use crate::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// The probe timeout of an ordinary start. An unresponsive peer delays the start by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The probe timeout with a recovery flag or at a new address, where overlooking a slow peer causes
-/// a split brain or lets a copied state directory run beside its original.
+/// The probe timeout of a forced start or at a new address, where overlooking a slow peer causes a
+/// split brain or lets a copied state directory run beside its original.
 const RECOVERY_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between probes while a forced start waits for the peers to lose or elect a leader.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The time a member has to apply its log and elect itself after a forced recovery.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Rounds over the known managers before a rejoin fails.
-const REJOIN_ROUNDS: usize = 2;
 
 /// A running raft member and its state.
 pub struct StartedMember {
@@ -55,11 +50,8 @@ pub struct StartedMember {
     /// The spool for snapshots from other members.
     pub incoming: Arc<Incoming>,
     pub directory: Arc<PeerDirectory>,
-    pub history: EpochHistory,
-    /// Whether the member joined in this start and has yet to catch up.
+    /// Whether the member has yet to catch up after a join.
     pub joined: bool,
-    /// The quarantined copy that is superseded once the member has caught up.
-    pub covered_copy: Option<PathBuf>,
 }
 
 /// The open raft data.
@@ -71,107 +63,91 @@ struct OpenData {
 }
 
 /// Opens the raft data, prepares it as the start mode requires, and starts the member.
-pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, ManagerError> {
+pub async fn start_member(
+    config: &ManagerConfig,
+    request: Option<RecoveryRequest>,
+) -> Result<StartedMember, ManagerError> {
     for path in quarantine::foreign_entries(&config.state_dir) {
         tracing::warn!(path = %path.display(), "ignoring unknown entry in the raft directory");
     }
-    let mut data = match open(config).await {
+    let data = match open(config).await {
         Err(error) if !error.is_corruption() => return Err(error),
         data => data,
     };
-    let request = requested_recovery(config, data.as_mut().ok())?;
-    let (data_state, addrs) = describe_data(config, &data)?;
-    let members = data
-        .as_ref()
-        .map(|data| data.members.clone())
-        .unwrap_or_default();
-    let history = EpochHistory::load(&config.state_dir)?;
-    let mode = match choose_mode(config, request, data_state, &history, &members, addrs).await {
-        // The error from opening names the corrupt file.
-        Err(error @ StartError::Corrupt) => {
-            return Err(with_used_flag_hint(
-                config,
-                data.err().unwrap_or(error.into()),
-            ));
+    let condition = describe_data(config, &data)?;
+    // Managers that are forced at once must see each other until one of them leads. The last index
+    // stays 0, because ordinary members would defer their election for a longer log.
+    let mut stub = None;
+    if let (Some(_), RaftData::Intact(LocalLog { raft_id, last, .. })) = (request, condition) {
+        let (term, index) = (last.term, last.index);
+        let announcement = Capabilities {
+            recovering: Some(LogEnd { term, index }),
+            ..capabilities(config, raft_id, 0)
+        };
+        stub = Some(Stub::start(
+            &config.remote,
+            &config.security,
+            announcement,
+            None,
+        )?);
+    }
+    let started = choose_and_start(config, request, data, condition).await;
+    if let Some(stub) = stub {
+        stub.stop().await;
+    }
+    started
+}
+
+async fn choose_and_start(
+    config: &ManagerConfig,
+    request: Option<RecoveryRequest>,
+    data: Result<OpenData, ManagerError>,
+    condition: RaftData,
+) -> Result<StartedMember, ManagerError> {
+    let dir = &config.state_dir;
+    let members = data.as_ref().map(|data| data.members.clone());
+    let members = members.unwrap_or_default();
+    let pending_join = Marker::JoinPending.read(dir)?;
+    let mode = match choose_mode(config, request, condition, &members, pending_join).await {
+        Ok(mode) => mode,
+        Err(refusal) => {
+            // The error from opening names the corrupt file.
+            let corruption = data
+                .err()
+                .filter(|_| matches!(refusal, StartError::Corrupt { .. }));
+            let error = corruption.unwrap_or_else(|| refusal.clone().into());
+            return Err(match refusal.remedy() {
+                Some(remedy) => error.advise(remedy, dir.path()),
+                None => error,
+            });
         }
-        mode => mode?,
     };
     tracing::info!(?mode, "starting raft member");
-    if let StartMode::Rejoin(JoinTarget::Peer { addr, epoch }) = &mode {
-        // `--rejoin` skips this: it is an explicit command, and its copy outlives a demotion.
-        if request == RecoveryRequest::None {
-            verify_successor(config, addr, *epoch).await?;
-        }
-        // The peer's epoch covers the whole local log, so trust its managers from now on. They may
-        // demote this node instead of admitting it.
-        config.security.set_epoch(Some(*epoch));
-    }
-    let mut covered_copy = None;
+    let is_forced = matches!(mode, StartMode::Force { .. });
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
-        StartMode::Join(target) => join(config, data?, target, &history).await?,
-        StartMode::Resume => data?,
+        StartMode::Join(addr) => join(config, data?, addr.as_deref()).await?,
         StartMode::Force { detached } => force_new_cluster(config, data?, *detached).await?,
-        StartMode::Rejoin(target) => {
-            let (data, copy) = rejoin(config, data, target, &history, request).await?;
-            covered_copy = copy;
-            data
-        }
+        StartMode::Resume { .. } | StartMode::Wait => data?,
     };
-    if request == RecoveryRequest::Rejoin {
-        OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
+    // After a crash just before this, the flag acts again, on a group of one that has never served.
+    if request == Some(RecoveryRequest::Flag) {
+        Marker::ForceFlagUsed.set(dir, "")?;
+        if !is_forced {
+            tracing::warn!(
+                "--force-new-cluster not used: the cluster has a leader; remove the flag"
+            );
+        }
     }
     if mode != StartMode::Bootstrap {
         log_ignored_bootstrap_flags(config);
     }
-    let joined = matches!(mode, StartMode::Join(_) | StartMode::Rejoin(_));
-    let started = launch(config, data, joined, covered_copy).await?;
-    if let StartMode::Force { .. } = mode {
+    ballast::reserve(dir);
+    let started = launch(config, data, mode == StartMode::Resume { fenced: true }).await?;
+    if is_forced {
         await_leadership(&started.member).await?;
     }
     Ok(started)
-}
-
-/// Extends a corruption error with a hint if a recovery flag is given but was already used.
-fn with_used_flag_hint(config: &ManagerConfig, error: ManagerError) -> ManagerError {
-    let flags = [
-        (OneShotFlag::Rejoin, config.rejoin),
-        (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
-    ];
-    for (flag, is_given) in flags {
-        if is_given && flag.is_disarmed(&config.state_dir).unwrap_or_default() {
-            return ManagerError::FlagUsed {
-                error: error.into(),
-                flag,
-                rearm: flag.rearm_command(config.state_dir.path()),
-            };
-        }
-    }
-    error
-}
-
-/// Has a manager of the successor `epoch` verify its files before the local data is given up for
-/// them. A corrupt manager cannot send a snapshot, and may be the only member of its epoch.
-async fn verify_successor(
-    config: &ManagerConfig,
-    addr: &str,
-    epoch: u64,
-) -> Result<(), ManagerError> {
-    tracing::info!(addr, "verifying the recovered cluster before rejoining");
-    let hello = Hello {
-        epoch,
-        ..Hello::default()
-    };
-    let request = hello.request(VerifyRequest {
-        require_voter: true,
-    });
-    let verification = verify_manager(&config.security, addr, request);
-    let result = config.stop.run_until_cancelled(verification).await;
-    let result = result.ok_or(ManagerError::Rejoin(JoinGroupError::Stopped))?;
-    result.map_err(|reason| ManagerError::UnverifiedSuccessor {
-        addr: addr.to_owned(),
-        reason,
-    })
 }
 
 fn log_ignored_bootstrap_flags(config: &ManagerConfig) {
@@ -197,20 +173,11 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
     let dir = config.state_dir.clone();
     let options = RaftStoreOptions {
         cluster_id: Some(credentials.cluster_id().to_owned()),
-        accept_log_loss: config.accept_log_loss && !OneShotFlag::AcceptLogLoss.is_disarmed(&dir)?,
         ..Default::default()
     };
     blocking(move || {
         quarantine::resume(&dir)?;
-        let RaftStores { db, log, loss, .. } = RaftStores::open(&dir, &ring, &options)?;
-        if let Some(loss) = loss {
-            tracing::warn!(%loss, "accepted raft log loss");
-        } else if options.accept_log_loss {
-            tracing::warn!("raft log is intact; --accept-log-loss now counts as used");
-        }
-        if options.accept_log_loss {
-            OneShotFlag::AcceptLogLoss.mark_used(&dir)?;
-        }
+        let RaftStores { db, log, .. } = RaftStores::open(&dir, &ring, &options)?;
         if let Some(owner) = log
             .identity()
             .filter(|owner| owner.node_id != credentials.node_id())
@@ -228,144 +195,81 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
     .await
 }
 
-/// Returns the recovery flag that acts in this start.
-fn requested_recovery(
-    config: &ManagerConfig,
-    data: Option<&mut OpenData>,
-) -> Result<RecoveryRequest, ManagerError> {
-    // A flag that has left its marker in the log acted in an earlier start, which then crashed.
-    let already_acted = match data {
-        Some(data) => move_used_flag_markers(config, &mut data.log)?,
-        None => Vec::new(),
-    };
-    let (request, flag) = if config.force_new_cluster {
-        (
-            RecoveryRequest::ForceNewCluster,
-            OneShotFlag::ForceNewCluster,
-        )
-    } else if config.rejoin {
-        (RecoveryRequest::Rejoin, OneShotFlag::Rejoin)
-    } else {
-        return Ok(RecoveryRequest::None);
-    };
-    // A claimed flag is one that this process has disarmed on disk. It still acts in this start.
-    let is_claimed = config.claimed_flag == Some(flag) && !already_acted.contains(&flag);
-    let is_armed = is_claimed || !flag.is_disarmed(&config.state_dir)?;
-    Ok(if is_armed {
-        request
-    } else {
-        RecoveryRequest::None
-    })
-}
-
-/// Moves the record of a used `--force-new-cluster` from the log, where it is written atomically
-/// with its effect, to the `safety/` directory, which outlives the log. Returns the flag if it did.
-fn move_used_flag_markers(
-    config: &ManagerConfig,
-    log: &mut RaftLog,
-) -> Result<Vec<OneShotFlag>, ManagerError> {
-    if log.marker(FORCED_MARKER)?.is_none() {
-        return Ok(Vec::new());
-    }
-    let flag = OneShotFlag::ForceNewCluster;
-    flag.mark_used(&config.state_dir)?;
-    if !config.force_new_cluster {
-        flag.mark_omitted(&config.state_dir)?;
-    }
-    log.set_marker(FORCED_MARKER, None)?;
-    Ok(vec![flag])
-}
-
-/// Returns the condition of the raft data and the addresses to probe.
 fn describe_data(
     config: &ManagerConfig,
     data: &Result<OpenData, ManagerError>,
-) -> Result<(RaftData, BTreeSet<String>), ManagerError> {
-    let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
+) -> Result<RaftData, ManagerError> {
     let Ok(OpenData {
         log,
         store,
         members,
     }) = data
     else {
-        return Ok((RaftData::Corrupt, addrs));
+        return Ok(RaftData::Corrupt);
     };
     // After a power loss the store may be empty although the log has committed entries.
     let committed = log.hard_state().commit.max(store.applied());
     let Some(identity) = log.identity().filter(|_| committed > 0) else {
-        return Ok((RaftData::Empty, addrs));
+        return Ok(RaftData::Empty);
     };
-    let epoch = log.epoch()?;
     let advertise = config.advertise.to_string();
-    let local = LocalLog {
-        epoch: epoch.id,
+    let others = members
+        .iter()
+        .filter(|member| member.node_id != identity.node_id);
+    Ok(RaftData::Intact(LocalLog {
+        epoch: log.epoch()?.id,
         raft_id: identity.raft_id,
         last: log.last(),
-        sole_member: members
-            .iter()
-            .all(|member| member.raft_id == identity.raft_id),
+        other_members: others.count(),
         restored: log.marker(RESTORED_MARKER)?.is_some(),
-        new_address: members.iter().all(|member| member.addr != advertise),
-    };
-    addrs.extend(members.iter().map(|member| member.addr.clone()));
-    if config.rejoin {
-        addrs.extend(epoch.former_members.into_iter().map(|member| member.addr));
-    }
-    Ok((RaftData::Intact(local), addrs))
+        new_address: !members.is_empty() && members.iter().all(|member| member.addr != advertise),
+    }))
 }
 
-/// Probes `addrs` and chooses the start mode. A forced start probes again until the peers have had
-/// time to lose or elect a leader.
+/// Probes the known managers and chooses the start mode, for as long as the choice is to wait.
+/// `pending_join` is the text of [`Marker::JoinPending`].
 async fn choose_mode(
     config: &ManagerConfig,
-    request: RecoveryRequest,
+    request: Option<RecoveryRequest>,
     data: RaftData,
-    history: &EpochHistory,
     members: &[RaftMember],
-    mut addrs: BTreeSet<String>,
+    pending_join: Option<String>,
 ) -> Result<StartMode, StartError> {
+    let rejoin_addr = pending_join.as_deref().filter(|addr| !addr.is_empty());
+    let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
+    addrs.extend(members.iter().map(|member| member.addr.clone()));
+    addrs.extend(rejoin_addr.map(str::to_owned));
     // Skip this manager's own address: this process holds that port, so no other runs there.
     if is_local(config.advertise.ip()) {
         addrs.remove(&config.advertise.to_string());
     }
     let has_moved = matches!(data, RaftData::Intact(log) if log.new_address);
-    let timeout = if request == RecoveryRequest::None && !has_moved {
+    let timeout = if request.is_none() && !has_moved {
         PROBE_TIMEOUT
     } else {
         RECOVERY_PROBE_TIMEOUT
     };
     let is_member = |addr: &str| members.iter().any(|member| member.addr == addr);
-    let hello = Hello::default();
-    // Peers need up to two election timeouts to notice that they have lost the quorum.
-    let election_timeout_max = config.raft_tick * config.election_ticks * 2;
+    let election_timeout = config.raft_tick * config.election_ticks;
     let start = Instant::now();
     loop {
-        let elapsed = start.elapsed();
-        let Responses { peers, mut opaque } =
-            probe_all(&config.security, &hello, &addrs, timeout).await;
-        // `opaque` holds the peers whose logs cannot be compared. Keep an Engine only under its
-        // member address, so that it does not count twice towards the quorum.
+        let timeouts_waited = start.elapsed().div_duration_f32(election_timeout) as u32;
+        let mut responses = probe_all(&config.security, &Hello::default(), &addrs, timeout).await;
+        // Keep an Engine only under its member address, so that it counts once towards the quorum.
+        let opaque = &mut responses.opaque;
         opaque.retain(|addr, peer| *peer != OpaquePeer::Engine || is_member(addr));
         let facts = StartFacts {
             request,
             data,
-            can_bootstrap: config.can_bootstrap,
-            has_join_addr: config.join_addr.is_some(),
-            history,
-            peers: &peers,
+            can_bootstrap: config.can_bootstrap && pending_join.is_none(),
+            rejoin_addr,
+            responses: &responses,
+            timeouts_waited,
         };
         match start_mode::choose(&facts) {
-            // The leader that a peer names may be gone already.
-            Err(StartError::ClusterAlive(_)) if elapsed < election_timeout_max => {}
-            // A majority without a leader may be about to elect one. Allow for one split vote.
-            Ok(StartMode::Force { detached: false })
-                if peers.len() > members.len() / 2 && elapsed < election_timeout_max * 2 => {}
-            Ok(StartMode::Force { detached: false }) => {
-                return start_mode::check_force_against_opaque(&facts, &opaque, members.len());
-            }
+            Ok(StartMode::Wait) => tokio::time::sleep(PROBE_INTERVAL).await,
             result => return result,
         }
-        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -390,40 +294,42 @@ fn bootstrap(config: &ManagerConfig, mut data: OpenData) -> Result<OpenData, Man
     Ok(data)
 }
 
-/// Joins with a log that has no committed entries. The raft ID is stored first, which makes the
-/// request idempotent.
+/// Joins with a log that has no committed entries, through `addr` or else any known manager. The
+/// raft ID is stored first, which makes the request idempotent.
 async fn join(
     config: &ManagerConfig,
     mut data: OpenData,
-    target: &JoinTarget,
-    history: &EpochHistory,
+    addr: Option<&str>,
 ) -> Result<OpenData, ManagerError> {
+    Marker::JoinPending.set(&config.state_dir, addr.unwrap_or_default())?;
     let raft_id = data
         .log
         .identity()
         .map_or_else(raft::new_raft_id, |own| own.raft_id);
     store_raft_id(config, &mut data.log, raft_id)?;
-    let managers = join_addrs(config, target, history, &[]);
+    let mut managers = addr.map_or_else(|| config.managers.clone(), |addr| vec![addr.to_owned()]);
+    managers.retain(|addr| *addr != config.advertise.to_string());
     let was_admitted = data.log.marker(ADMITTED_MARKER)?.is_some();
-    let id_policy = RaftIdPolicy {
-        requested: raft_id,
-        previous: history.last_raft_id(),
+    let joiner = Joiner {
+        security: &config.security,
+        remote: &config.remote,
+        advertise: config.advertise,
+        capabilities: capabilities(config, raft_id, data.log.last_index()),
+        allow_engine_managers: config.allow_engine_managers,
+        log: Some(&mut data.log),
+        stop: &config.stop,
     };
-    let joiner = joiner(config, id_policy, Some(&mut data.log));
-    let accepts_epoch = |epoch| target.accepts(epoch, history);
-    let can_resume = was_admitted && *target == JoinTarget::Known;
-    let rounds = if can_resume { 1 } else { join::ROUNDS_MAX };
-    let admission = match join::join(joiner, &managers, &accepts_epoch, rounds).await {
+    let rounds = if was_admitted { 1 } else { join::ROUNDS_MAX };
+    let admission = match join::join(joiner, &managers, rounds).await {
         // In an earlier start, a group with Engines admitted this node as a voter. The group may
         // have no quorum to answer the request until this node runs.
-        Err(error) if can_resume && !error.is_permanent() => {
+        Err(error) if was_admitted && !error.is_permanent() => {
             tracing::info!("resuming an earlier admission");
             return Ok(data);
         }
         admission => admission?,
     };
     fail::fail_point!("join::responded");
-    EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let id_or_epoch_changed =
         admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
     if id_or_epoch_changed && data.log.last_index() > 0 {
@@ -432,133 +338,9 @@ async fn join(
     store_admission(config, data, admission).await
 }
 
-/// Replaces the raft data with a copy from the group.
-///
-/// The node takes a new raft ID, because it cannot honour the votes and acknowledgements of the
-/// old one. It joins before it quarantines the data, so a rejected request changes nothing.
-///
-/// Also returns the path of the quarantined copy, if the group holds all its entries and no operator
-/// requested the rejoin.
-async fn rejoin(
-    config: &ManagerConfig,
-    old: Result<OpenData, ManagerError>,
-    target: &JoinTarget,
-    history: &EpochHistory,
-    request: RecoveryRequest,
-) -> Result<(OpenData, Option<PathBuf>), ManagerError> {
-    let mut id_policy = RaftIdPolicy {
-        requested: raft::new_raft_id(),
-        previous: history.last_raft_id(),
-    };
-    let is_requested = request == RecoveryRequest::Rejoin;
-    // The old log's epoch and last entry, unless it is corrupt or a disk rollback was detected.
-    let old_log = old.as_ref().ok().and_then(|OpenData { log, .. }| {
-        let is_consistent = log.marker(ROLLBACK_MARKER).ok()?.is_none();
-        is_consistent.then_some((log.epoch().ok()?.id, log.last()))
-    });
-    let is_incomplete = old.as_ref().is_ok_and(|OpenData { log, store, .. }| {
-        let plan = ForcePlan::new(log, &store.membership(), store.applied(), false);
-        plan.is_ok_and(|plan| plan.check_complete().is_err())
-    });
-    let members = match old {
-        Ok(OpenData {
-            log,
-            store,
-            members,
-        }) => {
-            store.close();
-            id_policy.previous = id_policy.previous.or(log.identity().map(|own| own.raft_id));
-            // If the data is from a backup, the history lacks its epoch.
-            if history.current().is_none() {
-                EpochHistory::record_epoch(&config.state_dir, log.epoch()?.id, None)?;
-            }
-            members
-        }
-        Err(error) => {
-            tracing::warn!(%error, "replacing unusable raft data");
-            Vec::new()
-        }
-    };
-    let managers = join_addrs(config, target, history, &members);
-    let accepts_epoch = |epoch| target.accepts(epoch, history);
-    let joiner = joiner(config, id_policy, None);
-    let admission = join::join(joiner, &managers, &accepts_epoch, REJOIN_ROUNDS)
-        .await
-        .map_err(ManagerError::Rejoin)?;
-    EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
-    let joined = &admission.epoch;
-    let group_holds_all_entries =
-        old_log.is_some_and(|(epoch, last)| joined.was_forked_in(epoch, last.term));
-    // The remains of an interrupted join must not evict the complete copy that it has left. But on
-    // another side of a split brain, they may hold the only copy of some writes.
-    let is_same_history =
-        old_log.is_some_and(|(epoch, last)| joined.id == epoch || joined.covers(epoch, last));
-    let kind = if is_incomplete && is_same_history {
-        Kind::Superseded
-    } else {
-        Kind::Raft
-    };
-    let dir = config.state_dir.clone();
-    let copy = blocking(move || {
-        if is_requested {
-            quarantine::evict_oldest(&dir, kind)?;
-        }
-        quarantine::create(&dir, kind)
-    })
-    .await?;
-    if is_requested {
-        // The old data is gone, so after a crash an ordinary start completes the join.
-        OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
-    }
-    fail::fail_point!("join::quarantined");
-    let data = store_admission(config, open(config).await?, admission).await?;
-    let is_covered = kind == Kind::Raft && group_holds_all_entries && !is_requested;
-    Ok((data, is_covered.then_some(copy)))
-}
-
-/// Returns the addresses through which to join `target`, in order of preference.
-fn join_addrs(
-    config: &ManagerConfig,
-    target: &JoinTarget,
-    history: &EpochHistory,
-    members: &[RaftMember],
-) -> Vec<String> {
-    match target {
-        JoinTarget::Peer { addr, .. } => vec![addr.clone()],
-        JoinTarget::JoinAddr => Vec::from_iter(config.join_addr.clone()),
-        JoinTarget::Known | JoinTarget::Epoch(_) => {
-            let mut seen = BTreeSet::from([config.advertise.to_string()]);
-            let candidates = config.managers.iter().chain(history.join_addr());
-            candidates
-                .chain(members.iter().map(|member| &member.addr))
-                .filter(|&addr| seen.insert(addr.clone()))
-                .cloned()
-                .collect()
-        }
-    }
-}
-
-fn joiner<'a>(
-    config: &'a ManagerConfig,
-    id_policy: RaftIdPolicy,
-    log: Option<&'a mut RaftLog>,
-) -> Joiner<'a> {
+fn capabilities(config: &ManagerConfig, raft_id: u64, last_index: u64) -> Capabilities {
     let credentials = config.security.current();
-    Joiner {
-        security: &config.security,
-        remote: &config.remote,
-        advertise: config.advertise,
-        capabilities: handshake::local_capabilities(
-            credentials.node_id(),
-            id_policy.requested,
-            log.as_ref().map_or(0, |log| log.last_index()),
-            config.raft_tick,
-        ),
-        id_policy,
-        allow_engine_managers: config.allow_engine_managers,
-        log,
-        stop: &config.stop,
-    }
+    handshake::local_capabilities(credentials.node_id(), raft_id, last_index, config.raft_tick)
 }
 
 /// Stores this manager's raft ID and the epoch of the group that admitted it. Also adopts the
@@ -622,44 +404,26 @@ async fn force_new_cluster(
     if detached {
         tracing::warn!("original cluster is still running; starting the backup as a separate copy");
     }
-    let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
-    let accept_corruption = config.accept_corruption;
-    let mut data = blocking(move || -> Result<OpenData, ManagerError> {
+    let (addr, dir) = (config.advertise.to_string(), config.state_dir.clone());
+    blocking(move || {
         fail::fail_point!("manager::force");
         tracing::info!("verifying the database");
-        let detached = match data.store.db().verify_tables() {
-            Ok(()) => detached,
-            // The other survivors must not give up their data for this copy.
-            Err(_) if accept_corruption => true,
-            Err(error) => return Err(ManagerError::CorruptSurvivor(error)),
-        };
-        let plan = ForcePlan::new(
-            &data.log,
-            &data.store.membership(),
-            data.store.applied(),
-            discard,
-        )?;
-        plan.execute(&mut data.log, &addr, detached)?;
-        tracing::warn!(
-            fork_index = plan.fork.index,
-            former_members = plan.members.len(),
-            uncommitted = plan.uncertain_entries,
-            discarded = discard,
-            "forced a new cluster"
-        );
+        let preview = Preview::new(&dir, &data.log, &data.store)?;
+        for line in preview.to_string().lines() {
+            tracing::info!("{line}");
+        }
+        preview.plan.execute(&mut data.log, &addr, detached)?;
+        tracing::warn!("forced a new cluster");
+        data.members.clear();
         Ok(data)
     })
-    .await?;
-    move_used_flag_markers(config, &mut data.log)?;
-    data.members.clear();
-    Ok(data)
+    .await
 }
 
 async fn launch(
     config: &ManagerConfig,
     data: OpenData,
-    joined: bool,
-    covered_copy: Option<PathBuf>,
+    is_fenced: bool,
 ) -> Result<StartedMember, ManagerError> {
     let OpenData {
         log,
@@ -687,12 +451,13 @@ async fn launch(
             directory.record_address(peer, &addr);
         }
     }
-    let history = EpochHistory::record_start(&config.state_dir, directory.epoch().id, raft_id)?;
+    let joined = Marker::JoinPending.is_set(&config.state_dir)?;
     let incoming = Arc::new(Incoming::new(config.state_dir.clone(), store.clone()));
     let mut raft_config = raft::Config::new(raft_id, config.state_dir.path().to_owned());
     raft_config.tick = config.raft_tick;
     raft_config.heartbeat_ticks = config.heartbeat_ticks as usize;
     raft_config.election_ticks = config.election_ticks as usize;
+    raft_config.is_fenced = is_fenced;
     raft_config.incoming = Some(incoming.clone());
     raft_config.verify = verifier(config, store.clone());
 
@@ -707,9 +472,7 @@ async fn launch(
         store,
         incoming,
         directory,
-        history,
         joined,
-        covered_copy,
     })
 }
 

@@ -53,7 +53,6 @@ use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
 use crate::services::server::proxy::{Group, LeaderLookup};
 use crate::services::watch::WatchService;
-use crate::storage::dir::safety::OneShotFlag;
 use crate::storage::inspect::state_hash::StateHashes;
 use crate::storage::snapshot::Incoming;
 use crate::storage::{ProposeError, Store};
@@ -122,9 +121,7 @@ impl LocalServices {
             member: member.clone(),
             store: store.clone(),
             peers: directory.clone(),
-            rearm_force_command: config
-                .force_new_cluster
-                .then(|| OneShotFlag::ForceNewCluster.rearm_command(config.state_dir.path())),
+            state_dir: config.state_dir.path().to_owned(),
         };
         LocalServices {
             dek_rotator,

@@ -10,7 +10,6 @@ use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::{CaPassphrases, UnlockKey};
 use crate::services::admin::backups::BackupOptions;
-use crate::storage::dir::safety::OneShotFlag;
 
 /// The configuration of a node.
 #[derive(Clone)]
@@ -45,38 +44,14 @@ pub struct NodeConfig {
     pub heartbeat_ticks: u32,
     /// The election timeout, in ticks.
     pub election_ticks: u32,
-    /// Allows a sole manager to start after its raft log has lost entries.
-    pub accept_log_loss: bool,
     /// Allows a raft group with Docker Engine managers.
     pub allow_engine_managers: bool,
     /// Enables the gossip rendezvous, through which Docker Engines find each other.
     pub gossip: bool,
     pub backups: BackupOptions,
-    /// Makes this node the only manager of its cluster.
-    pub force_new_cluster: bool,
-    /// With `force_new_cluster`, drops log entries that are not known to be committed.
-    pub discard_uncommitted: bool,
-    /// Whether a forced recovery proceeds although a table file is corrupt.
-    pub accept_corruption: bool,
-    /// Moves the raft data aside and fetches a new copy from the other managers.
-    pub rejoin: bool,
-    /// The one-shot flag that this process has claimed. It acts in this start although the state
-    /// directory records it as disarmed; see [`claim_flag`](super::daemon::claim_flag).
-    pub claimed_flag: Option<OneShotFlag>,
     /// Key-encryption settings.
     pub keys: NodeKeys,
     pub executor: Executor,
-}
-
-impl NodeConfig {
-    /// Returns each one-shot flag (a recovery flag that acts only once), and whether it is given.
-    pub(super) fn one_shot_flags(&self) -> [(OneShotFlag, bool); 3] {
-        [
-            (OneShotFlag::ForceNewCluster, self.force_new_cluster),
-            (OneShotFlag::Rejoin, self.rejoin),
-            (OneShotFlag::AcceptLogLoss, self.accept_log_loss),
-        ]
-    }
 }
 
 /// The keys and passphrases that encrypt other keys.

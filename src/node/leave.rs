@@ -23,14 +23,13 @@ use super::error::LeaveError;
 use super::local_server::LocalServer;
 use super::supervisor::RunningManager;
 use crate::api::admin::node_server::{Node as NodeApi, NodeServer};
-use crate::api::admin::{LeaveNodeRequest, LeaveNodeResponse};
+use crate::api::admin::{LeaveNodeRequest, LeaveNodeResponse, RecoverRequest, RecoverResponse};
 use crate::api::roles::Role;
 use crate::api::types::NodeRole;
 use crate::docker_api::lifecycle::{Command, Lifecycle};
 use crate::identity::SecurityConfig;
 use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
-use crate::storage::dir::state_dir::StateDir;
 
 /// Name of the socket in the state directory.
 const SOCKET: &str = "node.sock";
@@ -46,15 +45,24 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join(SOCKET)
 }
 
-/// Starts serving leave requests. A bind failure, such as an overlong path, is only logged, because
+/// Returns the path of the socket for `swarmctl cluster recover`. The control socket cannot serve
+/// that request, because it closes with the manager.
+pub fn socket_beside(control_socket: &Path) -> PathBuf {
+    let mut path = control_socket.as_os_str().to_owned();
+    path.push(".node");
+    path.into()
+}
+
+/// Starts serving leave and recovery requests. A bind failure, such as an overlong path, is only logged, because
 /// the node works without this socket.
 pub(super) fn serve(
-    state_dir: &StateDir,
+    path: &Path,
+    group: Option<u32>,
     security: Arc<SecurityConfig>,
     lifecycle: Lifecycle,
 ) -> Option<LocalServer> {
-    let socket = ControlSocket::bind(&socket_path(state_dir.path()), None)
-        .inspect_err(|error| tracing::warn!(%error, "cannot bind the socket for `swarmd leave`"))
+    let socket = ControlSocket::bind(path, group)
+        .inspect_err(|error| tracing::warn!(%error, "cannot serve leave and recovery requests"))
         .ok()?;
     let routes = Routes::new(NodeServer::new(NodeService(lifecycle)));
     Some(LocalServer::start(socket, security, routes))
@@ -64,6 +72,21 @@ struct NodeService(Lifecycle);
 
 #[tonic::async_trait]
 impl NodeApi for NodeService {
+    async fn recover(
+        &self,
+        request: Request<RecoverRequest>,
+    ) -> Result<Response<RecoverResponse>, Status> {
+        let command = if request.get_ref().dry_run {
+            Command::PreviewRecovery
+        } else {
+            Command::ForceNewCluster(None)
+        };
+        let outcome = self.0.execute(command).await;
+        let outcome = outcome.map_err(|error| Status::failed_precondition(error.message))?;
+        let preview = outcome.preview;
+        Ok(Response::new(RecoverResponse { preview }))
+    }
+
     async fn leave(
         &self,
         request: Request<LeaveNodeRequest>,

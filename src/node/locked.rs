@@ -2,7 +2,7 @@
 //!
 //! A wrong key at startup is an error. Without a key the node waits: the remote port refuses TLS,
 //! health reports NOT_SERVING, the metrics report the lock, and the control socket serves only
-//! `Admin.Status`, `Admin.Unlock` and `Monitoring`. Flags such as `--force-new-cluster` act after
+//! `Admin.Status`, `Admin.Unlock` and `Monitoring`. `--force-new-cluster` acts after
 //! unlocking.
 //!
 //! A forced leave needs no key and quarantines the encrypted state: it is moved aside, not deleted.
@@ -35,7 +35,7 @@ use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
 use crate::storage::dir::files::disk_usage;
-use crate::storage::dir::quarantine::{self, Kind};
+use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::state_dir::StateDir;
 
 const LOCKED_MESSAGE: &str =
@@ -90,8 +90,7 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
 pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
     let mut path = None;
     if dir.has_raft_data() || is_locked(dir) {
-        quarantine::evict_oldest(dir, Kind::Node)?;
-        path = Some(quarantine::create(dir, Kind::Node)?);
+        path = Some(quarantine::create(dir, Scope::Node)?);
     }
     quarantine::erase_node(dir)?;
     Ok(path)

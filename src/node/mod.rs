@@ -18,6 +18,7 @@ mod error;
 pub mod leave;
 mod local_server;
 pub mod locked;
+pub mod offline;
 mod preflight;
 mod refusal;
 mod remotes;

@@ -1,36 +1,28 @@
-//! Startup checks of the recovery flags and the join token against the node's identity.
+//! Startup checks of a recovery request and the join token against the node's identity.
 //!
 //! The checks against the raft data are in [`crate::raft::membership::start_mode`]. The glossary in
-//! `ARCHITECTURE.md` defines epoch, one-shot flag and quarantine.
+//! `ARCHITECTURE.md` defines epoch and quarantine.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::config::NodeConfig;
 use crate::api::roles::Role;
+use crate::api::types::HeartbeatRequest;
 use crate::api::types::dispatcher_client::DispatcherClient;
-use crate::api::types::node_ca_client::NodeCaClient;
-use crate::api::types::{HeartbeatRequest, NodeCertificateStatusRequest};
 use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::enroll::join::download_root;
 use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::manager::ManagerError;
 use crate::storage::RaftStoreOptions;
-use crate::storage::dir::quarantine::{self, Kind};
-use crate::storage::dir::safety::{FlagState, OneShotFlag};
-use crate::storage::dir::state_dir::{
-    FILE_MODE, StateDir, StateDirError, create_dir, write_atomic,
-};
-use crate::storage::log::{LogError, Overlay, RaftLog};
+use crate::storage::dir::quarantine::{self, Scope};
+use crate::storage::dir::remedy::Remedy;
+use crate::storage::dir::safety::Marker;
+use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::recovery::ReadOnlyStores;
 
 /// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The same timeout with `--rejoin`. It is longer, because a rejoin cannot proceed without the
-/// manager at `--join-addr`.
-const REJOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A flag that contradicts the node's identity.
 #[derive(Debug, thiserror::Error)]
@@ -38,24 +30,19 @@ pub enum PreflightError {
     #[error(transparent)]
     StateDir(#[from] StateDirError),
     #[error(
-        "cannot use {flag}: nothing to recover in {dir}; check --state-dir and its mount, or start \
-         without the flag (with --join-addr and --join-token to join as a new node)",
-        dir = dir.display()
+        "cannot force a new cluster: nothing to recover in {}; check --state-dir and its mount",
+        .0.display()
     )]
-    NoIdentity { flag: OneShotFlag, dir: PathBuf },
+    NoIdentity(PathBuf),
     #[error(
-        "cannot start in {}: it is a quarantined copy, which its node may erase; copy it elsewhere \
-         under another name with `cp -a`, and start there",
+        "cannot start in {}: it is a quarantined copy, which its node may erase; run `swarm-db \
+         salvage` on that node's state directory",
         .0.display()
     )]
     QuarantinedCopy(PathBuf),
-    #[error("cannot use {0}: this node is a worker; start without the flag")]
-    Worker(OneShotFlag),
-    #[error(
-        "cannot use {flag} (raft data unchanged): it was already used or refused on this node, or \
-         its start was interrupted; start without the flag, or run `{rearm}` to let it act"
-    )]
-    AlreadyUsed { flag: OneShotFlag, rearm: String },
+    /// Holds the remedy.
+    #[error("cannot force a new cluster: this node is a worker; {0}")]
+    Worker(String),
     #[error(
         "cannot join the cluster at {addr}: this node belongs to another cluster, {cluster_id}; \
          run `swarmd leave` first, or start without --join-addr and --join-token"
@@ -66,10 +53,7 @@ pub enum PreflightError {
          give --join-addr and a current --join-token, or run `swarmd leave --force` first"
     )]
     JoinPending,
-    #[error(
-        "cannot check this node's removal against its raft data (use --rejoin to join as a new \
-         node anyway): {0}"
-    )]
+    #[error("cannot check this node's removal against its raft data: {0}")]
     UnreadableLog(Box<ManagerError>),
 }
 
@@ -82,7 +66,7 @@ pub enum IdentityState {
 }
 
 /// Locks the state directory of a node that is about to start. Refuses a quarantined copy: the node
-/// that made it would erase it, and every write since, when it leaves or is demoted.
+/// that made it erases it, and every write since, when newer copies displace it.
 pub fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
     if quarantine::is_quarantined_copy(path) {
         return Err(PreflightError::QuarantinedCopy(path.to_owned()));
@@ -90,77 +74,49 @@ pub fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
     Ok(StateDir::open(path)?)
 }
 
-/// Returns the one-shot flag that acts in this start: [`NodeConfig::claimed_flag`], or else the
-/// first given flag that has not acted yet. Fails if a given flag is [`FlagState::Withdrawn`], for
-/// example because it has acted, was omitted in a later start and is now given again.
-pub fn pending_flag(
-    dir: &StateDir,
-    config: &NodeConfig,
-) -> Result<Option<OneShotFlag>, PreflightError> {
-    let mut pending = config.claimed_flag;
-    for (flag, given) in config.one_shot_flags() {
-        if !given || config.claimed_flag == Some(flag) {
-            continue;
+/// Fails unless the node is a manager, which alone can be recovered.
+pub fn check_recoverable(dir: &StateDir) -> Result<(), PreflightError> {
+    let has_copy = dir.has_raft_data() || !quarantine::list(&dir.quarantine())?.is_empty();
+    match super::locked::subject(dir.path()) {
+        None if !dir.has_raft_data() => Err(PreflightError::NoIdentity(dir.path().to_owned())),
+        Some(subject) if subject.role == Some(Role::Worker) => {
+            Err(PreflightError::Worker(if has_copy {
+                Remedy::Salvage.advice(dir.path())
+            } else {
+                "recover a manager instead".to_owned()
+            }))
         }
-        let rearm = flag.rearm_command(dir.path());
-        match flag.state(dir)? {
-            FlagState::Armed => pending = pending.or(Some(flag)),
-            FlagState::Used => tracing::warn!(%flag, rearm, "flag was already used; ignoring it"),
-            FlagState::Withdrawn => return Err(PreflightError::AlreadyUsed { flag, rearm }),
-        }
+        _ => Ok(()),
     }
-    Ok(pending)
 }
 
 /// Checks the join flags of a node that already has an identity.
 ///
 /// These flags stay in unit files for years, so an unreachable address or an outdated token is
 /// not an error. If the cluster has removed this node, its identity is quarantined so that it can
-/// join as a new node. `pending` is the one-shot flag that acts in this start. With `--rejoin`, a
-/// node that the cluster does not know is quarantined too. With any other flag, none is.
+/// join as a new node.
 pub async fn check_join_flags(
     dir: &StateDir,
     security: &SecurityConfig,
     addr: &str,
     token: &JoinToken,
-    pending: Option<OneShotFlag>,
 ) -> Result<IdentityState, PreflightError> {
     let credentials = security.current();
-    let is_rejoin = pending == Some(OneShotFlag::Rejoin);
-    let timeout = if is_rejoin {
-        REJOIN_PROBE_TIMEOUT
-    } else {
-        PROBE_TIMEOUT
-    };
-    // Without `--rejoin`, ignore a removal in another epoch: it was made by the other side of a
-    // split brain.
-    let is_removed_in_own_epoch = |conflict: &Conflict| match conflict {
-        Conflict::Removed { epoch } => {
-            local_epoch(dir, security).map(|local| local.is_none_or(|local| local == *epoch))
-        }
-        _ => Ok(false),
-    };
-    match tokio::time::timeout(timeout, probe(security, addr, token, is_rejoin)).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, probe(security, addr, token)).await {
         Ok(Some(Conflict::OtherCluster)) => Err(PreflightError::OtherCluster {
             addr: addr.to_owned(),
             cluster_id: credentials.cluster_id().to_owned(),
         }),
-        Ok(Some(conflict))
-            if is_rejoin || (pending.is_none() && is_removed_in_own_epoch(&conflict)?) =>
+        // A removal in another epoch was made by the other side of a split brain.
+        Ok(Some(Conflict::Removed { epoch }))
+            if local_epoch(dir, security)?.is_none_or(|local| local == epoch) =>
         {
             tracing::warn!(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
             );
-            create_dir(&dir.safety())?;
-            write_atomic(&dir.join_pending(), b"", FILE_MODE)?;
-            // A locked node's task records are quarantined too (`Kind::Node`): the new identity
-            // lacks the unlock key that opens them.
-            let locked = security.key_file().kek().key().is_some();
-            quarantine::create(dir, if locked { Kind::Node } else { Kind::Removed })?;
-            if is_rejoin {
-                OneShotFlag::Rejoin.mark_used(dir)?;
-            }
+            Marker::JoinPending.set(dir, "")?;
+            quarantine::create(dir, Scope::Node)?;
             Ok(IdentityState::Quarantined)
         }
         _ => {
@@ -177,39 +133,20 @@ pub async fn check_join_flags(
 /// A conflict between the local identity and the cluster that the join flags name.
 enum Conflict {
     OtherCluster,
-    Removed {
-        epoch: u64,
-    },
-    /// The cluster was recovered to a state from before this node joined.
-    UnknownNode,
+    Removed { epoch: u64 },
 }
 
 /// Asks the manager at `addr` about this node. Returns `None` unless the response proves a
-/// conflict. Checks for [`Conflict::UnknownNode`] only if `is_rejoin`.
-async fn probe(
-    security: &SecurityConfig,
-    addr: &str,
-    token: &JoinToken,
-    is_rejoin: bool,
-) -> Option<Conflict> {
+/// conflict.
+async fn probe(security: &SecurityConfig, addr: &str, token: &JoinToken) -> Option<Conflict> {
     let same_root = token.digest == *security.current().root().digest();
     match connect_manager(security, addr).await {
         Ok(channel) if same_root => {
             // Both roles may send a heartbeat, and without a session it has no effect.
-            let response = DispatcherClient::new(channel.clone())
+            let response = DispatcherClient::new(channel)
                 .heartbeat(HeartbeatRequest::default())
                 .await;
-            if let Some(epoch) = removal_epoch(&response.err()?) {
-                return Some(Conflict::Removed { epoch });
-            }
-            if !is_rejoin {
-                return None;
-            }
-            let node_id = security.current().node_id().to_owned();
-            let response = NodeCaClient::new(channel)
-                .node_certificate_status(NodeCertificateStatusRequest { node_id })
-                .await;
-            (response.err()?.code() == tonic::Code::NotFound).then_some(Conflict::UnknownNode)
+            removal_epoch(&response.err()?).map(|epoch| Conflict::Removed { epoch })
         }
         Err(error) if error.is_untrusted() && !same_root => {
             download_root(&Address::tcp(addr), Some(&token.digest), security.clock())
@@ -229,26 +166,15 @@ fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Result<Option<u64>,
     {
         return Ok(None);
     }
-    read_log(dir, security, |log| {
+    let read = || -> Result<_, ManagerError> {
+        let ring = security.key_file().deks().ring();
+        let ring = ring.map_err(ManagerError::key)?;
+        let log = ReadOnlyStores::open(dir, &ring, &RaftStoreOptions::default())?.log?;
         Ok((log.last_index() > 0).then_some(log.epoch()?.id))
+    };
+    read().map_err(|error| {
+        PreflightError::UnreadableLog(error.advise(Remedy::Rejoin(None), dir.path()).into())
     })
-    .map_err(|error| PreflightError::UnreadableLog(error.into()))
-}
-
-/// Calls `read` with the raft log of a stopped manager. Does blocking I/O.
-pub(super) fn read_log<T>(
-    dir: &StateDir,
-    security: &SecurityConfig,
-    read: impl FnOnce(&RaftLog<Overlay>) -> Result<T, LogError>,
-) -> Result<T, ManagerError> {
-    let ring = security
-        .key_file()
-        .deks()
-        .ring()
-        .map_err(ManagerError::key)?;
-    let raft_store = ReadOnlyStores::open(dir, &ring, &RaftStoreOptions::default())?;
-    let log = raft_store.log?;
-    Ok(read(&log)?)
 }
 
 #[cfg(test)]

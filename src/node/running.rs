@@ -21,9 +21,11 @@ use crate::api::types::NodeDescription;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
 use crate::identity::keys::quarantined::QuarantinedKeys;
-use crate::identity::{JoinToken, SecurityConfig, files};
+use crate::identity::{JoinToken, SecurityConfig};
+use crate::raft::RecoveryRequest;
 use crate::runtime::blocking;
 use crate::storage::dir::quarantine;
+use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 
 /// A running node: its agent, and its manager while it has that role.
@@ -46,7 +48,7 @@ impl Node {
     /// Locks the state directory, obtains an identity and starts the components for its role.
     pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
         let state_dir = Arc::new(preflight::open_state_dir(&config.state_dir)?);
-        Node::start_in(config, state_dir, CancellationToken::new()).await
+        Node::start_in(config, state_dir, None, CancellationToken::new()).await
     }
 
     /// Starts a node in a state directory whose lock is held. `cancel` aborts a join that is in
@@ -54,15 +56,18 @@ impl Node {
     pub(super) async fn start_in(
         config: NodeConfig,
         state_dir: Arc<StateDir>,
+        request: Option<RecoveryRequest>,
         cancel: CancellationToken,
     ) -> Result<Node, NodeError> {
         let (security, is_new_identity) = cancel
-            .run_until_cancelled(checked_identity(&config, &state_dir))
+            .run_until_cancelled(checked_identity(&config, &state_dir, request))
             .await
             .ok_or(NodeError::Interrupted)??;
-        files::remove(&state_dir.join_pending()).map_err(StartError::File)?;
+        if is_new_identity {
+            Marker::JoinPending.clear(&state_dir)?;
+        }
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
-        let remotes = known_managers(&config, &state_dir, is_new_identity)?;
+        let remotes = known_managers(&config, &state_dir, is_new_identity, request)?;
 
         let (running, manager_rx) = watch::channel(None);
         let managers = NodeManagers {
@@ -85,7 +90,7 @@ impl Node {
         };
         supervisor.quarantine_raft_data_if_worker().await?;
         let manager = match security.current().role() {
-            Role::Manager => supervisor.start_initial_manager().await?,
+            Role::Manager => supervisor.start_initial_manager(request).await?,
             Role::Worker => None,
         };
         fail::fail_point!("node::agent");
@@ -225,39 +230,26 @@ fn map_watch<T: Send + Sync + 'static, U: Send + Sync + 'static>(
 async fn checked_identity(
     config: &NodeConfig,
     state_dir: &StateDir,
+    request: Option<RecoveryRequest>,
 ) -> Result<(Arc<SecurityConfig>, bool), NodeError> {
     quarantine::resume(state_dir)?;
-    let pending = preflight::pending_flag(state_dir, config)?;
+    if request.is_some() {
+        preflight::check_recoverable(state_dir)?;
+        return Ok((load_identity(config, state_dir, request).await?, false));
+    }
     if !has_certificate(state_dir.path()) {
-        // A one-shot flag implies existing state. If there is none, fail rather than create a new
-        // cluster. An already used flag is tolerated with `--join-addr`, since a join creates none.
-        let flag_on_command_line = config
-            .one_shot_flags()
-            .into_iter()
-            .find_map(|(flag, is_set)| is_set.then_some(flag));
-        if let Some(flag) = pending.or(flag_on_command_line.filter(|_| config.join_addr.is_none()))
-            && !state_dir.has_raft_data()
-        {
-            let dir = config.state_dir.clone();
-            return Err(PreflightError::NoIdentity { flag, dir }.into());
-        }
-        if config.join_addr.is_none() && state_dir.join_pending().exists() {
+        if config.join_addr.is_none() && Marker::JoinPending.is_set(state_dir)? {
             return Err(PreflightError::JoinPending.into());
         }
-        return Ok((load_identity(config, state_dir).await?, true));
+        return Ok((load_identity(config, state_dir, None).await?, true));
     }
-    let security = load_identity(config, state_dir).await?;
-    if let Some(flag) = pending
-        && security.current().role() == Role::Worker
-    {
-        return Err(PreflightError::Worker(flag).into());
-    }
+    let security = load_identity(config, state_dir, None).await?;
     if let (Some(addr), Some(token)) = (&config.join_addr, &config.join_token) {
         let addr = addresses::with_default_port(addr);
         let token = JoinToken::parse(token).map_err(StartError::Token)?;
-        let state = preflight::check_join_flags(state_dir, &security, &addr, &token, pending);
+        let state = preflight::check_join_flags(state_dir, &security, &addr, &token);
         if state.await? == IdentityState::Quarantined {
-            return Ok((load_identity(config, state_dir).await?, true));
+            return Ok((load_identity(config, state_dir, None).await?, true));
         }
     }
     Ok((security, false))
@@ -266,12 +258,13 @@ async fn checked_identity(
 async fn load_identity(
     config: &NodeConfig,
     state_dir: &StateDir,
+    request: Option<RecoveryRequest>,
 ) -> Result<Arc<SecurityConfig>, NodeError> {
     let options = StartOptions {
         join_addr: config.join_addr.clone(),
         join_token: config.join_token.clone(),
         availability: config.availability as i32,
-        force_new_cluster: config.force_new_cluster,
+        force_new_cluster: request.is_some(),
         unlock_key: config.keys.unlock_key.clone(),
         autolock: config.keys.autolock,
         ca_passphrases: config.keys.ca_passphrases.clone(),
@@ -288,11 +281,12 @@ fn known_managers(
     config: &NodeConfig,
     state_dir: &StateDir,
     is_new_identity: bool,
+    request: Option<RecoveryRequest>,
 ) -> Result<SharedRemotes, NodeError> {
     let saved = || load(&state_dir.state_json());
     let Some(addr) = &config.join_addr else {
         let initial = match saved() {
-            Err(_) if config.force_new_cluster => Vec::new(),
+            Err(_) if request.is_some() => Vec::new(),
             list => list.map_err(NodeError::Remotes)?,
         };
         return Ok(SharedRemotes::new(initial));

@@ -1,14 +1,13 @@
 //! The supervisor, which runs a manager while the node's certificate has the manager role.
 //!
 //! A promoted worker joins the raft group through a known manager. A manager that is demoted or
-//! removed from the group stops and quarantines (moves aside) its raft data; that copy is erased
-//! only if the group has confirmed the removal and the node holds a worker certificate. The agent
+//! removed from the group stops and gives up its raft data. That data is erased only if a quorum is
+//! known to hold it, and otherwise quarantined (moved aside). The agent
 //! and its tasks keep running throughout.
 //!
 //! At most one manager runs at a time, raft data is moved only after it has stopped, and a node
 //! that regains the role never bootstraps a second group.
 
-use std::mem::take;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,7 +19,6 @@ use tonic::transport::Channel;
 use super::addresses;
 use super::config::NodeConfig;
 use super::error::NodeError;
-use super::preflight::read_log;
 use super::retry::StartFailure;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
@@ -28,14 +26,14 @@ use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
 use crate::identity::tls::connect::connect_control;
 use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
-use crate::raft::ROLLBACK_MARKER;
+use crate::raft::RecoveryRequest;
 use crate::raft::membership::start_mode::StartError;
 use crate::runtime::{Backoff, blocking};
 use crate::services::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
-use crate::storage::dir::quarantine::{self, Kind};
-use crate::storage::dir::safety::EpochHistory;
+use crate::storage::dir::quarantine::{self, Scope};
+use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The timeout of each renewal by which a removed member checks whether it was demoted.
@@ -84,15 +82,20 @@ pub struct Supervisor {
 }
 
 /// The occasion of a manager start.
-#[derive(Default)]
+#[derive(PartialEq)]
 enum StartReason {
-    /// The node starts. Only then do bootstrapping and one-shot flags apply.
+    /// The node starts. Only then may it create a cluster.
     NodeStart,
+    /// The node starts for a forced recovery.
+    Recovery(RecoveryRequest),
     /// The node was promoted, or its manager has stopped.
-    #[default]
     Later,
-    /// The forced recovery of the manager at this address has superseded this member's group.
-    Superseded(String),
+}
+
+/// The fate of raft data that a node gives up.
+enum Disposal {
+    Erase,
+    Quarantine,
 }
 
 enum StopReason {
@@ -109,9 +112,8 @@ enum StopReason {
 impl Supervisor {
     /// Gives up the state of a former manager. Does nothing unless the node is a worker.
     ///
-    /// Erases the data key, the epoch history and the quarantined copies whose writes the group is
-    /// known to hold. Raft data that is still in place is quarantined instead: this member's
-    /// removal was never confirmed, so the group may lack some of that data.
+    /// Erases the data key. Raft data that is still in place is quarantined: this member's removal
+    /// was never confirmed, so the group may lack some of that data.
     pub async fn quarantine_raft_data_if_worker(&self) -> Result<(), NodeError> {
         if self.security.current().role() != Role::Worker {
             return Ok(());
@@ -120,39 +122,39 @@ impl Supervisor {
         let (state_dir, key_file) = (self.state_dir.clone(), self.security.key_file().clone());
         blocking(move || {
             if state_dir.has_raft_data() {
-                quarantine::create(&state_dir, Kind::Raft)?;
+                quarantine::create(&state_dir, Scope::RaftData)?;
             }
             if key_file.dek().is_some() {
                 key_file.clear_manager_keys().map_err(NodeError::DataKey)?;
             }
-            EpochHistory::erase(&state_dir)?;
-            Ok(quarantine::erase_superseded(&state_dir)?)
+            Ok(Marker::JoinPending.clear(&state_dir)?)
         })
         .await
     }
 
     /// Starts the manager when the node starts, unless the node turns out to be demoted.
-    pub async fn start_initial_manager(&self) -> Result<Option<Manager>, NodeError> {
-        match self.start_handling_removal(StartReason::NodeStart).await {
+    pub async fn start_initial_manager(
+        &self,
+        request: Option<RecoveryRequest>,
+    ) -> Result<Option<Manager>, NodeError> {
+        let reason = request.map_or(StartReason::NodeStart, StartReason::Recovery);
+        match self.start_handling_removal(reason).await {
             Err(NodeError::Demoted) => Ok(None),
             result => result.map(Some),
         }
     }
 
-    /// Starts the manager. A member that was removed while it was down joins again.
+    /// Starts the manager. A joiner that was removed before it had a committed entry starts over.
     async fn start_handling_removal(&self, reason: StartReason) -> Result<Manager, NodeError> {
         let mut result = self.start(reason).await;
         if let Err(NodeError::Manager(ManagerError::Removed)) = result {
             tracing::info!("removed from the raft group; joining again");
-            self.quarantine_after_removal().await?;
+            self.give_up_raft_data(Disposal::Erase).await?;
             result = self.start(StartReason::Later).await;
         }
         match result {
             Err(NodeError::Manager(ManagerError::Join(JoinGroupError::Demoted))) => {
-                self.quarantine_after_removal().await?;
-                Err(NodeError::Demoted)
-            }
-            Err(NodeError::Manager(ManagerError::Rejoin(JoinGroupError::Demoted))) => {
+                self.give_up_raft_data(Disposal::Erase).await?;
                 Err(NodeError::Demoted)
             }
             result => result,
@@ -172,15 +174,16 @@ impl Supervisor {
         if let Some(hint) = addresses::non_local_warning(advertise.ip(), &all) {
             tracing::warn!("{hint}");
         }
-        let mut managers = self.other_managers();
-        let is_node_start = matches!(reason, StartReason::NodeStart);
-        if let StartReason::Superseded(addr) = reason {
-            managers.push(addr);
-        }
+        let managers = self.other_managers();
+        let request = match reason {
+            StartReason::Recovery(request) => Some(request),
+            StartReason::NodeStart | StartReason::Later => None,
+        };
         // The node that created the cluster holds the CA key until the cluster object is stored.
-        let can_bootstrap =
-            is_node_start && managers.is_empty() && self.security.current().root().can_sign();
-        let manager = Manager::start(ManagerConfig {
+        let can_bootstrap = reason == StartReason::NodeStart
+            && managers.is_empty()
+            && self.security.current().root().can_sign();
+        let manager_config = ManagerConfig {
             state_dir: self.state_dir.clone(),
             security: self.security.clone(),
             remote,
@@ -196,25 +199,14 @@ impl Supervisor {
             network: config.network.clone(),
             can_bootstrap,
             managers,
-            join_addr: config
-                .join_addr
-                .as_deref()
-                .filter(|_| is_node_start)
-                .map(addresses::with_default_port),
-            accept_log_loss: config.accept_log_loss && is_node_start,
             allow_engine_managers: config.allow_engine_managers,
             gossip: config.gossip,
             backups: config.backups.clone(),
-            force_new_cluster: config.force_new_cluster && is_node_start,
-            discard_uncommitted: config.discard_uncommitted,
-            accept_corruption: config.accept_corruption,
-            rejoin: config.rejoin && is_node_start,
-            claimed_flag: config.claimed_flag,
             autolock: config.keys.autolock,
             renew: self.renew.clone(),
             stop: self.cancel.clone(),
-        })
-        .await?;
+        };
+        let manager = Manager::start(manager_config, request).await?;
         let channel = match connect_control(&config.control_socket).await {
             Ok(channel) => channel,
             Err(error) => {
@@ -245,17 +237,17 @@ impl Supervisor {
     /// Starts and stops the manager as the role changes, until the node stops or the manager fails.
     pub async fn run(self, mut initial: Option<Manager>) -> Result<(), NodeError> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
-        let mut next_start = StartReason::Later;
         while self.wait_for_role(Role::Manager).await {
             let started = match initial.take() {
                 Some(manager) => Ok(manager),
-                None => self.start_handling_removal(take(&mut next_start)).await,
+                None => self.start_handling_removal(StartReason::Later).await,
             };
             let manager = match started {
                 Ok(manager) => manager,
                 Err(_) if self.cancel.is_cancelled() => return Ok(()),
                 Err(NodeError::Demoted) => {
-                    self.complete_demotion().await?;
+                    self.await_demotion().await;
+                    self.quarantine_raft_data_if_worker().await?;
                     continue;
                 }
                 Err(
@@ -269,12 +261,10 @@ impl Supervisor {
             backoff.reset();
             let reason = self.wait_for_stop(&manager).await;
             self.running.send_replace(None);
+            let is_rolled_back = manager.member().status().is_rolled_back;
             let stopped = manager.stop().await;
             match reason {
                 StopReason::Shutdown => return Ok(stopped?),
-                StopReason::Failed(ManagerError::Superseded(addr)) => {
-                    next_start = StartReason::Superseded(addr);
-                }
                 StopReason::Failed(error) => {
                     if let Err(error) = stopped {
                         tracing::warn!(%error, "failed manager did not stop cleanly");
@@ -288,8 +278,7 @@ impl Supervisor {
                 }
                 StopReason::Removed => {
                     tracing::warn!("removed from the raft group");
-                    self.quarantine_after_removal().await?;
-                    self.complete_demotion().await?;
+                    self.after_removal(is_rolled_back).await?;
                 }
             }
         }
@@ -348,10 +337,8 @@ impl Supervisor {
     }
 
     /// Finds out whether a removal from the raft group was a demotion, by renewing the certificate.
-    /// Renews twice if needed, because the leader changes the role only after the removal. If a
-    /// worker certificate arrives, gives up the manager's state. Otherwise the caller joins the
-    /// group again.
-    async fn complete_demotion(&self) -> Result<(), NodeError> {
+    /// Renews twice if needed, because the leader changes the role only after the removal.
+    async fn await_demotion(&self) {
         for _ in 0..2 {
             let mut renewals = self.renewals.clone();
             let before = renewals.borrow_and_update().renewed;
@@ -368,34 +355,42 @@ impl Supervisor {
                 tokio::time::sleep(ROLE_SETTLE_TIME).await;
             };
             tokio::select! {
-                is_worker = self.wait_for_role(Role::Worker) => {
-                    if is_worker {
-                        self.quarantine_raft_data_if_worker().await?;
-                    }
-                    return Ok(());
-                }
+                _ = self.wait_for_role(Role::Worker) => return,
                 _ = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, renewed) => {}
             }
         }
         tracing::warn!("still a manager after removal; joining the raft group again");
-        Ok(())
     }
 
-    /// Quarantines the raft data of a member that its group has removed. If the member has detected
-    /// a disk rollback, the group may lack some of its committed entries, so the copy is kept even
-    /// after a demotion.
-    async fn quarantine_after_removal(&self) -> Result<(), NodeError> {
-        let (state_dir, security) = (self.state_dir.clone(), self.security.clone());
-        blocking(move || {
-            let kind = match read_log(&state_dir, &security, |log| log.marker(ROLLBACK_MARKER)) {
-                Ok(None) => Kind::Superseded,
-                Ok(Some(_)) => Kind::Raft,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot check raft data for a rollback; keeping it");
-                    Kind::Raft
-                }
-            };
-            quarantine::create(&state_dir, kind)
+    /// Gives up the raft data of a member that its group has removed.
+    ///
+    /// A worker certificate follows from a later entry than the removal, so a quorum of the
+    /// remaining managers then holds the whole log, unless a disk was rolled back. A member that
+    /// never caught up was part of no quorum.
+    async fn after_removal(&self, is_rolled_back: bool) -> Result<(), NodeError> {
+        if is_rolled_back {
+            self.give_up_raft_data(Disposal::Quarantine).await?;
+        } else if Marker::JoinPending.is_set(&self.state_dir)? {
+            self.give_up_raft_data(Disposal::Erase).await?;
+        }
+        self.await_demotion().await;
+        if self.state_dir.has_raft_data() {
+            if self.security.current().role() == Role::Worker {
+                tracing::info!("demoted to worker");
+                fail::fail_point!("supervisor::demoted");
+                self.give_up_raft_data(Disposal::Erase).await?;
+            } else if !self.cancel.is_cancelled() {
+                self.give_up_raft_data(Disposal::Quarantine).await?;
+            }
+        }
+        self.quarantine_raft_data_if_worker().await
+    }
+
+    async fn give_up_raft_data(&self, disposal: Disposal) -> Result<(), NodeError> {
+        let dir = self.state_dir.clone();
+        blocking(move || match disposal {
+            Disposal::Erase => quarantine::erase_raft_data(&dir),
+            Disposal::Quarantine => quarantine::create(&dir, Scope::RaftData).map(drop),
         })
         .await?;
         self.security.set_epoch(None);

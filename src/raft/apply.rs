@@ -549,11 +549,20 @@ pub enum ReplayError {
 /// Entries beyond the stored commit index are included, because they may have been acknowledged.
 /// That is safe even if they never commit: the copy can only start a new group.
 pub fn replay<F: FileSystem>(log: &RaftLog<F>, store: &Store) -> Result<u64, ReplayError> {
+    replay_until(log, store, log.last_index())
+}
+
+/// Like [`replay`], but stops after entry `end`.
+pub(crate) fn replay_until<F: FileSystem>(
+    log: &RaftLog<F>,
+    store: &Store,
+    end: u64,
+) -> Result<u64, ReplayError> {
     let first = store.applied() + 1;
     let mut next = first;
     let mut members = Members::from(&store.membership());
-    while next <= log.last_index() {
-        let entries = log.entries(next, log.last_index() + 1, REPLAY_BATCH_BYTES)?;
+    while next <= end {
+        let entries = log.entries(next, end + 1, REPLAY_BATCH_BYTES)?;
         let Some(last) = entries.last() else { break };
         next = last.index + 1;
         let mut batch = Vec::with_capacity(entries.len());

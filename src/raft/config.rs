@@ -44,6 +44,8 @@ pub struct Config {
     pub heartbeat_ticks: usize,
     /// Minimum ticks without a heartbeat before a follower campaigns.
     pub election_ticks: usize,
+    /// Whether the member starts fenced, so that it cannot win an election before its first probe.
+    pub is_fenced: bool,
     /// The seed for election timeouts, the raft loop's only source of randomness.
     pub seed: u64,
     /// The directory whose file system is checked for free space.
@@ -77,6 +79,7 @@ impl Config {
             tick: Duration::from_millis(100),
             heartbeat_ticks: 1,
             election_ticks: 10,
+            is_fenced: false,
             seed: rand::random(),
             state_dir,
             reserve_bytes: 96 * 1024 * 1024,

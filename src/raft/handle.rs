@@ -4,10 +4,10 @@ use super::config::{Config, Verify, VerifyScope};
 use super::convert::ChangeKind;
 use super::error::RaftError;
 use super::inbox::{ApplyProgress, Inbox, Request};
+use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError};
 use super::membership::learners::CatchUp;
-use super::membership::{Members, Voter, check_removal};
-use super::storage::{HistoryPart, TermStarts};
+use super::storage::HistoryPart;
 use super::watchdog::StallDetector;
 use crate::api::admin::CapabilitiesResponse;
 use crate::api::types::RaftMember;
@@ -17,14 +17,11 @@ use crate::storage::dek_rotation::{LogKeys, RotationError};
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
 use arc_swap::ArcSwap;
-use futures::StreamExt as _;
-use futures::stream::{self, FuturesUnordered};
 use parking_lot::Mutex;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
-use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -112,8 +109,9 @@ pub struct Status {
     pub wedged: bool,
     /// The last log corruption that was repaired by compaction since the member started.
     pub log_repair: Option<String>,
-    /// The first known committed index of each recent term.
-    pub term_starts: Arc<TermStarts>,
+    /// Whether this member knows that a disk was rolled back, so that its group may lack some of
+    /// its committed entries.
+    pub is_rolled_back: bool,
 }
 
 /// A member's exit status.
@@ -135,6 +133,8 @@ pub(super) struct Shared {
     /// The commit index and the last log index, which change more often than `status`.
     commit: AtomicU64,
     last: AtomicU64,
+    /// See [`Handle::set_fenced`].
+    pub is_fenced: AtomicBool,
     pub status: Mutex<Status>,
     pub members: ArcSwap<Members>,
     /// Node IDs; see [`Handle::set_force_demotion`].
@@ -157,6 +157,7 @@ impl Shared {
             leader_term: AtomicU64::new(0),
             commit: AtomicU64::new(0),
             last: AtomicU64::new(0),
+            is_fenced: AtomicBool::new(config.is_fenced),
             status: Mutex::default(),
             members: ArcSwap::from_pointee(members),
             forced_demotions: Mutex::default(),
@@ -302,8 +303,7 @@ impl Handle {
     /// first checks that the member may give up its data, which takes a read of the whole database.
     /// Dropping the future during the checks cancels the removal. They fail with:
     ///
-    /// * [`RaftError::Unverified`] unless this member and a quorum of the remaining voters have
-    ///   verified their copies;
+    /// * [`RaftError::Unverified`] unless this member has verified its copy;
     /// * [`RaftError::CannotRemoveMember`] if no healthy, caught-up quorum would remain;
     /// * [`RaftError::LostLeadership`] after a leadership transfer, if the member is this one. The
     ///   next leader can then remove it.
@@ -315,7 +315,6 @@ impl Handle {
                 return Err(RaftError::LostLeadership);
             }
             self.verify().await?;
-            self.verify_peers(raft_id).await?;
         }
         let member = RaftMember {
             raft_id,
@@ -334,64 +333,6 @@ impl Handle {
             verify(VerifyScope::All)
         });
         verified.await.map_err(RaftError::Unverified)
-    }
-
-    /// Has the other voters verify their copies, until enough have succeeded for member `removed`
-    /// to leave.
-    async fn verify_peers(&self, removed: u64) -> Result<(), RaftError> {
-        let verify = async |view: MemberView| (self.verify_peer(view.raft_id).await, view);
-        let mut voters = BTreeMap::new();
-        let (remaining, mut removed_view) = (FuturesUnordered::new(), None);
-        for view in self.status().members.into_iter().filter(|v| !v.learner) {
-            let raft_id = view.raft_id;
-            let is_remaining_peer = raft_id != self.raft_id() && raft_id != removed;
-            // A remaining peer counts as unreachable until its verification ends, and as faulty if
-            // that fails for any reason. The raft loop checks the actual reachability afterwards.
-            let voter = Voter {
-                raft_id,
-                reachable: !is_remaining_peer,
-                faulty: view.faulty,
-            };
-            voters.insert(raft_id, voter);
-            if is_remaining_peer {
-                remaining.push(verify(view));
-            } else if raft_id == removed {
-                removed_view = Some(view);
-            }
-        }
-        // If too few pass, verify the removed voter last: `check_removal` lets a down or faulty one
-        // go regardless. Its reachability is no evidence, because a new leader may not know it yet.
-        let mut results = pin!(remaining.chain(stream::iter(removed_view).then(verify)));
-        let mut failure = RaftError::CannotRemoveMember;
-        while check_removal(voters.values().copied(), removed).is_err() {
-            let Some((result, view)) = results.next().await else {
-                return Err(failure);
-            };
-            voters.entry(view.raft_id).and_modify(|voter| {
-                voter.reachable = true;
-                voter.faulty |= result.is_err();
-            });
-            if let Err(reason) = result
-                && view.raft_id != removed
-            {
-                failure = RaftError::Unverified(format!("node {}: {reason}", view.node_id));
-            }
-        }
-        Ok(())
-    }
-
-    /// Has a peer verify its copy, and waits for as long as it stays reachable.
-    async fn verify_peer(&self, raft_id: u64) -> Result<(), String> {
-        let (reply, mut response) = oneshot::channel();
-        let request = Request::VerifyPeer { raft_id, reply };
-        self.shared.inbox.push_request(request);
-        loop {
-            match tokio::time::timeout(self.shared.election_timeout, &mut response).await {
-                Ok(Ok(result)) => return result,
-                Err(_) if self.is_reachable(raft_id) => {}
-                Ok(Err(_)) | Err(_) => return Err("no response".into()),
-            }
-        }
     }
 
     /// Makes a configuration change. After a timeout or lost leadership it may still commit.
@@ -523,11 +464,19 @@ impl Handle {
             .push_request(Request::SnapshotSent { raft_id, status });
     }
 
-    /// Reports that a peer lists this member as removed. `term_starts` describes that peer's log.
-    pub(crate) fn report_removed(&self, term_starts: TermStarts) {
-        self.shared
-            .inbox
-            .push_request(Request::Removed(term_starts));
+    /// Reports that a peer lists this member as removed.
+    pub(crate) fn report_removed(&self) {
+        self.shared.inbox.push_request(Request::Removed);
+    }
+
+    /// Raises or lifts the fence. A fenced member neither campaigns nor votes, but still follows a
+    /// leader; see [`Fence`](super::membership::fence::Fence).
+    pub(crate) fn set_fenced(&self, is_fenced: bool) {
+        self.shared.is_fenced.store(is_fenced, Ordering::Release);
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.shared.is_fenced.load(Ordering::Acquire)
     }
 
     fn history(&self, from: u64, to: u64) -> Result<HistoryPart, HistoryError> {

@@ -15,7 +15,7 @@ use raft::eraftpb::Message;
 use crate::raft::config::Retention;
 use crate::raft::error::RaftError;
 use crate::raft::membership::conf_change::Change;
-use crate::raft::storage::{DiskError, HistoryPart, TermStarts};
+use crate::raft::storage::{DiskError, HistoryPart};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
 use crate::storage::{Action, Proposal, ProposeError};
@@ -41,9 +41,6 @@ pub struct Restriction {
     pub allows_deletions: bool,
 }
 
-/// The sender for the result of a peer's verification.
-pub type VerifyReply = tokio::sync::oneshot::Sender<Result<(), String>>;
-
 /// An input other than a proposal or a peer message.
 pub enum Request {
     /// Read a bounded prefix of the entries in `(from, to]`.
@@ -65,8 +62,6 @@ pub enum Request {
     },
     /// Change the raft membership.
     Change(Change),
-    /// Ask a peer to verify its files.
-    VerifyPeer { raft_id: u64, reply: VerifyReply },
     /// Transfer leadership. The reply is sent when the transfer starts.
     Transfer {
         reply: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
@@ -84,9 +79,8 @@ pub enum Request {
     },
     /// A peer has stored this many bytes of a snapshot.
     SnapshotProgress { raft_id: u64, bytes: u64 },
-    /// A peer lists this member as removed. Holds the first index of each term in the peer's log,
-    /// which reveals whether the two logs diverged.
-    Removed(TermStarts),
+    /// A peer lists this member as removed.
+    Removed,
 }
 
 /// The applier's latest report. Counters start at 0 when the member starts.

@@ -41,6 +41,7 @@ pub(super) mod transport;
 mod watchdog;
 
 pub use apply::replay;
+pub(crate) use apply::replay_until;
 pub use config::Config;
 pub(crate) use config::{Verify, VerifyScope, wedge_timeout};
 pub(crate) use error::RaftError;
@@ -50,11 +51,10 @@ pub use membership::bootstrap::bootstrap;
 pub(crate) use membership::bootstrap::new_raft_id;
 pub use membership::quorum;
 pub(crate) use membership::recovery::ForceError;
-pub use membership::recovery::ForcePlan;
-pub use membership::survivors::{RecoveryPlan, is_incomplete};
+pub use membership::recovery::{ForcePlan, is_incomplete};
+pub use membership::start_mode::RecoveryRequest;
 pub(crate) use membership::{QuorumShortage, QuorumStatus, Voter, check_removal};
 pub use node::start::start;
-pub(crate) use storage::ROLLBACK_MARKER;
 pub use transport::NoPeers;
 #[cfg(test)]
 pub(crate) use transport::Outbox;

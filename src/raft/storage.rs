@@ -1,7 +1,7 @@
 //! The raft log as seen by the raft loop ([`LogStore`]) and by raft-rs ([`LogView`]).
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,13 +24,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 128;
 const HISTORY_PART_BYTES: u64 = 1024 * 1024;
 /// The marker (a named string stored with the log) that holds `LogStore::lost_position` as
 /// `raft_id:index:term`. It is ignored if the log now has another raft ID.
-pub(crate) const ROLLBACK_MARKER: &str = "rolled-back";
-/// The marker that holds the [`TermStarts`] as `raft_id:JSON`. It too is ignored under another ID.
-const TERM_STARTS_MARKER: &str = "term-starts";
-
-/// A map from each recent term to the lowest index known to be committed in it. The map is kept
-/// when those entries are compacted.
-pub type TermStarts = BTreeMap<u64, u64>;
+const ROLLBACK_MARKER: &str = "rolled-back";
 
 /// A failed read or write of the log or the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,9 +74,6 @@ pub trait LogStore: Send + 'static {
     fn lost_position(&self) -> Result<LogPosition, DiskError>;
     /// Durably sets [`LogStore::lost_position`].
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError>;
-    fn term_starts(&self) -> Result<TermStarts, DiskError>;
-    /// Durably sets [`LogStore::term_starts`].
-    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError>;
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
     /// Durably records the end of the log (the watermark), so that the next start can detect a lost
@@ -157,17 +148,6 @@ impl LogStore for RaftLog {
         let LogPosition { index, term } = lost;
         let marker = (index != 0).then(|| format!("{}{index}:{term}", raft_id_prefix(self)));
         Ok(self.set_marker(ROLLBACK_MARKER, marker.as_deref())?)
-    }
-
-    fn term_starts(&self) -> Result<TermStarts, DiskError> {
-        let marker = self.marker(TERM_STARTS_MARKER)?.unwrap_or_default();
-        let json = marker.strip_prefix(&raft_id_prefix(self));
-        Ok(serde_json::from_str(json.unwrap_or_default()).unwrap_or_default())
-    }
-
-    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError> {
-        let marker = format!("{}{}", raft_id_prefix(self), serde_json::json!(starts));
-        Ok(self.set_marker(TERM_STARTS_MARKER, Some(&marker))?)
     }
 
     fn size_bytes(&self) -> u64 {
@@ -363,8 +343,7 @@ impl<L: LogStore> LogView<L> {
     fn schedule_repair(&self, index: u64, error: DiskError) -> Result<(), DiskError> {
         match error {
             DiskError::Broken(text) if index <= self.applied => {
-                let reason = log::without_remedy(&text).to_owned();
-                self.corruption.replace(Some(reason));
+                self.corruption.replace(Some(text));
                 Ok(())
             }
             error => Err(error),

@@ -11,7 +11,6 @@ use raft::eraftpb::{Entry, HardState};
 
 use super::apply::{InstallOutcome, StateMachine};
 use super::config::Retention;
-use super::storage::TermStarts;
 use super::storage::{DiskError, LogStore};
 use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
@@ -74,7 +73,6 @@ pub struct MemLogState {
     pub closed: bool,
     /// The position up to which a disk rollback lost acknowledged entries.
     pub lost: LogPosition,
-    term_starts: TermStarts,
 }
 
 /// A log in memory.
@@ -183,15 +181,6 @@ impl LogStore for MemLog {
 
     fn lost_position(&self) -> Result<LogPosition, DiskError> {
         Ok(self.0.with(|log| log.lost))
-    }
-
-    fn term_starts(&self) -> Result<TermStarts, DiskError> {
-        Ok(self.0.with(|log| log.term_starts.clone()))
-    }
-
-    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError> {
-        self.0.with(|log| log.term_starts = starts.clone());
-        Ok(())
     }
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {

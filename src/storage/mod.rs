@@ -47,7 +47,6 @@ mod tests;
 pub(crate) mod testutil;
 pub(crate) mod watch;
 
-pub use dir::quarantine::{is_quarantined_copy, quarantined_copies};
 pub(crate) use error::ProposeError;
 pub use error::StoreError;
 pub use membership::Membership;

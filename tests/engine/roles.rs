@@ -3,7 +3,7 @@
 
 use crate::harness::engine::Engine;
 use crate::harness::lan::Lan;
-use crate::harness::members::{NO_EXECUTOR, id_of, rearm};
+use crate::harness::members::{NO_EXECUTOR, clone_node, id_of, rejoin};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
@@ -97,18 +97,21 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         node
     });
 
-    // An Engine leader gives a returning node its old raft ID. `--rejoin` discards the log, which
+    // An Engine leader gives a returning node its old raft ID. A rejoin discards the log, which
     // is unsafe under that ID, so it must fail, both through the Engine and through a `swarmd`.
     third.kill();
+    let saved = clone_node(&third);
+    rejoin(&third, None);
     let join_flags = third.flags.clone();
     let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];
     for flags in [join_flags.clone(), through_swarmd] {
-        third.flags = [flags, vec!["--rejoin".to_owned()]].concat();
+        third.flags = flags;
         third.spawn();
         third.wait_line("old raft ID");
         assert!(!third.wait_exit().success());
-        rearm(&third, "rejoin");
     }
+    std::fs::remove_dir_all(third.state_dir()).unwrap();
+    std::fs::rename(saved.state_dir(), third.state_dir()).unwrap();
     third.flags = join_flags;
     third.start_and_wait_ready();
 

@@ -49,15 +49,19 @@ pub fn clone_node(node: &Swarmd) -> Swarmd {
     copy
 }
 
-/// Runs `swarm-db rearm` on a stopped node. A one-shot flag such as `--rejoin` acts once and is
-/// then ignored, until this enables it again. `flag` is the name without the dashes.
-pub fn rearm(node: &Swarmd, flag: &str) {
-    let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
-        .arg("rearm")
-        .arg(node.state_dir())
-        .arg(flag)
-        .output();
-    super::stdout(output.expect("swarm-db runs")).expect("rearm the flag");
+/// Runs `swarm-db rejoin` on a stopped manager, with the address of `via` if one is given.
+pub fn rejoin(node: &Swarmd, via: Option<&Swarmd>) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
+    command.arg("rejoin").arg(node.state_dir());
+    command.args(via.map(|via| format!("--join-addr={}", via.remote())));
+    super::stdout(command.output().expect("swarm-db runs")).expect("rejoin");
+}
+
+/// Runs `swarm-db salvage` on a stopped node, and returns its report.
+pub fn salvage(node: &Swarmd) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
+    command.arg("salvage").arg(node.state_dir());
+    super::stdout(command.output().expect("swarm-db runs")).expect("salvage")
 }
 
 /// Returns `swarmctl cluster status` as JSON, or `null` if the manager does not respond.

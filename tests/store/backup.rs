@@ -153,12 +153,5 @@ fn backup_of_corrupt_database_fails_with_its_path() {
     let rejection = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
     assert!(!rejection.status.success());
     assert_contains(&output_text(&rejection), "raft/db/1");
-    let rejection = swarm_db(&[
-        "backup",
-        path_text(&dir),
-        path_text(&backups),
-        "--without-log",
-    ]);
-    assert!(!rejection.status.success());
     assert!(!backups.exists() || fs::read_dir(&backups).expect("list backups").count() == 0);
 }

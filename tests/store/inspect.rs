@@ -129,7 +129,6 @@ fn inspect_reports_corruption_and_lists_objects() {
     );
     let text = stdout(&output);
     assert!(text.contains("0000000000000001.raftlog"), "{text}");
-    assert!(text.contains("--accept-log-loss"), "{text}");
     assert!(text.contains(&service_name(6)), "{text}");
     assert!(
         read_files(temp.path()) == before,

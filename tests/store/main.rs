@@ -9,7 +9,6 @@ mod member;
 #[allow(dead_code)]
 #[path = "../harness/mounts.rs"]
 mod mounts;
-mod recover;
 mod rotation;
 mod tools;
 mod verify;

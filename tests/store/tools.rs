@@ -532,9 +532,6 @@ fn one_key_on_standard_input_opens_several_directories() {
     };
     let output = with_key(&["diff", first, second]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    // This error proves that both directories were opened.
-    let output = with_key(&["recover", "--plan", first, second]);
-    assert_contains(&stderr(&output), "copies of one member");
 }
 
 #[test]

@@ -152,7 +152,10 @@ fn corrupt_applied_entry_is_reported_as_repairable_by_a_start() {
     let mut entries = (0..content.len()).filter(|at| content[*at..].starts_with(&key_id));
     let entry = entries.nth(199).expect("find entry");
     // Starting the manager repairs a corrupt applied entry, but not the file header at offset 0.
-    for (offset, advice) in [(entry, "start the manager as usual"), (0, "to recover")] {
+    for (offset, advice) in [
+        (entry, "start the manager as usual"),
+        (0, "swarm-db salvage"),
+    ] {
         let mut corrupt = content.clone();
         corrupt[offset] ^= 1;
         fs::write(&log, corrupt).expect("write log");
@@ -165,7 +168,7 @@ fn corrupt_applied_entry_is_reported_as_repairable_by_a_start() {
         );
         let text = stdout(&output);
         assert_contains(&text, advice);
-        assert_eq!(text.contains("--rejoin"), offset == 0, "{text}");
+        assert_eq!(text.contains("swarm-db rejoin"), offset == 0, "{text}");
     }
 }
 

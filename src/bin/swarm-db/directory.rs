@@ -69,7 +69,7 @@ impl Directory {
         if is_incomplete(self) {
             eprintln!(
                 "warning: this manager had not caught up after joining, so it lacks acknowledged \
-                 writes; `swarm-db recover --plan` looks for a better copy"
+                 writes; `swarm-db salvage` brings back the data that it had before"
             );
         }
     }

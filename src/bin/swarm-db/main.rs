@@ -1,7 +1,7 @@
 //! `swarm-db`: offline inspection, backup and recovery of a stopped node's state directory.
 //!
 //! The logic is in `storage::inspect` and `storage::backup`, and in [`docker`] for the directories
-//! of Docker Engines. Only `renew-certs` and `rearm` modify an existing state directory.
+//! of Docker Engines. Only `rejoin`, `salvage` and `renew-certs` modify a state directory.
 
 mod commands;
 mod directory;
@@ -17,8 +17,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
-    Outcome, backup, diff, export, import, inspect, log, objects, rearm, recover, renew_certs,
-    restore, stats, verify,
+    Outcome, backup, diff, export, import, inspect, log, objects, recover, renew_certs, restore,
+    stats, verify,
 };
 use swarm_manager::cli::output::{error_chain, print_completion};
 
@@ -32,7 +32,8 @@ Examples:
   swarm-db log /var/lib/swarmd --from 1200 --limit 20
   swarm-db backup /var/lib/swarmd /var/backups/swarmd
   swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 /var/lib/swarmd
-  swarm-db recover --plan /mnt/a/swarmd /mnt/b/swarmd
+  swarm-db rejoin /var/lib/swarmd --join-addr 10.0.0.5
+  swarm-db salvage /var/lib/swarmd
   swarm-db import-docker /var/lib/docker/swarm /var/lib/swarmd --takeover --dry-run
   swarm-db renew-certs /var/lib/swarmd
   swarm-db stats /var/lib/swarmd
@@ -79,10 +80,10 @@ enum Command {
     Restore(restore::Args),
     /// Create a state directory from a Docker Engine's swarm directory
     ImportDocker(import::Args),
-    /// Compare surviving managers after quorum loss and choose one to recover from
-    Recover(recover::Args),
-    /// Allow a one-shot swarmd flag, such as --force-new-cluster, to take effect again
-    Rearm(rearm::Args),
+    /// Give up a manager's raft data, so that its next start joins again
+    Rejoin(recover::RejoinArgs),
+    /// Make the best of a corrupt or quarantined last copy of the state
+    Salvage(recover::SalvageArgs),
     /// Renew a stopped manager's certificate offline
     RenewCerts(renew_certs::Args),
     /// Show disk usage
@@ -116,8 +117,8 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => restore::run(&args),
         Command::ImportDocker(args) => import::run(&args),
-        Command::Recover(args) => recover::run(&args),
-        Command::Rearm(args) => rearm::run(&args),
+        Command::Rejoin(args) => recover::rejoin(&args),
+        Command::Salvage(args) => recover::salvage(&args),
         Command::RenewCerts(args) => renew_certs::run(&args),
         Command::Stats(args) => stats::run(&args),
         Command::Diff(args) => diff::run(&args),

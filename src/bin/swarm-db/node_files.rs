@@ -9,7 +9,6 @@ use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Expiry;
 use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, RootCa, UnlockKey, tls};
-use swarm_manager::storage::dir::safety::EpochHistory;
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 
 /// Checks the certificate chain, the keys, the history of forced recoveries and the manager list,
@@ -64,7 +63,6 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
         );
     }
 
-    EpochHistory::load(dir)?;
     let path = dir.state_json();
     remotes::load(&path)
         .with_context(|| format!("cannot use {} (it can be deleted)", path.display()))?;

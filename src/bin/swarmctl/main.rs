@@ -215,6 +215,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             return output::print_completion::<Cli>(*shell, "swarmctl");
         }
         Command::Backup(command) if command.try_run_offline(format)? => return Ok(()),
+        Command::Cluster(cluster::Command::Recover(args)) => {
+            return cluster::recover::run(&cli.socket, args).await;
+        }
         Command::Migrate(args) => return migrate::run(&cli.socket, format, args).await,
         _ => {}
     }

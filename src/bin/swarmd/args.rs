@@ -248,27 +248,13 @@ pub struct NodeFlags {
     /// Election timeout, in ticks
     #[arg(long, default_value_t = 10)]
     pub election_tick: u32,
-    /// Start a cluster's only manager even though its raft log has lost entries
-    #[arg(long)]
-    pub accept_log_loss: bool,
-    /// Recover from quorum loss by making this the only manager. Applies once, even if the flag
-    /// stays set
+    /// Make this the only manager, as `swarmctl cluster recover` does for a running one. Ignored
+    /// from then on, until a start without the flag
     #[arg(long)]
     pub force_new_cluster: bool,
     /// Show what --force-new-cluster would do, without changing anything
     #[arg(long, requires = "force_new_cluster")]
     pub dry_run: bool,
-    /// With --force-new-cluster, drop log entries that are not known to be committed
-    #[arg(long, requires = "force_new_cluster")]
-    pub discard_uncommitted: bool,
-    /// With --force-new-cluster, proceed although the database has corrupt blocks. Other managers
-    /// then keep their data instead of rejoining
-    #[arg(long, requires = "force_new_cluster")]
-    pub accept_corruption: bool,
-    /// Quarantine the local raft data and fetch a new copy from the other managers. Applies once,
-    /// even if the flag stays set
-    #[arg(long, conflicts_with_all = ["force_new_cluster", "accept_log_loss"])]
-    pub rejoin: bool,
     /// Allow Docker Engines to be managers alongside swarmd, as `swarmctl migrate` requires
     #[arg(long)]
     pub allow_engine_managers: bool,

@@ -15,7 +15,14 @@ use toml::de::{DeTable, DeValue};
 use crate::args::Cli;
 
 const DEFAULT_PATH: &str = "/etc/swarmd/swarmd.toml";
-const COMMAND_LINE_ONLY: [&str; 5] = ["check-config", "config", "dry-run", "help", "version"];
+const COMMAND_LINE_ONLY: [&str; 6] = [
+    "check-config",
+    "config",
+    "dry-run",
+    "force-new-cluster",
+    "help",
+    "version",
+];
 
 /// One key of the file and the equivalent arguments.
 struct Setting {
@@ -154,11 +161,11 @@ mod tests {
     #[test]
     fn flags_override_the_file() {
         let text = "state-dir = '/file'\nelection-tick = 20\nlog-json = true\n\
-                    rejoin = false\nsim = ['a=1', 'b=2']";
+                    autolock = false\nsim = ['a=1', 'b=2']";
         let node = parse("", text).unwrap().node;
         assert_eq!(node.state_dir, Path::new("/file"));
         assert_eq!(node.sim, ["a=1", "b=2"]);
-        assert!(node.log_json && !node.rejoin);
+        assert!(node.log_json);
 
         let node = parse("-d /flag --sim c=3 --log-json", text).unwrap().node;
         assert_eq!(node.state_dir, Path::new("/flag"));

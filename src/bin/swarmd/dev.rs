@@ -53,7 +53,7 @@ pub async fn run(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    daemon.run(|| Ok(Vec::new())).await
+    daemon.run(None, || Ok(Vec::new())).await
 }
 
 /// Returns `preferred` if it is free, or else any free port.

@@ -10,7 +10,6 @@ mod crash;
 mod dev;
 mod leave;
 mod notify;
-mod preview;
 mod settings;
 
 use std::io::IsTerminal as _;
@@ -28,11 +27,12 @@ use args::{Cli, Command, KeyFlags, LogLevel, NodeFlags};
 use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
-use swarm_manager::node::daemon::{Daemon, DaemonConfig, claim_flag, run_proxy};
-use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
+use swarm_manager::node::daemon::{Daemon, DaemonConfig, run_proxy};
+use swarm_manager::node::{NodeConfig, NodeError, NodeKeys, offline};
+use swarm_manager::raft::RecoveryRequest;
 use swarm_manager::services::admin::backups::BackupOptions;
 use swarm_manager::spawn::raise_open_files_limit;
-use swarm_manager::storage::dir::safety::OneShotFlag;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
 const EXIT_USAGE: u8 = 2;
@@ -124,30 +124,17 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     start_logging(cli.node.log_level, cli.node.log_json)?;
     raise_open_files_limit();
     if cli.node.dry_run {
-        preview::print(&cli.node, &cli.keys)?;
+        let dir = StateDir::open_shared(&cli.node.state_dir)?;
+        print!("{}", offline::preview(&dir, &cli.keys.read()?)?);
         return Ok(ExitCode::SUCCESS);
     }
     if let Err(error) = settings::validate_flags(&cli.node, &cli.backups) {
         eprintln!("Error: {}", error_chain(&error));
         return Ok(ExitCode::from(EXIT_USAGE));
     }
-    let claimed_flag = claim_recovery_flag(&cli.node)?;
     let backups = settings::backup_options(cli.backups)?;
     let daemon = settings::daemon_config(&cli.node)?;
-    build_runtime()?.block_on(run_node(daemon, cli.node, claimed_flag, backups, cli.keys))
-}
-
-/// Marks `--force-new-cluster`, or `--rejoin` with `--join-addr`, as used before it acts (see
-/// [`claim_flag`]). Both can discard acknowledged writes, so they must not act at a later start.
-/// Returns the flag if it applies to this start.
-fn claim_recovery_flag(flags: &NodeFlags) -> anyhow::Result<Option<OneShotFlag>> {
-    if flags.force_new_cluster {
-        claim_flag(&flags.state_dir, OneShotFlag::ForceNewCluster)
-    } else if flags.rejoin && flags.join_addr.is_some() {
-        claim_flag(&flags.state_dir, OneShotFlag::Rejoin)
-    } else {
-        Ok(None)
-    }
+    build_runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
 }
 
 /// Builds the runtime, naming its workers `net` and its blocking threads `blocking`. Tokio does not
@@ -190,13 +177,11 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
 async fn run_node(
     daemon: DaemonConfig,
     flags: NodeFlags,
-    claimed_flag: Option<OneShotFlag>,
     backups: BackupOptions,
     keys: KeyFlags,
 ) -> anyhow::Result<ExitCode> {
-    let has_one_shot_flag = flags.force_new_cluster || claimed_flag.is_some();
+    let request = flags.force_new_cluster.then_some(RecoveryRequest::Flag);
     let config = NodeConfig {
-        claimed_flag,
         backups,
         keys: NodeKeys {
             autolock: keys.autolock,
@@ -210,13 +195,13 @@ async fn run_node(
     // The daemon is polled first, so that its sockets are bound before systemd is told it is ready.
     let result = tokio::select! {
         biased;
-        result = daemon.run(|| keys.read()) => result,
+        result = daemon.run(request, || keys.read()) => result,
         never = notify::report(status.clone()) => match never {},
     };
     let has_started = !status.borrow().id.is_empty();
     match result {
-        // The one-shot flag is used up, so another start would fail too. Tell systemd not to retry.
-        Err(error) if has_one_shot_flag && !has_started => {
+        // Tell systemd not to retry: the flag would act as soon as the other managers are down.
+        Err(error) if request.is_some() && !has_started => {
             eprintln!("Error: {}", error_chain(&error));
             Ok(ExitCode::from(EXIT_USAGE))
         }

@@ -73,7 +73,7 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     executor(flags).map(drop)
 }
 
-/// Builds the node's configuration. The caller must fill in `backups`, `keys` and `claimed_flag`.
+/// Builds the node's configuration. The caller must fill in `backups` and `keys`.
 pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     // The paired Engine is a node too and reports the plain hostname; keep the two names distinct.
     let system = rustix::system::uname();
@@ -104,15 +104,9 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         raft_tick: flags.raft_tick,
         heartbeat_ticks: flags.heartbeat_tick,
         election_ticks: flags.election_tick,
-        accept_log_loss: flags.accept_log_loss,
         allow_engine_managers: flags.allow_engine_managers,
         gossip: flags.gossip == GossipMode::Auto && flags.pair_engine.is_none(),
         backups: BackupOptions::default(),
-        force_new_cluster: flags.force_new_cluster,
-        discard_uncommitted: flags.discard_uncommitted,
-        accept_corruption: flags.accept_corruption,
-        rejoin: flags.rejoin,
-        claimed_flag: None,
         keys: NodeKeys::default(),
     })
 }

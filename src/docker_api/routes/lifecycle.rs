@@ -178,7 +178,7 @@ fn decode_init(input: Input) -> Result<Command> {
     models::merge_cluster_spec(&mut ClusterSpec::default(), input.field("Spec"))?;
     let node = decode_node(&input)?;
     if input.field("ForceNewCluster").decode()? {
-        return Ok(Command::ForceNewCluster(node));
+        return Ok(Command::ForceNewCluster(Some(node)));
     }
     let cluster = ClusterOptions {
         autolock: input.field("AutoLockManagers").decode()?,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::key_file::{Kek, KekListener, KeyFile, KeyFileError};
-use crate::storage::dir::quarantine::{self, Kind};
+use crate::storage::dir::quarantine;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The key files under a quarantine directory.
@@ -37,12 +37,9 @@ impl KekListener for QuarantinedKeys {
         if *new == Kek::default() {
             return;
         }
-        // `Superseded` comes last, because a `Raft` copy may be renamed to that kind meanwhile.
-        for kind in Kind::ALL.into_iter().rev() {
-            for copy in quarantine::list_in(&self.root, kind).unwrap_or_default() {
-                if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
-                    tracing::warn!(%error, "failed to re-encrypt quarantined node key");
-                }
+        for copy in quarantine::list(&self.root).unwrap_or_default() {
+            if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
+                tracing::warn!(%error, "failed to re-encrypt quarantined node key");
             }
         }
     }
@@ -71,7 +68,7 @@ mod tests {
         let key_pair = TestCluster::new().cert_and_key("node", Role::Manager);
         live.write(&key_pair.certificate_pem, &key_pair.key, None)
             .unwrap();
-        let copy = quarantine::create(&dir, Kind::Node).unwrap();
+        let copy = quarantine::create(&dir, quarantine::Scope::Node).unwrap();
         let opens = |kek| KeyFile::new(&copy.join("certificates"), kek).read().is_ok();
 
         let kek = Kek::new(b"one", 1);
@@ -88,7 +85,7 @@ mod tests {
         live.write(&key_pair.certificate_pem, &key_pair.key, None)
             .unwrap();
         let dek = live.ensure_dek().unwrap();
-        let copy = quarantine::create(&dir, Kind::Raft).unwrap();
+        let copy = quarantine::create(&dir, quarantine::Scope::RaftData).unwrap();
         let opens = |key: &str| {
             let file = KeyFile::new(&copy.join("certificates"), Kek::new(key.as_bytes(), 0));
             file.read().is_ok() && file.dek().as_ref() == Some(&dek)

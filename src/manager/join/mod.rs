@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
@@ -92,10 +93,7 @@ pub enum JoinGroupError {
          migrations only; pass --allow-engine-managers to proceed"
     )]
     EngineManager(String),
-    #[error(
-        "manager {0} is on another side of a forced recovery; start with --join-addr and a manager \
-         of this node's side, or change sides with --rejoin --join-addr {0}"
-    )]
+    #[error("manager {0} is on another side of a forced recovery")]
     OtherEpoch(String),
     #[error(transparent)]
     Connect(#[from] ConnectError),
@@ -129,7 +127,7 @@ pub enum JoinGroupError {
          cluster status` there"
     )]
     NoQuorum(String),
-    #[error("manager {0} is itself joining; use --rejoin on one manager at a time")]
+    #[error("manager {0} is itself joining or recovering; try again when it has finished")]
     AlsoJoining(String),
     #[error("configuration change failed: {0}")]
     Change(RaftError),
@@ -177,30 +175,6 @@ impl JoinGroupError {
     }
 }
 
-/// A predicate for the epochs that a manager may join.
-type EpochFilter<'a> = &'a (dyn Fn(u64) -> bool + Sync);
-
-/// The rule for which raft ID a joiner may accept.
-///
-/// An Engine leader ignores the requested ID, and gives a known node its old ID even if the node
-/// has lost the log that went with it. The joiner could then vote twice in a term, or elect a
-/// leader that lacks entries which it has acknowledged.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct RaftIdPolicy {
-    /// The ID stored in the joiner's log, or a new one.
-    pub requested: u64,
-    /// The ID under which this node last ran.
-    pub previous: Option<u64>,
-}
-
-impl RaftIdPolicy {
-    /// Returns whether the `offered` ID is safe. `unsafe_id` is a raft ID that the group lists for
-    /// an earlier log of this node.
-    fn accepts(self, offered: u64, unsafe_id: Option<u64>) -> bool {
-        offered == self.requested || ![self.previous, unsafe_id].contains(&Some(offered))
-    }
-}
-
 /// A manager that joins a group.
 pub struct Joiner<'a> {
     pub security: &'a Arc<SecurityConfig>,
@@ -209,8 +183,7 @@ pub struct Joiner<'a> {
     pub advertise: SocketAddr,
     /// What the stub server reports to the leader, including the requested raft ID.
     pub capabilities: Capabilities,
-    pub id_policy: RaftIdPolicy,
-    /// The log that the new member will use, if it exists yet.
+    /// The log that the new member will use.
     pub log: Option<&'a mut RaftLog>,
     /// Whether joining through a Docker Engine is allowed.
     pub allow_engine_managers: bool,
@@ -223,7 +196,6 @@ pub struct Joiner<'a> {
 pub async fn join(
     joiner: Joiner<'_>,
     managers: &[String],
-    accepts_epoch: EpochFilter<'_>,
     rounds: usize,
 ) -> Result<Admission, JoinGroupError> {
     let Joiner {
@@ -231,7 +203,6 @@ pub async fn join(
         remote,
         advertise,
         capabilities,
-        id_policy,
         allow_engine_managers,
         log,
         stop,
@@ -242,23 +213,15 @@ pub async fn join(
     JoinStage::RaftJoin.begin();
 
     let (vote_tx, votes) = mpsc::channel(1);
-    let stop_stub = CancellationToken::new();
-    let stub = tokio::spawn(server::serve(
-        remote.duplicate()?,
-        security.clone(),
-        Arc::new(Authorizer::new(security.clone(), |_| Ok(false))),
-        None,
-        stub_routes(capabilities, RaftStub(vote_tx), stop_stub.clone()),
-        stop_stub.clone(),
-    ));
+    let raft_id = capabilities.raft_id;
+    let stub = Stub::start(remote, security, capabilities, Some(vote_tx))?;
     let client = JoinClient {
         security,
         advertise,
-        id_policy,
+        raft_id,
         hello: None,
         log: log.map(Mutex::new),
         allow_engine_managers,
-        accepts_epoch,
     };
     let request = async {
         let result = try_each(managers, rounds, |address| client.request(address)).await;
@@ -275,7 +238,7 @@ pub async fn join(
         Some(admission) = client.admission_by_vote(votes) => Ok(admission),
         result = request => result,
     };
-    server::shutdown(stub, &stop_stub, STUB_SHUTDOWN_TIMEOUT).await;
+    stub.stop().await;
     result
 }
 
@@ -291,14 +254,10 @@ pub async fn update_address(
     let client = JoinClient {
         security: &security,
         advertise,
-        id_policy: RaftIdPolicy {
-            requested: member.raft_id(),
-            ..RaftIdPolicy::default()
-        },
+        raft_id: member.raft_id(),
         hello: Some(directory.hello()),
         log: None,
         allow_engine_managers: true,
-        accepts_epoch: &|epoch| epoch == directory.epoch().id,
     };
     let mut leadership = member.leadership();
     loop {
@@ -399,15 +358,25 @@ enum MixedJoin {
 struct JoinClient<'a> {
     security: &'a SecurityConfig,
     advertise: SocketAddr,
-    id_policy: RaftIdPolicy,
+    /// The raft ID stored in the log.
+    raft_id: u64,
     /// The handshake of a running member that updates its address.
     hello: Option<&'a Hello>,
     log: Option<Mutex<&'a mut RaftLog>>,
     allow_engine_managers: bool,
-    accepts_epoch: EpochFilter<'a>,
 }
 
 impl JoinClient<'_> {
+    /// Returns whether the `offered` raft ID is safe. `unsafe_id` is one that the group lists for an
+    /// earlier log of this node.
+    ///
+    /// An Engine leader ignores the requested ID, and gives a known node its old ID even if the node
+    /// has lost the log that went with it. The joiner could then vote twice in a term, or elect a
+    /// leader that lacks entries which it has acknowledged.
+    fn accepts_id(&self, offered: u64, unsafe_id: Option<u64>) -> bool {
+        offered == self.raft_id || unsafe_id != Some(offered)
+    }
+
     fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
         self.log
             .as_ref()
@@ -448,7 +417,6 @@ impl JoinClient<'_> {
             if let Some(engine) = self.sole_engine()
                 && engine.raft_id == vote.from()
                 && vote.to() != 0
-                && self.id_policy.accepts(vote.to(), None)
             {
                 return Some(Admission {
                     raft_id: vote.to(),
@@ -487,7 +455,9 @@ impl JoinClient<'_> {
                 Err(JoinGroupError::AlsoJoining(address))
             }
             Some(peer)
-                if !(self.accepts_epoch)(peer.epoch.as_ref().map_or(0, |epoch| epoch.id)) =>
+                if self.hello.is_some_and(|own| {
+                    own.epoch != peer.epoch.as_ref().map_or(0, |epoch| epoch.id)
+                }) =>
             {
                 Err(JoinGroupError::OtherEpoch(address))
             }
@@ -508,7 +478,7 @@ impl JoinClient<'_> {
         let own_id = own_raft_id(self.security, &members);
         let is_issued_for_this_log = self.marker(UNLISTED_MARKER)?.is_some();
         let unsafe_id = own_id.filter(|_| !is_issued_for_this_log);
-        let can_reuse_id = own_id.is_some_and(|id| self.id_policy.accepts(id, unsafe_id));
+        let can_reuse_id = own_id.is_some_and(|id| self.accepts_id(id, unsafe_id));
         // An Engine leader admits any node with a manager certificate, and would keep it as a voter
         // after it has become a worker.
         if !can_reuse_id && is_demoted(self.security, channel).await.map_err(refused)? {
@@ -573,7 +543,7 @@ impl JoinClient<'_> {
         if response.raft_id == 0 {
             return Err(JoinGroupError::NoRaftId(address.to_owned()));
         }
-        if !self.id_policy.accepts(response.raft_id, unsafe_id) {
+        if !self.accepts_id(response.raft_id, unsafe_id) {
             return Err(JoinGroupError::OldRaftId);
         }
         let epoch = match epoch {
@@ -644,17 +614,46 @@ async fn epoch_of_any(security: &SecurityConfig, members: &[RaftMember]) -> Opti
         .pop()
 }
 
-fn stub_routes(capabilities: Capabilities, raft: RaftStub, stop: CancellationToken) -> Routes {
-    let health = HealthService::default();
-    health.set_serving(RAFT, true);
-    Routes::new(health.server())
-        .add_service(PeerService::new(move || capabilities.clone(), None, stop).server())
-        .add_service(RaftServer::new(raft).max_decoding_message_size(MESSAGE_BYTES_MAX))
+/// The server on the remote port while no raft member runs. It only reports capabilities.
+pub(super) struct Stub {
+    serving: JoinHandle<()>,
+    stop: CancellationToken,
+}
+
+impl Stub {
+    /// Starts serving. Vote requests are passed to `votes`.
+    pub fn start(
+        remote: &Listener,
+        security: &Arc<SecurityConfig>,
+        capabilities: Capabilities,
+        votes: Option<mpsc::Sender<Message>>,
+    ) -> Result<Stub, ServeError> {
+        let stop = CancellationToken::new();
+        let health = HealthService::default();
+        health.set_serving(RAFT, true);
+        let peer = PeerService::new(move || capabilities.clone(), None, stop.clone());
+        let raft = RaftServer::new(RaftStub(votes)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let serving = tokio::spawn(server::serve(
+            remote.duplicate()?,
+            security.clone(),
+            Arc::new(Authorizer::new(security.clone(), |_| Ok(false))),
+            None,
+            Routes::new(health.server())
+                .add_service(peer.server())
+                .add_service(raft),
+            stop.clone(),
+        ));
+        Ok(Stub { serving, stop })
+    }
+
+    pub async fn stop(self) {
+        server::shutdown(self.serving, &self.stop, STUB_SHUTDOWN_TIMEOUT).await;
+    }
 }
 
 /// The `Raft` service of a node that is not a member yet. It passes vote requests to
 /// [`JoinClient::admission_by_vote`] and drops all other messages.
-struct RaftStub(mpsc::Sender<Message>);
+struct RaftStub(Option<mpsc::Sender<Message>>);
 
 #[tonic::async_trait]
 impl Raft for RaftStub {
@@ -673,8 +672,9 @@ impl Raft for RaftStub {
         while let Some(chunk) = chunks.message().await? {
             if let Some(message) = chunk.message
                 && message.r#type() == MessageType::MsgVote
+                && let Some(votes) = &self.0
             {
-                let _ = self.0.try_send(message);
+                let _ = votes.try_send(message);
             }
         }
         Ok(Response::new(StreamRaftMessageResponse {}))
@@ -726,27 +726,6 @@ mod tests {
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
 
-    #[test]
-    fn raft_id_of_another_log_is_rejected() {
-        const OFFERED: u64 = 7;
-        let new_log = RaftIdPolicy {
-            requested: 1,
-            ..RaftIdPolicy::default()
-        };
-        let lost_log = RaftIdPolicy {
-            previous: Some(OFFERED),
-            ..new_log
-        };
-        let same_log = RaftIdPolicy {
-            requested: OFFERED,
-            ..lost_log
-        };
-        assert!(new_log.accepts(OFFERED, None));
-        assert!(!new_log.accepts(OFFERED, Some(OFFERED)));
-        assert!(!lost_log.accepts(OFFERED, None), "the member list is stale");
-        assert!(same_log.accepts(OFFERED, Some(OFFERED)));
-    }
-
     #[tokio::test]
     async fn join_is_cancelled_on_shutdown() {
         let node = TestCluster::new().node("node", Role::Manager);
@@ -761,12 +740,11 @@ mod tests {
             remote: &remote,
             advertise: remote.local_addr().unwrap(),
             capabilities: Capabilities::default(),
-            id_policy: RaftIdPolicy::default(),
             log: None,
             allow_engine_managers: false,
             stop: &stop,
         };
-        let joining = join(joiner, &managers, &|_| true, ROUNDS_MAX);
+        let joining = join(joiner, &managers, ROUNDS_MAX);
         tokio::pin!(joining);
         let pause = Duration::from_millis(100);
         assert!(tokio::time::timeout(pause, &mut joining).await.is_err());

@@ -1,6 +1,5 @@
 //! The progress of an admitted manager, while it catches up and registers.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use crate::api::types::{Node, NodeRole};
 use crate::identity::enroll::join::JoinStage;
 use crate::runtime::blocking;
 use crate::storage::Store;
-use crate::storage::dir::quarantine;
+use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::snapshot::Incoming;
 
@@ -28,22 +27,17 @@ pub struct JoinProgress {
     /// The receiver of the leader's snapshot.
     pub incoming: Arc<Incoming>,
     pub state_dir: Arc<StateDir>,
-    /// The manager's previous raft data, if the group holds all its entries. The group may have
-    /// only one member, so the copy may not be erased before this manager has caught up.
-    pub covered_copy: Option<PathBuf>,
 }
 
 impl JoinProgress {
-    /// Logs the remaining stages until the store lists this node as a ready manager. Marks
-    /// `covered_copy` as superseded on the way.
+    /// Logs the remaining stages until the store lists this node as a ready manager. Clears
+    /// [`Marker::JoinPending`] once it has caught up.
     pub async fn run(self) {
         self.log_stage(JoinStage::Snapshot, JoinProgress::is_member)
             .await;
-        if let Some(copy) = self.covered_copy.clone() {
-            let dir = self.state_dir.clone();
-            if let Err(error) = blocking(move || quarantine::supersede(&dir, &copy)).await {
-                tracing::warn!(%error, "cannot mark the quarantined copy as superseded");
-            }
+        let dir = self.state_dir.clone();
+        if let Err(error) = blocking(move || Marker::JoinPending.clear(&dir)).await {
+            tracing::warn!(%error, "cannot record the end of the join");
         }
         JoinStage::Promotion.begin();
         self.log_stage(JoinStage::Promotion, JoinProgress::is_ready_manager)

@@ -1,10 +1,11 @@
-//! Support for forced recovery: the dry run, and split-brain detection.
+//! Support for forced recovery: the dry run, the fence and split-brain detection.
 
 pub(super) mod monitor;
 
-use std::path::Path;
-use std::time::SystemTime;
+use std::fmt;
+use std::time::{Duration, SystemTime};
 
+use raft_engine::env::FileSystem;
 use zeroize::Zeroizing;
 
 use super::error::ManagerError;
@@ -12,78 +13,119 @@ use crate::api::types::{Node, RaftMember};
 use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::dir::safety::OneShotFlag;
+use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::StateDir;
-use crate::storage::log::FORCED_MARKER;
+use crate::storage::log::{RESTORED_MARKER, RaftLog};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::{Store, Table};
 
-/// The result of `--force-new-cluster --dry-run`.
+/// A description of the data that a forced recovery keeps, by which an operator chooses a survivor.
 #[derive(Debug)]
 pub struct Preview {
-    /// The error with which the recovery would fail without `--accept-corruption`.
-    pub corruption: Option<ManagerError>,
-    /// The planned change to the raft log.
-    pub plan: ForcePlan,
-    /// Whether `--force-new-cluster` has already been used and would not act again.
-    pub already_used: bool,
+    pub(super) plan: ForcePlan,
+    epoch: u64,
     /// All members but this manager, with their hostnames where known.
-    pub members_to_remove: Vec<(RaftMember, Option<String>)>,
-    /// The applied index.
-    pub applied: u64,
-    pub last_index: u64,
-    /// The approximate time of the last entry: the modification time of the watermark, the file
-    /// that tracks the end of the raft log.
-    pub last_write: Option<SystemTime>,
+    members_to_remove: Vec<(RaftMember, Option<String>)>,
+    /// The approximate time of the last entry.
+    last_write: Option<SystemTime>,
     /// The number of objects in each table at the applied index.
-    pub objects: Vec<(Table, u64)>,
+    objects: [(Table, u64); Table::ALL.len()],
 }
 
-/// Plans a forced recovery of a stopped manager without changing its directory. A locked manager
-/// needs one of `keys`. Does blocking I/O.
-pub fn preview(
-    dir: &Path,
-    discard_uncommitted: bool,
-    keys: &[UnlockKey],
-) -> Result<Preview, ManagerError> {
-    let dir = StateDir::open_shared(dir)?;
-    let ring = data_keys(&dir, keys)?;
-    let stores = ReadOnlyStores::open(&dir, &ring, &RaftStoreOptions::default())?;
-    let (log, db) = (stores.log?, stores.db?);
-    let applied = stores.status?.index;
-    let corruption = db.verify_tables().err().map(ManagerError::CorruptSurvivor);
-    let store = Store::open(db)?;
-    let plan = ForcePlan::new(&log, &store.membership(), applied, discard_uncommitted)?;
-    plan.check_complete()?;
-    let hostname = |member: &RaftMember| -> Option<String> {
-        let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
-        Some(node.description.as_ref()?.hostname.clone())
-    };
-    let others = plan
-        .members
-        .iter()
-        .filter(|member| member.node_id != plan.identity.node_id);
-    Ok(Preview {
-        corruption,
-        members_to_remove: others
-            .map(|member| (member.clone(), hostname(member)))
-            .collect(),
-        already_used: OneShotFlag::ForceNewCluster.is_disarmed(&dir)?
-            || log.marker(FORCED_MARKER)?.is_some(),
-        applied,
-        last_index: log.last_index(),
-        last_write: dir
-            .raft_watermark()
-            .metadata()
-            .and_then(|file| file.modified())
-            .ok(),
-        objects: Table::ALL.map(|table| (table, store.len(table))).into(),
-        plan,
-    })
+impl Preview {
+    /// Plans a forced recovery without changing the directory. A locked manager needs one of
+    /// `keys`. Does blocking I/O, and may fail spuriously while a manager writes.
+    pub fn read(dir: &StateDir, keys: &[UnlockKey]) -> Result<Preview, ManagerError> {
+        let ring = data_keys(dir, keys)?;
+        let read = || -> Result<_, ManagerError> {
+            let stores = ReadOnlyStores::open(dir, &ring, &RaftStoreOptions::default())?;
+            stores.status?;
+            Preview::new(dir, &stores.log?, &Store::open(stores.db?)?)
+        };
+        read().map_err(|error| advise_salvage(error, dir))
+    }
+
+    /// Plans a forced recovery. Fails if the data is corrupt or incomplete.
+    pub(super) fn new<F: FileSystem>(
+        dir: &StateDir,
+        log: &RaftLog<F>,
+        store: &Store,
+    ) -> Result<Preview, ManagerError> {
+        let check = || -> Result<_, ManagerError> {
+            store.db().verify_tables()?;
+            let plan = ForcePlan::new(log, &store.membership(), store.applied())?;
+            plan.check_complete()?;
+            Ok(plan)
+        };
+        let plan = check().map_err(|error| advise_salvage(error, dir))?;
+        let hostname = |member: &RaftMember| -> Option<String> {
+            let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
+            Some(node.description.as_ref()?.hostname.clone())
+        };
+        let members = plan.members.iter();
+        let others = members.filter(|member| member.node_id != plan.identity.node_id);
+        let last_write = if log.marker(RESTORED_MARKER)?.is_some() {
+            SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(plan.identity.created_unix_s))
+        } else {
+            last_write(dir)
+        };
+        Ok(Preview {
+            epoch: log.epoch()?.id,
+            members_to_remove: others
+                .map(|member| (member.clone(), hostname(member)))
+                .collect(),
+            last_write,
+            objects: Table::ALL.map(|table| (table, store.len(table))),
+            plan,
+        })
+    }
+}
+
+impl fmt::Display for Preview {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ForcePlan { identity, last, .. } = &self.plan;
+        let (node, term, index) = (&identity.node_id, last.term, last.index);
+        writeln!(f, "Node {node}, epoch {:x}", self.epoch)?;
+        write!(f, "Last entry: term {term}, index {index}")?;
+        if let Some(age) = self.last_write.and_then(|time| time.elapsed().ok()) {
+            let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
+            write!(f, ", written about {age} ago")?;
+        }
+        writeln!(
+            f,
+            "\nOf the managers in one epoch, recover the one with the highest term, and among \
+             those the highest index."
+        )?;
+        if let count @ 1.. = self.plan.uncertain_entries {
+            writeln!(f, "Entries of unknown outcome, which are kept: {count}")?;
+        }
+        let objects = self.objects.iter().filter(|(_, count)| *count > 0);
+        let objects = objects.map(|(table, count)| format!("{} {count}", table.name()));
+        writeln!(f, "Objects: {}", Vec::from_iter(objects).join(", "))?;
+        writeln!(f, "Managers to remove: {}", self.members_to_remove.len())?;
+        for (member, hostname) in &self.members_to_remove {
+            let host = hostname.as_deref().unwrap_or("unknown");
+            let RaftMember { node_id, addr, .. } = member;
+            writeln!(f, "  node {node_id}  address {addr}  host {host}")?;
+        }
+        Ok(())
+    }
+}
+
+fn advise_salvage(error: ManagerError, dir: &StateDir) -> ManagerError {
+    if error.is_corruption() {
+        return error.advise(Remedy::Salvage, dir.path());
+    }
+    error
+}
+
+/// Returns the modification time of the watermark, which follows the end of the raft log.
+pub(crate) fn last_write(dir: &StateDir) -> Option<SystemTime> {
+    dir.raft_watermark().metadata().ok()?.modified().ok()
 }
 
 /// Reads the data keys from the node key file without modifying it.
-fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> Result<DekRing, ManagerError> {
+pub(crate) fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> Result<DekRing, ManagerError> {
     let (key_file, kek) = read_node_key(dir, keys)?;
     let deks = key_file.deks(&kek).map_err(ManagerError::key)?;
     deks.ring().map_err(ManagerError::key)

@@ -1,26 +1,22 @@
-//! Detection of split brain and of removal while a manager runs.
+//! The fence, and detection of split brain and of removal while a manager runs.
 //!
 //! An epoch is one raft history of a cluster; a forced recovery starts a successor. The monitor
 //! probes the managers that raft has no contact with: unreachable members, members of earlier
-//! epochs and callers from other epochs. It never touches data. If a successor epoch seems to cover
-//! the local log (to hold all its committed entries), the manager restarts. Startup then repeats
-//! the check while the log cannot grow.
+//! epochs and callers from other epochs. It never touches data.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::admin::SplitBrainPeer;
 use crate::identity::SecurityConfig;
-use crate::manager::probe::{Responses, probe_all};
-use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, PeerReport, RaftData, RecoveryRequest, Removal, StartError,
-    StartFacts, StartMode,
-};
+use crate::manager::probe::probe_all;
+use crate::raft::membership::fence::{Fence, find_successor};
+use crate::raft::membership::start_mode::{PeerReport, Removal, Responses, find_node_removal};
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Status};
-use crate::storage::dir::safety::EpochHistory;
-use crate::storage::log::LogPosition;
+use crate::storage::dir::remedy::Remedy;
 
 /// The interval between probe rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -28,8 +24,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Rounds between probes of former members, most of which never return.
 const FORMER_MEMBER_ROUNDS: u64 = 5;
-/// Leaderless rounds before probe results may stop the manager, so an election can finish first.
-const LEADERLESS_ROUNDS: u64 = 4;
 /// Rounds between repeated error messages while a split brain lasts.
 const ALARM_LOG_ROUNDS: u64 = 60;
 
@@ -40,8 +34,6 @@ pub enum MembershipLoss {
     MemberRemoved,
     /// The manager at this address reports that the cluster removed this node.
     NodeRemoved(String),
-    /// The manager at this address belongs to a successor epoch that covers the local log.
-    Superseded(String),
 }
 
 /// The peer monitor of a running manager.
@@ -51,42 +43,42 @@ pub struct PeerMonitor {
     pub directory: Arc<PeerDirectory>,
     /// Addresses from `--join-addr` and `state.json`, probed while there is no leader.
     pub managers: Vec<String>,
-    pub history: EpochHistory,
+    pub state_dir: PathBuf,
 }
 
 impl PeerMonitor {
-    /// Updates peer addresses and the split-brain alarm until the manager must stop.
+    /// Updates peer addresses, the fence and the split-brain alarm until the manager must stop.
     pub async fn run(self) -> MembershipLoss {
-        let (mut round, mut leaderless_rounds) = (0, 0);
+        let (mut round, mut fence) = (0, Fence::new(self.member.is_fenced()));
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
         let mut reported_addrs = Vec::new();
         loop {
             let targets = self.targets(round, std::mem::take(&mut reported_addrs));
             let hello = self.directory.hello();
-            let Responses { peers, opaque } =
+            let Responses { peers, opaque, .. } =
                 probe_all(&self.security, hello, &targets, PROBE_TIMEOUT).await;
             // Opaque peers are running managers whose logs cannot be compared with ours.
             self.directory.set_opaque_peers(opaque);
             let epoch = self.directory.epoch().id;
             for peer in peers.iter().filter(|peer| peer.epoch.id == epoch) {
-                if let Removal::Member(term_starts) = &peer.removal {
-                    self.member.report_removed(term_starts.clone());
+                if peer.removal == Removal::Member {
+                    self.member.report_removed();
                 }
                 self.directory.record_address(peer.raft_id, &peer.addr);
                 reported_addrs.extend_from_slice(&peer.peer_addrs);
             }
-            let status = self.member.status();
-            leaderless_rounds = if has_leader(&status) {
-                0
-            } else {
-                leaderless_rounds + 1
-            };
-            if leaderless_rounds >= LEADERLESS_ROUNDS
-                && let Some(loss) = self.reason_to_stop(&status, &peers)
+            let successor = find_successor(epoch, &peers);
+            fence.observe(has_leader(&self.member.status()), successor.is_some());
+            if fence.is_leaderless()
+                && let Some(peer) = find_node_removal(Some(epoch), &peers)
             {
-                return loss;
+                return MembershipLoss::NodeRemoved(peer.addr.clone());
             }
-            self.update_alarm(&peers, round);
+            self.member.set_fenced(fence.is_raised());
+            // The alarm names the successor for as long as the fence stands.
+            if successor.is_some() || !fence.is_raised() {
+                self.update_alarm(&peers, round);
+            }
             round += 1;
             tokio::time::sleep(INTERVAL).await;
         }
@@ -122,52 +114,34 @@ impl PeerMonitor {
         targets
     }
 
-    /// Runs the startup decision on the current state. Returns a reason to stop if a start would
-    /// join a successor epoch, or would fail because the node was removed.
-    fn reason_to_stop(&self, status: &Status, peers: &[PeerReport]) -> Option<MembershipLoss> {
-        let log = LocalLog {
-            epoch: self.directory.epoch().id,
-            raft_id: status.raft_id,
-            last: LogPosition {
-                index: status.last,
-                term: status.last_term,
-            },
-            ..LocalLog::default()
-        };
-        let facts = StartFacts {
-            request: RecoveryRequest::None,
-            data: RaftData::Intact(log),
-            can_bootstrap: false,
-            has_join_addr: false,
-            history: &self.history,
-            peers,
-        };
-        match start_mode::choose(&facts) {
-            Ok(StartMode::Rejoin(JoinTarget::Peer { addr, .. })) => {
-                Some(MembershipLoss::Superseded(addr))
-            }
-            Err(StartError::NodeRemoved(addr)) => Some(MembershipLoss::NodeRemoved(addr)),
-            _ => None,
-        }
-    }
-
     fn update_alarm(&self, peers: &[PeerReport], round: u64) {
-        let other_epoch_peers: Vec<_> = peers
+        let own = self.directory.epoch();
+        let mut others: Vec<_> = peers
             .iter()
-            .filter(|peer| peer.epoch.id != self.directory.epoch().id)
-            .map(|peer| SplitBrainPeer {
-                addr: peer.addr.clone(),
-                epoch: peer.epoch.id,
-            })
+            .filter(|peer| peer.epoch.id != own.id)
             .collect();
+        // The first one is the manager to rejoin through.
+        others.sort_by_key(|peer| (peer.leader.is_none(), !peer.epoch.succeeds(own.id)));
+        let other_epoch_peers = Vec::from_iter(others.into_iter().map(|peer| SplitBrainPeer {
+            addr: peer.addr.clone(),
+            epoch: peer.epoch.id,
+            left_behind: peer.leader.is_none() && own.succeeds(peer.epoch.id),
+        }));
         let previous = self.directory.split_brain();
         for peer in &other_epoch_peers {
             if !previous.contains(peer) || round.is_multiple_of(ALARM_LOG_ROUNDS) {
+                let fenced = self.member.is_fenced();
+                let remedy = if fenced && !peer.left_behind {
+                    Remedy::Rejoin(Some(&peer.addr)).advice(&self.state_dir)
+                } else {
+                    "run `swarmctl cluster status`".to_owned()
+                };
+                let epoch = format!("{:x}", peer.epoch);
                 tracing::error!(
                     addr = peer.addr,
-                    epoch = format!("{:x}", peer.epoch),
-                    remedy =
-                        "restart the managers of one side with --rejoin --join-addr <other side>",
+                    epoch,
+                    fenced,
+                    remedy,
                     "split brain detected"
                 );
             }

@@ -14,7 +14,6 @@ use crate::identity::JoinToken;
 use crate::identity::tls::connect::{NotServing, claimed_subject};
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_socket_addr};
-use crate::storage::dir::safety::OneShotFlag;
 
 /// Docker clients send this when the user gives no listen address.
 const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =
@@ -44,12 +43,6 @@ impl Launch {
     /// Drops the options that apply to a single start.
     pub fn without_one_shot_options(mut self) -> Launch {
         let config = &mut self.config;
-        config.force_new_cluster = false;
-        config.discard_uncommitted = false;
-        config.accept_corruption = false;
-        config.rejoin = false;
-        config.claimed_flag = None;
-        config.accept_log_loss = false;
         config.join_addr = None;
         config.join_token = None;
         self
@@ -86,15 +79,13 @@ impl Launch {
     }
 
     /// Applies the options of `docker swarm init --force-new-cluster`.
-    pub fn force_new_cluster(&self, node: NodeOptions) -> Result<Launch> {
+    pub fn force_new_cluster(&self, node: Option<NodeOptions>) -> Result<Launch> {
         let mut launch = self.clone().without_one_shot_options();
-        launch.set_node_options(node)?;
+        if let Some(node) = node {
+            launch.set_node_options(node)?;
+        }
         launch.check_advertise_addr()?;
         launch.settings.join_addr = None;
-        launch.config.force_new_cluster = true;
-        // The command-line flag acts only once, because it may stay in a systemd unit. An API
-        // request must always act, so claim the flag: a claimed flag acts even if it has before.
-        launch.config.claimed_flag = Some(OneShotFlag::ForceNewCluster);
         Ok(launch)
     }
 

@@ -34,18 +34,19 @@ use super::leave;
 use super::local_server::ephemeral_credentials;
 use super::locked::{self, LockedServer};
 use super::retry::StartFailure;
-use super::{Node, NodeConfig};
+use super::{Node, NodeConfig, offline};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Upstream};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
-use crate::identity::{UnlockKey, files};
+use crate::identity::UnlockKey;
 use crate::node::preflight::open_state_dir;
+use crate::raft::RecoveryRequest;
 use crate::runtime::blocking;
-use crate::storage::dir::quarantine;
-use crate::storage::dir::safety::{FlagState, OneShotFlag};
+use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::dir::{ballast, quarantine};
 use crate::storage::recovery::OPEN_BYTES_MIN;
 use launch::Launch;
 use pairing::Pairing;
@@ -81,7 +82,8 @@ pub struct ApiSocket {
 /// the second half of `Starting`.
 enum Phase {
     Inactive,
-    Locked(Box<Launch>),
+    /// The start that follows the unlocking, and the recovery that it carries out.
+    Locked(Box<Launch>, Option<RecoveryRequest>),
     Starting(Box<StartRequest>),
     /// The start to retry, and the error to show meanwhile.
     Failed(Box<Launch>, StartFailure),
@@ -92,6 +94,8 @@ enum Phase {
 
 struct StartRequest {
     launch: Launch,
+    /// Consumed by this start: no retry repeats it.
+    recovery: Option<RecoveryRequest>,
     /// The client that requested this start.
     reply: Option<Reply>,
     on_failure: OnFailure,
@@ -111,9 +115,23 @@ impl Phase {
     fn start(launch: Launch, reply: Option<Reply>, on_failure: OnFailure) -> Phase {
         Phase::Starting(Box::new(StartRequest {
             launch,
+            recovery: None,
             reply,
             on_failure,
         }))
+    }
+
+    fn with_recovery(mut self, recovery: Option<RecoveryRequest>) -> Phase {
+        if let Phase::Starting(start) = &mut self {
+            start.recovery = recovery;
+        }
+        self
+    }
+
+    /// Returns the start of a recovery that a client requested. If it fails, `current` resumes.
+    fn recover(forced: Launch, current: Launch, reply: Reply) -> Phase {
+        Phase::start(forced, Some(reply), OnFailure::Resume(current.into()))
+            .with_recovery(Some(RecoveryRequest::Command))
     }
 }
 
@@ -123,24 +141,6 @@ enum StopReason {
     Failure(anyhow::Error),
     Leave { force: bool, reply: Reply },
     Restart(Phase),
-}
-
-/// Claims a one-shot flag for this process: if `flag` is armed, disarms it on disk and returns it.
-///
-/// The flag may stay in a systemd unit. Were it still armed after a failed or interrupted start, it
-/// would act at some later reboot, in circumstances that the operator has not seen.
-pub fn claim_flag(dir: &Path, flag: OneShotFlag) -> anyhow::Result<Option<OneShotFlag>> {
-    if !dir.exists() {
-        return Ok(None);
-    }
-    let dir = open_state_dir(dir)?;
-    if flag.is_disarmed(&dir)? || !locked::has_node(&dir) {
-        return Ok(None);
-    }
-    flag.disarm(&dir)?;
-    let rearm = flag.rearm_command(dir.path());
-    tracing::warn!(%flag, rearm, "flag applies to this start only; rearm it to try again");
-    Ok(Some(flag))
 }
 
 /// The owner of a process's node.
@@ -203,28 +203,39 @@ impl Daemon {
         self.status.subscribe()
     }
 
-    /// Runs until shutdown or a fatal error. Calls `unlock_keys` only if a key is needed.
+    /// Runs until shutdown or a fatal error. `flag` is the request of `--force-new-cluster`. Calls
+    /// `unlock_keys` only if a key is needed.
     pub async fn run(
         mut self,
+        flag: Option<RecoveryRequest>,
         unlock_keys: impl FnOnce() -> anyhow::Result<Vec<UnlockKey>>,
     ) -> anyhow::Result<()> {
         locked::resolve_key(&mut self.config, &self.state_dir, unlock_keys)?;
         let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
-        let socket = leave::serve(&self.state_dir, security, self.lifecycle.clone());
-        let result = self.run_phases().await;
-        if let Some(socket) = socket {
-            socket.stop().await;
+        let sockets = [
+            (leave::socket_path(self.state_dir.path()), None),
+            (
+                leave::socket_beside(&self.config.control_socket),
+                self.config.control_group,
+            ),
+        ];
+        let servers = sockets.map(|(path, group)| {
+            leave::serve(&path, group, security.clone(), self.lifecycle.clone())
+        });
+        let result = self.run_phases(flag).await;
+        for server in servers.into_iter().flatten() {
+            server.stop().await;
         }
         result
     }
 
-    async fn run_phases(&self) -> anyhow::Result<()> {
-        let mut phase = self.first_phase()?;
+    async fn run_phases(&self, flag: Option<RecoveryRequest>) -> anyhow::Result<()> {
+        let mut phase = self.first_phase(flag)?;
         while !self.shutdown.is_cancelled() {
             phase = match phase {
                 Phase::Inactive if self.api_server.is_some() => self.while_inactive().await,
                 Phase::Inactive | Phase::Exit => break,
-                Phase::Locked(launch) => self.while_locked(*launch).await?,
+                Phase::Locked(launch, flag) => self.while_locked(*launch, flag).await?,
                 Phase::Starting(start) => self.while_starting(*start).await?,
                 Phase::Failed(launch, failure) => self.while_failed(*launch, failure).await,
                 Phase::Leaving(reply) => self.leave_while_stopped(reply).await?,
@@ -233,28 +244,33 @@ impl Daemon {
         Ok(())
     }
 
-    fn first_phase(&self) -> anyhow::Result<Phase> {
+    fn first_phase(&self, mut flag: Option<RecoveryRequest>) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
-        // Record which one-shot flags the command line omits. Only the first start can tell: later
-        // starts in this process clear the flags in their `config`.
-        for (flag, given) in config.one_shot_flags() {
-            if !given {
-                flag.mark_omitted(&self.state_dir)?;
-            }
+        // Ignoring the flag must not lead to a new, empty cluster.
+        let would_bootstrap =
+            !locked::has_node(&self.state_dir) && config.join_addr.is_none() && !self.wait_for_init;
+        if flag.is_none() {
+            Marker::ForceFlagUsed.clear(&self.state_dir)?;
+        } else if !would_bootstrap && Marker::ForceFlagUsed.is_set(&self.state_dir)? {
+            tracing::warn!(
+                remedy = "remove it; to recover again, run `swarmctl cluster recover`",
+                "--force-new-cluster was already used; ignoring it"
+            );
+            flag = None;
         }
         let settings = if locked::has_node(&self.state_dir) {
             Settings::load(&self.state_dir)?
-        } else if self.wait_for_init && !config.force_new_cluster && !config.rejoin {
+        } else if self.wait_for_init && flag.is_none() {
             return Ok(Phase::Inactive);
         } else {
             Settings::default()
         };
         let launch = Launch::new(config, settings);
         if launch.config.keys.unlock_key.is_none() && locked::is_locked(&self.state_dir) {
-            return Ok(Phase::Locked(launch.into()));
+            return Ok(Phase::Locked(launch.into(), flag));
         }
-        Ok(Phase::start(launch, None, OnFailure::Keep))
+        Ok(Phase::start(launch, None, OnFailure::Keep).with_recovery(flag))
     }
 
     async fn while_inactive(&self) -> Phase {
@@ -287,9 +303,11 @@ impl Daemon {
                     pairing.check_inactive().await.map_err(unavailable)?;
                 }
                 let launch = launch.init(node, cluster)?;
-                // This file keeps a removed node from creating a cluster by accident. `init` asks
+                // This marker keeps a removed node from creating a cluster by accident. `init` asks
                 // for one explicitly.
-                files::remove(&self.state_dir.join_pending()).map_err(unavailable)?;
+                Marker::JoinPending
+                    .clear(&self.state_dir)
+                    .map_err(unavailable)?;
                 Ok(launch)
             }
             Command::Join {
@@ -312,14 +330,18 @@ impl Daemon {
         }
     }
 
-    async fn while_locked(&self, mut launch: Launch) -> anyhow::Result<Phase> {
+    async fn while_locked(
+        &self,
+        mut launch: Launch,
+        flag: Option<RecoveryRequest>,
+    ) -> anyhow::Result<Phase> {
         self.set_state(NodeState::Locked);
         let mut server =
             LockedServer::start(&launch.config, launch.listen_addr(), &self.state_dir)?;
         let unlocked = move |key, reply| {
             tracing::info!("node unlocked");
             launch.config.keys.unlock_key = Some(key);
-            Phase::start(launch, reply, OnFailure::Keep)
+            Phase::start(launch, reply, OnFailure::Keep).with_recovery(flag)
         };
         let next = loop {
             let command = tokio::select! {
@@ -355,6 +377,7 @@ impl Daemon {
     async fn while_starting(&self, start: StartRequest) -> anyhow::Result<Phase> {
         let StartRequest {
             mut launch,
+            recovery,
             mut reply,
             on_failure,
         } = start;
@@ -362,7 +385,7 @@ impl Daemon {
         let is_new_node = !locked::has_node(&self.state_dir);
         let cancel = CancellationToken::new();
         let started = {
-            let mut starting = pin!(self.start_node(&mut launch, &cancel));
+            let mut starting = pin!(self.start_node(&mut launch, recovery, &cancel));
             tokio::select! {
                 started = &mut starting => started,
                 leave = self.wait_for_forced_leave() => {
@@ -375,7 +398,6 @@ impl Daemon {
                 }
             }
         };
-        launch.config.claimed_flag = None;
         let error = match started {
             Ok(node) => {
                 // Unlocking must not wait for a quorum: the other managers may still be locked.
@@ -387,12 +409,17 @@ impl Daemon {
             Err(error) => error,
         };
         cancel.cancel();
+        // A retry would let the flag act as soon as the other managers are down.
+        if recovery == Some(RecoveryRequest::Flag) {
+            return Err(error);
+        }
         self.after_failed_start(launch, reply, on_failure, error)
     }
 
     async fn start_node(
         &self,
         launch: &mut Launch,
+        recovery: Option<RecoveryRequest>,
         cancel: &CancellationToken,
     ) -> anyhow::Result<Node> {
         let waited = cancel.run_until_cancelled(launch.wait_for_manager()).await;
@@ -410,7 +437,7 @@ impl Daemon {
             config.availability = Availability::Drain;
         }
         launch.settings.save(&dir)?;
-        Ok(Node::start_in(config, dir, cancel.clone()).await?)
+        Ok(Node::start_in(config, dir, recovery, cancel.clone()).await?)
     }
 
     /// Reports a failed start and returns the next phase, or the error if the process must exit.
@@ -422,12 +449,9 @@ impl Daemon {
         error: anyhow::Error,
     ) -> anyhow::Result<Phase> {
         let failure = StartFailure::new(&error, &self.state_dir);
-        // The start failed before `--force-new-cluster` took effect.
-        let is_force_refused = launch.config.force_new_cluster
-            && OneShotFlag::ForceNewCluster.state(&self.state_dir)? != FlagState::Used;
+        let can_wait = self.wait_for_init || failure.is_disk_full || failure.awaits_recovery;
         let next = match on_failure {
-            OnFailure::Keep if is_force_refused => return Err(error),
-            OnFailure::Keep if reply.is_none() && !self.wait_for_init && !failure.is_disk_full => {
+            OnFailure::Keep if reply.is_none() && !can_wait => {
                 return Err(error);
             }
             OnFailure::Keep => Phase::Failed(launch.into(), failure),
@@ -454,7 +478,11 @@ impl Daemon {
     /// Fails if the disk is too full to start the node. RocksDB may abort the process if it runs
     /// out of space while it opens the agent's database.
     fn check_free_space(&self) -> anyhow::Result<()> {
-        let free = self.state_dir.free_bytes().unwrap_or(u64::MAX);
+        let free_bytes = || self.state_dir.free_bytes().unwrap_or(u64::MAX);
+        if free_bytes() < OPEN_BYTES_MIN {
+            ballast::release(&self.state_dir);
+        }
+        let free = free_bytes();
         ensure!(
             free >= OPEN_BYTES_MIN,
             "{} MiB are free at {} and {} MiB are needed; free some space",
@@ -482,18 +510,23 @@ impl Daemon {
                 let error = match command {
                     Command::Leave { force: true } => return Phase::Leaving(reply),
                     Command::ForceNewCluster(options) => match launch.force_new_cluster(options) {
-                        Ok(forced) => {
-                            let resume = OnFailure::Resume(launch.clone().into());
-                            return Phase::start(forced, Some(reply), resume);
-                        }
+                        Ok(forced) => return Phase::recover(forced, launch.clone(), reply),
                         Err(error) => error,
                     },
+                    Command::PreviewRecovery => {
+                        self.preview(&launch, reply).await;
+                        continue;
+                    }
                     command => self.rejection(&command),
                 };
                 send_error(reply, error);
             }
             Phase::Exit
         };
+        // A retry cannot help, and would reject the command while it runs.
+        if failure.awaits_recovery {
+            return commands.await;
+        }
         let next = failure
             .wait_to_retry(
                 &launch.config,
@@ -589,17 +622,41 @@ impl Daemon {
                     });
                     match launches {
                         Ok((forced, current)) => {
-                            let resume = OnFailure::Resume(current.into());
-                            return StopReason::Restart(Phase::start(forced, Some(reply), resume));
+                            return StopReason::Restart(Phase::recover(forced, current, reply));
                         }
                         Err(error) => error,
                     }
                 }
+                Command::PreviewRecovery if is_manager => match self.plan_restart(node, launch) {
+                    Ok(current) => {
+                        self.preview(&current, reply).await;
+                        continue;
+                    }
+                    Err(error) => error,
+                },
                 command => self.rejection(&command),
             };
             send_error(reply, error);
         }
         StopReason::Shutdown
+    }
+
+    /// Answers [`Command::PreviewRecovery`] from the files, as for a stopped manager.
+    async fn preview(&self, launch: &Launch, reply: Reply) {
+        let (dir, key) = (
+            self.state_dir.clone(),
+            launch.config.keys.unlock_key.clone(),
+        );
+        let preview = blocking(move || {
+            // A running manager may replace a file while it is read.
+            let read = || offline::preview(&dir, key.as_slice());
+            read().or_else(|_| read()).or_else(|_| read())
+        });
+        let outcome = preview.await.map(|preview| Outcome {
+            preview: preview.to_string(),
+            ..Outcome::default()
+        });
+        let _ = reply.send(outcome.map_err(unavailable));
     }
 
     /// Returns the parameters for restarting `node`, including its current unlock key.
@@ -640,7 +697,10 @@ impl Daemon {
     /// Answers a `leave`.
     fn finish_leave(&self, reply: Reply, result: anyhow::Result<()>) -> anyhow::Result<Phase> {
         let node_id = self.status.send_replace(LocalNode::default()).id;
-        let outcome = result.as_ref().map(|()| Outcome { node_id });
+        let outcome = result.as_ref().map(|()| Outcome {
+            node_id,
+            ..Outcome::default()
+        });
         let _ = reply.send(outcome.map_err(|error| Error::internal(error.to_string())));
         result?;
         tracing::info!("left the cluster");
@@ -656,11 +716,13 @@ impl Daemon {
             }
             (Command::Leave { .. }, NodeState::Locked, _) => unavailable(LeaveError::Locked),
             (Command::Leave { .. }, ..) => unavailable(LeaveError::NotRunning),
-            (Command::ForceNewCluster(_), NodeState::Inactive, _) => Error::unavailable(
-                "cannot force a new cluster: this node has no swarm state to recover; to create a \
+            (Command::ForceNewCluster(_) | Command::PreviewRecovery, NodeState::Inactive, _) => {
+                Error::unavailable(
+                    "cannot force a new cluster: this node has no swarm state to recover; to create a \
                  cluster, omit --force-new-cluster",
-            ),
-            (Command::ForceNewCluster(_), _, Err(error))
+                )
+            }
+            (Command::ForceNewCluster(_) | Command::PreviewRecovery, _, Err(error))
             | (Command::Unlock(_), NodeState::Inactive, Err(error)) => error,
             (Command::Unlock(_), ..) => Error::new(StatusCode::CONFLICT, "swarm is not locked"),
             _ => Error::unavailable(

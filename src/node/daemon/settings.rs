@@ -65,8 +65,7 @@ impl Settings {
     pub fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
         config.listen_remote = self.listen_addr.unwrap_or(config.listen_remote);
         config.advertise_remote = self.advertise_addr(config);
-        // With `--rejoin`, the join address selects the epoch to join, which is up to the operator.
-        if config.join_addr.is_none() && !config.rejoin && !dir.state_json().exists() {
+        if config.join_addr.is_none() && !dir.state_json().exists() {
             config.join_addr.clone_from(&self.join_addr);
         }
     }

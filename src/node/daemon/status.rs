@@ -185,7 +185,10 @@ impl StatusTask<'_> {
     fn respond(&self, reply: &mut Option<Reply>, result: Result<(), Error>) {
         if let Some(reply) = reply.take() {
             let node_id = self.status.borrow().id.clone();
-            let _ = reply.send(result.map(|()| Outcome { node_id }));
+            let _ = reply.send(result.map(|()| Outcome {
+                node_id,
+                ..Outcome::default()
+            }));
         }
     }
 }

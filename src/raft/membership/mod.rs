@@ -5,10 +5,10 @@
 pub mod bootstrap;
 pub(super) mod conf_change;
 pub mod epoch;
+pub mod fence;
 pub(super) mod learners;
 pub mod recovery;
 pub mod start_mode;
-pub(super) mod survivors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

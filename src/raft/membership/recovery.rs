@@ -2,8 +2,8 @@
 //!
 //! The member takes a new raft ID and a new epoch (the ID of a raft history), and appends entries
 //! that add the new ID and remove all old ones. The whole log is then marked committed. Entries
-//! beyond the known commit index are kept by default, because they may have been acknowledged. All
-//! of this is one atomic write.
+//! beyond the known commit index are kept, because they may have been acknowledged. All of this is
+//! one atomic write.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use raft_engine::env::FileSystem;
 use super::bootstrap::new_raft_id;
 use super::epoch::new_epoch_id;
 use crate::api::raftpb::{ConfChange, ConfChangeType};
-use crate::api::time;
 use crate::api::types::RaftMember;
 use crate::raft::convert::{self, ChangeKind};
 use crate::storage::Membership;
+use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, LogError, LogPosition, RESTORED_MARKER, RaftLog};
 
 const READ_BATCH_BYTES: u64 = 1024 * 1024;
@@ -29,11 +29,7 @@ pub enum ForceError {
     #[error("no raft data to recover")]
     NoData,
     /// The log ends before the entry that added this member.
-    #[error(
-        "cannot force a new cluster (raft data unchanged): this manager had not caught up after \
-         joining, so it lacks acknowledged writes; run `swarm-db recover --plan` to find a better \
-         copy. If there is none, restore a `swarm-db backup` of this one"
-    )]
+    #[error("this manager had not caught up after joining, so it lacks acknowledged writes")]
     Incomplete,
     /// A configuration change is malformed.
     #[error("cannot decode raft log entry {index}: {reason}")]
@@ -48,11 +44,9 @@ pub enum ForceError {
 pub struct ForcePlan {
     /// The current identity of this member.
     pub identity: Identity,
-    /// The fork point: the last entry to keep.
-    pub fork: LogPosition,
-    /// The known commit index.
-    commit: u64,
-    /// The voters and learners at the fork point, including this member.
+    /// The last entry of the log.
+    pub last: LogPosition,
+    /// The voters and learners at the end of the log, including this member.
     pub members: Vec<RaftMember>,
     /// The number of entries beyond the known commit index.
     pub uncertain_entries: u64,
@@ -66,7 +60,6 @@ impl ForcePlan {
         log: &RaftLog<F>,
         membership: &Membership,
         applied: u64,
-        discard_uncommitted: bool,
     ) -> Result<ForcePlan, ForceError> {
         let committed = log.hard_state().commit.max(applied);
         let identity = log
@@ -74,19 +67,17 @@ impl ForcePlan {
             .filter(|_| committed > 0)
             .ok_or(ForceError::NoData)?;
         let last = log.last_index().max(committed);
-        let index = if discard_uncommitted { committed } else { last };
-        let (members, removed) = replay_changes(log, membership, applied, index)?;
+        let (members, removed) = replay_changes(log, membership, applied, last)?;
         let is_complete = members.iter().any(|own| own.raft_id == identity.raft_id)
             || removed.contains(&identity.raft_id)
             || log.marker(RESTORED_MARKER)?.is_some();
         Ok(ForcePlan {
             identity: identity.clone(),
-            fork: LogPosition {
-                index,
-                term: log.term(index)?,
+            last: LogPosition {
+                index: last,
+                term: log.term(last)?,
             },
             members,
-            commit: committed,
             uncertain_entries: last - committed,
             is_complete,
         })
@@ -98,8 +89,8 @@ impl ForcePlan {
         self.is_complete.then_some(()).ok_or(ForceError::Incomplete)
     }
 
-    /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch records no
-    /// fork points, so members of the original group never join it by themselves.
+    /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch has no
+    /// predecessors, so it does not fence the members of the original group.
     pub fn execute(&self, log: &mut RaftLog, addr: &str, detached: bool) -> Result<(), ForceError> {
         self.check_complete()?;
         let old = &self.identity;
@@ -110,24 +101,26 @@ impl ForcePlan {
             addr: addr.to_owned(),
             status: None,
         };
-        let mut epoch = log
-            .epoch()?
-            .fork(new_epoch_id(), self.fork, self.commit, &self.members);
+        let mut epoch = log.epoch()?.fork(new_epoch_id(), &self.members);
         if detached {
-            epoch.forks.clear();
+            epoch.predecessors.clear();
         }
         let old_ids: Vec<u64> = self.members.iter().map(|member| member.raft_id).collect();
         let mut hard_state = log.hard_state();
-        let entries = fork_entries(&own, &old_ids, self.fork.index, hard_state.term);
-        hard_state.commit = self.fork.index + entries.len() as u64;
-        Ok(log.fork(
-            identity,
-            &epoch,
-            &entries,
-            &hard_state,
-            &time::rfc3339_nano(&time::now()),
-        )?)
+        let entries = fork_entries(&own, &old_ids, self.last.index, hard_state.term);
+        hard_state.commit = self.last.index + entries.len() as u64;
+        Ok(log.fork(identity, &epoch, &entries, &hard_state)?)
     }
+}
+
+/// Returns whether a manager stopped before it had caught up with the group that it was joining.
+/// Returns false if its data is unreadable.
+pub fn is_incomplete(dir: &Inspection) -> bool {
+    let (Ok(log), Some((applied, membership))) = (dir.log(), dir.applied_membership()) else {
+        return false;
+    };
+    let result = ForcePlan::new(log, &membership, applied).and_then(|plan| plan.check_complete());
+    matches!(result, Err(ForceError::NoData | ForceError::Incomplete))
 }
 
 /// Returns the entries after index `after` that replace the members `old_ids` with `own`. The
@@ -275,11 +268,11 @@ mod tests {
     fn recovery_leaves_one_new_member_in_a_new_epoch() {
         let changes = [1, 2, 3, 4, -4, 5, -2, 6, -1];
         let no_members = Membership::default();
-        for (commit, discard) in [(2, true), (5, false), (6, true), (7, true), (9, false)] {
+        for commit in [2, 5, 9] {
             let temp = tempfile::tempdir().unwrap();
             let dir = StateDir::open(temp.path()).unwrap();
             let mut log = create_log(&dir, &changes, commit);
-            let plan = ForcePlan::new(&log, &no_members, 0, discard).unwrap();
+            let plan = ForcePlan::new(&log, &no_members, 0).unwrap();
             assert_eq!(plan.uncertain_entries, 9 - commit);
             plan.execute(&mut log, "b:1", false).unwrap();
             drop(log);
@@ -295,14 +288,7 @@ mod tests {
                 (only.raft_id, &*only.addr),
                 (log.identity().unwrap().raft_id, "b:1")
             );
-            // Whether the new epoch kept the old epoch's entries up to `index`. The old ID is 0.
-            let covers = |index| {
-                log.epoch()
-                    .unwrap()
-                    .covers(0, LogPosition { index, term: 3 })
-            };
-            let kept = if discard { commit } else { 9 };
-            assert!(covers(kept) && !covers(kept + 1));
+            assert!(log.epoch().unwrap().succeeds(0));
         }
     }
 
@@ -310,7 +296,7 @@ mod tests {
     fn log_that_ends_before_the_admission_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         let mut log = create_log(&StateDir::open(temp.path()).unwrap(), &[1, 3], 2);
-        let plan = ForcePlan::new(&log, &Membership::default(), 0, false).unwrap();
+        let plan = ForcePlan::new(&log, &Membership::default(), 0).unwrap();
         let result = plan.execute(&mut log, "b:1", false);
         assert!(matches!(result, Err(ForceError::Incomplete)));
         assert_eq!(log.last_index(), 2);
@@ -320,7 +306,7 @@ mod tests {
     fn empty_log_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
-        let plan = ForcePlan::new(&create_log(&dir, &[], 0), &Membership::default(), 0, false);
+        let plan = ForcePlan::new(&create_log(&dir, &[], 0), &Membership::default(), 0);
         assert!(matches!(plan, Err(ForceError::NoData)), "{plan:?}");
     }
 }

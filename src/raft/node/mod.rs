@@ -50,6 +50,7 @@ use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
 use read_index::ReadIndex;
 use rollback::RollbackGuard;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Proposals stay in the inbox while this many bytes are uncommitted.
@@ -151,7 +152,7 @@ impl<L: LogStore> Node<L> {
             shared,
             apply,
             timer: ElectionTimer::new(config, now),
-            rollback: RollbackGuard::load(log.log(), applied.index)?,
+            rollback: RollbackGuard::load(log.log())?,
             first_election: Some(FirstElection::new(config.election_timeout())),
             leader_state: LeaderState::new(log.log().hard_state().term),
             transfer: LeaderTransfer::default(),
@@ -251,9 +252,9 @@ impl<L: LogStore> Node<L> {
         for message in batch.messages {
             self.step_message(message, now);
         }
-        if self.rollback.has_diverged() {
-            // A member whose log contradicts the group's must not lead. Stepping down also resets
-            // the election timer, so that a sole voter does not elect itself.
+        if self.rollback.has_diverged() || (self.is_fenced() && self.is_election_due()) {
+            // A member whose log contradicts the group's must not lead, and a fenced one must not
+            // campaign. Stepping down also resets the election timer.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -283,6 +284,7 @@ impl<L: LogStore> Node<L> {
             .timer
             .should_campaign(&self.raw.raft, &self.members, now)
             && !self.rollback.has_diverged()
+            && !self.is_fenced()
         {
             self.raw.campaign()?;
         }
@@ -333,6 +335,16 @@ impl<L: LogStore> Node<L> {
 
     fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.shared.is_fenced.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the next tick may start an election.
+    fn is_election_due(&self) -> bool {
+        let raft = &self.raw.raft;
+        !self.is_leader() && raft.election_elapsed + 1 >= raft.election_timeout()
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -393,7 +405,9 @@ impl<L: LogStore> Node<L> {
         }
         // A sole voter is the only possible leader; an unknown peer must not depose it.
         let is_unknown_peer = self.is_sole_voter() && self.members.member(from).is_none();
-        if is_unknown_peer || (kind == MessageType::MsgSnapshot && !self.apply.accepts_snapshots())
+        if is_unknown_peer
+            || (kind == MessageType::MsgSnapshot && !self.apply.accepts_snapshots())
+            || (self.is_fenced() && is_election_message(&message))
         {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
         }
@@ -465,7 +479,6 @@ impl<L: LogStore> Node<L> {
                 }
                 Request::ReadIndex { reply } => readers.push(reply),
                 Request::Change(change) => self.begin_conf_change(change, now),
-                Request::VerifyPeer { raft_id, reply } => self.outbox.verify_peer(raft_id, reply),
                 Request::Transfer { reply } => self.begin_transfer(reply, now),
                 Request::TakeLeadership if self.pending.is_none() => {
                     self.raw.transfer_leader(self.raw.raft.id)
@@ -485,10 +498,7 @@ impl<L: LogStore> Node<L> {
                     }
                     self.raw.report_snapshot(raft_id, status);
                 }
-                Request::Removed(term_starts) => {
-                    self.rollback.check_history(&term_starts, &self.raw.raft);
-                    self.removed = true;
-                }
+                Request::Removed => self.removed = true,
             }
         }
         if let Some(context) = self.reads.begin_round(readers, self.is_leader()) {
@@ -663,8 +673,7 @@ impl<L: LogStore> Node<L> {
             }
         }
         for message in &mut messages {
-            self.rollback
-                .attach_history(message, self.raw.raft.raft_log.committed);
+            rollback::attach_commit(message, self.raw.raft.raft_log.committed);
         }
         // SwarmKit's forced recovery panics on an entry that adds a learner. Withhold it from
         // Engines and compact the log, so that they get a snapshot instead.
@@ -687,7 +696,6 @@ impl<L: LogStore> Node<L> {
         self.publish_indexes();
         let mut batch = Vec::with_capacity(committed.len());
         for entry in committed {
-            self.rollback.observe_commit(entry.index, entry.term);
             let membership = match entry.get_entry_type() {
                 EntryType::EntryNormal => None,
                 EntryType::EntryConfChange if entry.data.is_empty() => None,
@@ -1062,7 +1070,7 @@ impl<L: LogStore> Node<L> {
                 .collect(),
             wedged: self.watchdog.is_wedged() && self.disk_error().is_none(),
             storage_error: self.storage_error(),
-            term_starts: self.rollback.term_starts(),
+            is_rolled_back: self.rollback.error().is_some(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };
         *self.shared.status.lock() = status;
@@ -1103,14 +1111,11 @@ impl<L: LogStore> Node<L> {
 
     fn stop_if_due(&mut self, now: Instant) -> Result<Step, Fatal> {
         if self.removed {
-            self.rollback.persist(self.raw.mut_store().log_mut())?;
-            // A removed member's data is erased unless its log records a detected rollback. If the
-            // disk is too full for that record, keep running and retry.
-            if !self.rollback.has_unsaved_loss() {
-                tracing::warn!("this manager was removed from the raft group");
-                self.shut_down()?;
-                return Err(Fatal::Removed);
-            }
+            tracing::warn!("this manager was removed from the raft group");
+            // The last status decides whether the raft data may be erased.
+            self.publish_status();
+            self.shut_down()?;
+            return Err(Fatal::Removed);
         }
         let Some(deadline) = self.drain_deadline else {
             return Ok(Step::Continue);
@@ -1147,6 +1152,16 @@ impl<L: LogStore> Node<L> {
             }
             result => Ok(result?),
         }
+    }
+}
+
+/// Returns whether a message would let its receiver vote in an election or advance its own. A
+/// leadership transfer does not count, because that group has a leader.
+fn is_election_message(message: &Message) -> bool {
+    match message.get_msg_type() {
+        MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => true,
+        MessageType::MsgRequestVote => message.context != raft::CAMPAIGN_TRANSFER,
+        _ => false,
     }
 }
 

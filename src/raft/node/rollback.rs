@@ -6,15 +6,12 @@
 //! entries that the leader lacks. It has then *diverged*, and ignores all raft messages.
 
 use crate::raft::logging::LogRateLimiter;
-use crate::raft::storage::{DiskError, LogStore, LogView, TermStarts};
+use crate::raft::storage::{DiskError, LogStore, LogView};
 use crate::storage::log::LogPosition;
 use raft::Raft;
 use raft::eraftpb::{Entry, Message, MessageType};
-use std::sync::Arc;
 use std::time::Instant;
 
-/// The most terms that `RollbackGuard::term_starts` keeps.
-const TERMS_MAX: usize = 256;
 /// The value of `RollbackGuard::lost` once the log contradicts the group's. No log ever reaches it.
 const DIVERGED: LogPosition = LogPosition {
     index: u64::MAX,
@@ -38,62 +35,23 @@ pub(super) struct RollbackGuard {
     lost: LogPosition,
     /// The value of `lost` that was last written to disk.
     stored_lost: LogPosition,
-    /// The first known committed index of each recent term. Sent with each snapshot and removal
-    /// notice, so that the receiver can check its own history before it gives up its data.
-    term_starts: Arc<TermStarts>,
-    term_starts_changed: bool,
     log_limiter: LogRateLimiter,
 }
 
 impl RollbackGuard {
-    /// Loads the guard of a member that has applied its log up to index `applied`.
-    pub fn load(log: &impl LogStore, applied: u64) -> Result<RollbackGuard, DiskError> {
+    pub fn load(log: &impl LogStore) -> Result<RollbackGuard, DiskError> {
         let lost = log.lost_position()?;
-        let mut term_starts = log.term_starts()?;
-        let stored_terms = term_starts.len();
-        // Forget terms that start after `applied`: `--accept-log-loss` may have dropped them.
-        term_starts.retain(|_, index| *index <= applied);
         Ok(RollbackGuard {
             lost,
             stored_lost: lost,
-            term_starts_changed: term_starts.len() != stored_terms,
-            term_starts: term_starts.into(),
             log_limiter: LogRateLimiter::default(),
         })
     }
 
-    /// Records that the entry with this index and term is committed.
-    pub fn observe_commit(&mut self, index: u64, term: u64) {
-        if self
-            .term_starts
-            .get(&term)
-            .is_none_or(|start| index < *start)
-        {
-            let starts = Arc::make_mut(&mut self.term_starts);
-            starts.insert(term, index);
-            self.term_starts_changed = true;
-            if starts.len() > TERMS_MAX {
-                starts.pop_first();
-            }
-        }
-    }
-
-    /// Adds this leader's history to fields that raft leaves unused: `term_starts` to a snapshot,
-    /// and the commit index to a heartbeat.
-    pub fn attach_history(&self, message: &mut Message, committed: u64) {
-        match message.get_msg_type() {
-            MessageType::MsgSnapshot => {
-                message.context = serde_json::json!(*self.term_starts).to_string().into();
-            }
-            MessageType::MsgHeartbeat => message.index = committed,
-            _ => {}
-        }
-    }
-
     /// Marks this member, which leads as the sole voter, as diverged if `message` is a heartbeat
     /// from another leader. Its disk then dates from before the group grew. Heartbeats without
-    /// [`attach_history`](Self::attach_history)'s commit index are ignored: they come from Docker
-    /// Engines, which may belong to another recovery epoch.
+    /// [`attach_commit`]'s commit index are ignored: they come from Docker Engines, which may belong
+    /// to another recovery epoch.
     pub fn check_no_other_leader(&mut self, message: &Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.index != 0 {
             self.lost = DIVERGED;
@@ -104,27 +62,6 @@ impl RollbackGuard {
     /// Returns whether this member's log contradicts the group's.
     pub fn has_diverged(&self) -> bool {
         self.lost == DIVERGED
-    }
-
-    pub fn term_starts(&self) -> Arc<TermStarts> {
-        self.term_starts.clone()
-    }
-
-    /// Marks this member as diverged if a peer's `TermStarts` contradict its committed entries.
-    pub fn check_history<L: LogStore>(&mut self, starts: &TermStarts, raft: &Raft<LogView<L>>) {
-        if starts.iter().any(|(term, index)| {
-            term_conflicts(raft, *index, *term) || self.rules_out(*index, *term)
-        }) {
-            self.lost = DIVERGED;
-        }
-    }
-
-    /// Returns whether `term_starts`, which outlives compaction, rules out a committed entry with
-    /// this index and term. Terms never decrease along a log.
-    fn rules_out(&self, index: u64, term: u64) -> bool {
-        self.term_starts.iter().any(|(&local, &start)| {
-            (local > term && start <= index) || (local < term && start >= index)
-        })
     }
 
     /// Marks this member as diverged if a leader's message contradicts a committed entry, or any
@@ -142,17 +79,9 @@ impl RollbackGuard {
                 }
             }
             MessageType::MsgSnapshot => {
-                // Engines send no `TermStarts`.
-                let mut starts: TermStarts =
-                    serde_json::from_slice(&message.context).unwrap_or_default();
                 let metadata = message.get_snapshot().get_metadata();
-                self.check_history(&[(metadata.term, metadata.index)].into(), raft);
-                self.check_history(&starts, raft);
-                if self.lost != DIVERGED {
-                    starts.entry(metadata.term).or_insert(metadata.index);
-                    for (term, index) in starts {
-                        self.observe_commit(index, term);
-                    }
+                if term_conflicts(raft, metadata.index, metadata.term) {
+                    self.lost = DIVERGED;
                 }
             }
             _ => {}
@@ -195,25 +124,12 @@ impl RollbackGuard {
         {
             self.lost = LogPosition::default();
         }
-        match self.write_changes(log) {
-            Err(DiskError::Full(_)) => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Returns whether a detected rollback has yet to be written to the log.
-    pub fn has_unsaved_loss(&self) -> bool {
-        self.lost.index != 0 && self.lost != self.stored_lost
-    }
-
-    fn write_changes(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
         if self.lost != self.stored_lost {
-            log.set_lost_position(self.lost)?;
-            self.stored_lost = self.lost;
-        }
-        if self.term_starts_changed {
-            log.set_term_starts(&self.term_starts)?;
-            self.term_starts_changed = false;
+            match log.set_lost_position(self.lost) {
+                Ok(()) => self.stored_lost = self.lost,
+                Err(DiskError::Full(_)) => {}
+                Err(error) => return Err(error),
+            }
         }
         Ok(())
     }
@@ -223,17 +139,23 @@ impl RollbackGuard {
         if self.lost == DIVERGED {
             return Some(
                 "holds committed entries that the leader lacks, so a manager's disk was \
-                 rolled back; back it up, then start it with --rejoin"
+                 rolled back"
                     .to_owned(),
             );
         }
         (self.lost.index != 0).then(|| {
             format!(
-                "raft data was rolled back or copied: acknowledged entries up to {} are missing; \
-                 start it with --rejoin",
+                "raft data was rolled back or copied: acknowledged entries up to {} are missing",
                 self.lost.index
             )
         })
+    }
+}
+
+/// Adds a leader's commit index to its heartbeat, in a field that raft leaves unused.
+pub(super) fn attach_commit(message: &mut Message, committed: u64) {
+    if message.get_msg_type() == MessageType::MsgHeartbeat {
+        message.index = committed;
     }
 }
 
@@ -263,21 +185,6 @@ fn entry_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, entry: &Entry) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn term_starts_reveal_conflicts_without_the_log() {
-        let mut guard = RollbackGuard::default();
-        guard.observe_commit(10, 2);
-        guard.observe_commit(40, 5);
-        // Index 10 is committed in term 2, and index 40 in term 5.
-        for (index, term) in [(50, 4), (40, 4), (40, 6), (10, 3), (10, 1)] {
-            assert!(guard.rules_out(index, term), "{index} {term}");
-        }
-        // A term may have begun before its lowest known index.
-        for (index, term) in [(9, 1), (39, 2), (39, 4), (30, 5), (50, 5), (41, 6)] {
-            assert!(!guard.rules_out(index, term), "{index} {term}");
-        }
-    }
 
     #[test]
     fn rolled_back_member_rejects_a_longer_log_of_an_earlier_term() {

@@ -9,7 +9,6 @@ use crate::api::raftpb;
 use crate::raft::config::Retention;
 use crate::raft::convert;
 use crate::raft::error::RaftError;
-use crate::raft::inbox::VerifyReply;
 use crate::raft::transport::handshake::Capabilities;
 
 /// Carries messages between members, as bytes, and can cut members off.
@@ -21,8 +20,6 @@ struct Network {
     cut_links: Arc<Mutex<BTreeSet<(u64, u64)>>>,
     /// The members that report a disk fault.
     faulty: Arc<Mutex<BTreeSet<u64>>>,
-    /// The members that fail a verification, but report no fault.
-    corrupt: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Outbox for Network {
@@ -33,15 +30,6 @@ impl Outbox for Network {
                 ..Default::default()
             })
         })
-    }
-
-    fn verify_peer(&self, raft_id: u64, reply: VerifyReply) {
-        let error = self
-            .corrupt
-            .lock()
-            .get(&raft_id)
-            .map(|_| "bad block".into());
-        let _ = reply.send(error.map_or(Ok(()), Err));
     }
 
     fn send(&mut self, messages: Vec<raftpb::Message>) {
@@ -349,23 +337,6 @@ fn only_a_forced_removal_skips_the_verification() {
     leader.set_force_demotion("node2", true);
     block_on(leader.remove_member(2)).unwrap();
     assert_eq!(leader.configuration().len(), 2);
-    group.stop();
-}
-
-#[test]
-fn removal_needs_a_verified_quorum_of_the_remaining_voters() {
-    let group = Group::with_election_ticks(3, ENDLESS_ELECTION_TICKS);
-    group.network.corrupt.lock().insert(3);
-    let (leader, _) = group.elect_first();
-    let result = block_on(leader.member.remove_member(2));
-    let expected = RaftError::Unverified("node node3: bad block".into());
-    assert_eq!(result, Err(expected));
-    assert_eq!(leader.member.configuration().len(), 3);
-
-    // A member that is corrupt itself can be replaced.
-    group.network.corrupt.lock().insert(2);
-    group.network.isolated.lock().insert(2);
-    block_on(leader.member.remove_member(2)).unwrap();
     group.stop();
 }
 

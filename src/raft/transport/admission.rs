@@ -165,8 +165,8 @@ fn check_replacement(
     let voters: Vec<_> = views.iter().filter(|view| !view.learner).collect();
     if !runs_raft && voters.len() == 2 && voters.iter().any(|view| view.node_id == joiner.node_id) {
         return Err(Status::failed_precondition(
-            "a group of two has no quorum without this node's old raft data; start it with that \
-             data, or use --force-new-cluster on the other manager",
+            "a group of two has no quorum without this node's old raft data; run `swarmctl \
+             cluster recover` on the other manager",
         ));
     }
     Ok(())
@@ -427,7 +427,7 @@ impl RaftMembership for MembershipService {
         if !(self.node_exists)(&caller.node_id) {
             return Err(permanent_rejection(format!(
                 "the cluster has no node {}: it was removed, or a recovery went back to before it \
-                 joined; start it with --rejoin, --join-addr and --join-token to join as a new node",
+                 joined; run `swarmd leave --force` and join with a token",
                 caller.node_id
             )));
         }

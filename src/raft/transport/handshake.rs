@@ -24,7 +24,6 @@ use crate::api::types::health_client::HealthClient;
 use crate::raft::error::RaftError;
 use crate::raft::membership::Members;
 use crate::raft::membership::start_mode::OpaquePeer;
-use crate::raft::storage::TermStarts;
 
 pub use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
@@ -39,8 +38,6 @@ pub const NOT_SERVING: &str = "its raft member does not serve";
 
 /// The metadata key of the encoded [`Hello`].
 const METADATA_HELLO: &str = "swarm-hello-bin";
-/// The metadata key of the [`TermStarts`] in a removal notice, as JSON.
-const METADATA_TERM_STARTS: &str = "swarm-term-starts";
 /// Maximum number of addresses remembered from handshakes; far above any real group size.
 const ADDRESSES_MAX: usize = 64;
 
@@ -88,23 +85,6 @@ impl From<Rejection> for Status {
             Rejection::WrongNode => Status::permission_denied("raft ID belongs to another node"),
         }
     }
-}
-
-/// Returns the error for a removed caller. The caller compares the group's [`TermStarts`] with its
-/// own log, and quarantines its data if it holds committed entries that the group has lost.
-pub(super) fn removal_notice(term_starts: &TermStarts) -> Status {
-    let mut status = Status::from(Rejection::Removed);
-    if let Ok(json) = serde_json::json!(term_starts).to_string().parse() {
-        status.metadata_mut().insert(METADATA_TERM_STARTS, json);
-    }
-    status
-}
-
-/// Returns the term starts of a [`removal_notice`]. Engines send none.
-pub(super) fn term_starts_of(notice: &Status) -> TermStarts {
-    let json = notice.metadata().get(METADATA_TERM_STARTS);
-    json.and_then(|json| serde_json::from_slice(json.as_bytes()).ok())
-        .unwrap_or_default()
 }
 
 /// Decides whether to accept raft messages from the authenticated manager `node_id`.

@@ -27,16 +27,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tonic::{Code, Request};
 
 use super::handle::Handle;
-use super::inbox::VerifyReply;
 use super::membership::Members;
-use crate::api::admin::VerifyRequest;
-use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::identity::SecurityConfig;
-use crate::identity::tls::connect::connect_manager;
 use crate::storage::Store;
 use handshake::{Capabilities, PeerDirectory};
 use peer::Peer;
@@ -46,8 +41,6 @@ const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
 /// The limit on concurrent outgoing snapshots, as in etcd. It exceeds any practical group size,
 /// because a transfer to a dead peer lasts for a minute and must not delay the others.
 const SNAPSHOTS_MAX: usize = 16;
-/// The timeout for a peer's verification, which reads its whole database.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The transport of one member: an [`Outbox`] for its raft thread.
 pub struct Transport {
@@ -120,9 +113,9 @@ impl Shared {
     }
 
     /// Reports that a peer rejected this member as removed.
-    fn report_removed(&self, notice: &tonic::Status) {
+    fn report_removed(&self) {
         if let Some(member) = self.member.get() {
-            member.report_removed(handshake::term_starts_of(notice));
+            member.report_removed();
         }
     }
 }
@@ -263,36 +256,6 @@ impl Outbox for Transport {
     fn is_engine(&self, raft_id: u64) -> bool {
         matches!(self.shared.capabilities.lock().get(&raft_id), Some(None))
     }
-
-    fn verify_peer(&self, raft_id: u64, mut reply: VerifyReply) {
-        let Some(peer) = self.peers.get(&raft_id) else {
-            return;
-        };
-        let (security, addr) = (self.shared.security.clone(), peer.addr().to_owned());
-        let request = self.shared.directory.request(VerifyRequest::default());
-        self.shared.runtime.spawn(async move {
-            tokio::select! {
-                result = verify_manager(&security, &addr, request) => drop(reply.send(result)),
-                () = reply.closed() => {}
-            }
-        });
-    }
-}
-
-/// Has the manager at `addr` verify its files, and returns the reason if that fails. Docker Engines
-/// cannot verify their files, and always pass.
-pub(crate) async fn verify_manager(
-    security: &SecurityConfig,
-    addr: &str,
-    request: Request<VerifyRequest>,
-) -> Result<(), String> {
-    let channel = connect_manager(security, addr).await;
-    let mut client = PeerClient::new(channel.map_err(|error| error.to_string())?);
-    match tokio::time::timeout(VERIFY_TIMEOUT, client.verify(request)).await {
-        Ok(Err(status)) if status.code() != Code::Unimplemented => Err(status.message().into()),
-        Ok(_) => Ok(()),
-        Err(_) => Err(format!("no response within {VERIFY_TIMEOUT:?}")),
-    }
 }
 
 /// The sink for a member's outgoing messages.
@@ -322,11 +285,6 @@ pub trait Outbox: Send + 'static {
     /// Returns a peer's capabilities, if known.
     fn capabilities(&self, _raft_id: u64) -> Option<Arc<Capabilities>> {
         None
-    }
-
-    /// Asks a peer to verify its files. The call is cancelled when the receiver is dropped.
-    fn verify_peer(&self, _raft_id: u64, reply: VerifyReply) {
-        let _ = reply.send(Ok(()));
     }
 }
 

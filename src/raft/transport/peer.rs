@@ -150,7 +150,7 @@ enum Disconnect {
     /// The peer closed it.
     Closed,
     /// The peer rejected this member as removed.
-    Removed(Status),
+    Removed,
     Failed(Status),
 }
 
@@ -171,7 +171,7 @@ impl PeerTask {
             closed_by_peer = matches!(disconnect, Disconnect::Closed);
             match disconnect {
                 Disconnect::Closed => {}
-                Disconnect::Removed(notice) => return self.link.shared.report_removed(&notice),
+                Disconnect::Removed => return self.link.shared.report_removed(),
                 Disconnect::Failed(status) => self.back_off(&status).await,
             }
         }
@@ -252,7 +252,7 @@ impl PeerTask {
             Err(status) => Err(status),
         };
         match result {
-            Err(status) if is_removal(&status) => Disconnect::Removed(status),
+            Err(status) if is_removal(&status) => Disconnect::Removed,
             result => {
                 let closed =
                     tokio::time::timeout(CLOSE_NOTICE_TIMEOUT, connection.closed.cancelled());

@@ -24,8 +24,7 @@ use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{self, ChunkAssembler, ChunkError};
 use crate::api::admin::peer_server::{Peer, PeerServer};
 use crate::api::admin::{
-    CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk, VerifyRequest,
-    VerifyResponse,
+    CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk,
 };
 use crate::api::raftpb;
 use crate::api::types::raft_membership_server::RaftMembershipServer;
@@ -113,15 +112,8 @@ impl RaftRpc {
             }
             hello => hello.unwrap_or_default(),
         };
-        match self.directory.accept(&members, &hello, &caller.node_id) {
-            Ok(()) => Ok(caller),
-            Err(Rejection::Removed) => Err(self.removal_notice()),
-            Err(rejection) => Err(rejection.into()),
-        }
-    }
-
-    fn removal_notice(&self) -> Status {
-        handshake::removal_notice(&self.member.status().term_starts)
+        self.directory.accept(&members, &hello, &caller.node_id)?;
+        Ok(caller)
     }
 
     /// Returns the reason why the member cannot store entries, or an empty string.
@@ -210,7 +202,7 @@ impl RaftRpc {
         let members = self.member.configuration();
         let from = message.from();
         if members.is_removed(from) {
-            return Err(self.removal_notice());
+            return Err(Rejection::Removed.into());
         }
         if let Some(reason) = self.reason_to_drop(&members, caller, &message) {
             tracing::debug!(from = format!("{from:x}"), reason, "raft message dropped");
@@ -499,10 +491,7 @@ impl Peer for PeerService {
                 let accepted =
                     raft.directory
                         .accept(&raft.member.configuration(), &hello, &node_id);
-                if accepted == Err(Rejection::Removed) {
-                    capabilities.caller_removed = true;
-                    capabilities.term_starts = (*raft.member.status().term_starts).clone();
-                }
+                capabilities.caller_removed = accepted == Err(Rejection::Removed);
             }
         }
         Ok(Response::new(capabilities))
@@ -529,24 +518,6 @@ impl Peer for PeerService {
         resumable::receive(&raft.receiving, incoming, chunk).await?;
         raft.process(&caller, complete)?;
         Ok(Response::new(SendSnapshotResponse {}))
-    }
-
-    async fn verify(
-        &self,
-        request: Request<VerifyRequest>,
-    ) -> Result<Response<VerifyResponse>, Status> {
-        let raft = self.raft.as_ref();
-        let raft = raft.ok_or_else(|| Status::unavailable(handshake::NOT_SERVING))?;
-        raft.accept(&request)?;
-        let is_voter = raft.member.configuration().is_voter(raft.member.raft_id());
-        if request.get_ref().require_voter && !is_voter {
-            return Err(Status::unavailable("this manager has not caught up yet"));
-        }
-        match raft.member.verify().await {
-            Ok(()) => Ok(Response::new(VerifyResponse {})),
-            Err(RaftError::Unverified(reason)) => Err(Status::failed_precondition(reason)),
-            Err(error) => Err(Status::unavailable(error.to_string())),
-        }
     }
 
     type MessagesStream = BoxStream<'static, Result<PeerAck, Status>>;

@@ -9,12 +9,13 @@ use crate::api::time;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::transport::handshake::PeerDirectory;
-use crate::raft::{Handle, Leadership, QuorumStatus};
+use crate::raft::{Handle, Leadership};
 use crate::services::bootstrap::default_cluster;
 use crate::services::keys::kek_rotation::autolock_enabled;
 use crate::services::members::{Member, check_removal};
 use crate::services::server::proxy::Group;
 use crate::storage::Store;
+use crate::storage::dir::remedy::Remedy;
 
 /// The seconds after which a demotion counts as deferred although enough managers are reachable.
 /// It normally takes less than one.
@@ -45,9 +46,8 @@ pub struct Diagnostics {
     pub store: Store,
     /// The handshake results of other managers, which reveal a split brain.
     pub peers: Arc<PeerDirectory>,
-    /// The command that lets the one-shot flag `--force-new-cluster` act again. `None` if this
-    /// manager was started without the flag.
-    pub rearm_force_command: Option<String>,
+    /// The state directory, which the recovery commands name.
+    pub state_dir: std::path::PathBuf,
 }
 
 impl Diagnostics {
@@ -106,10 +106,9 @@ impl Group for Diagnostics {
         if let Some(other) = other_side.first() {
             warnings.push(format!(
                 "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at \
-                 {}. To discard this side, restart its managers with --rejoin --join-addr {other}; \
-                 to discard the other side, restart those with --rejoin --join-addr {}",
+                 {}. To discard this side, on each of its managers: {}",
                 other_side.join(", "),
-                self.peers.hello().addr
+                Remedy::Rejoin(Some(other)).advice(&self.state_dir)
             ));
         }
         let status = self.member.status();
@@ -144,18 +143,6 @@ impl Group for Diagnostics {
             if peer == OpaquePeer::Untrusted {
                 warnings.push(format!("manager at {addr}: {UNTRUSTED_SUFFIX}"));
             }
-        }
-        let voters = status.members.iter().filter(|member| !member.learner);
-        let quorum = QuorumStatus::of(voters.map(|member| member.reachable));
-        if let Some(rearm) = &self.rearm_force_command
-            && warnings.is_empty()
-            && status.leader.is_none()
-            && !quorum.has_quorum()
-        {
-            warnings.push(format!(
-                "--force-new-cluster is set but was already used; if the missing managers are lost \
-                 for good, stop this one, run `{rearm}` and start it again"
-            ));
         }
         let members = self.members().unwrap_or_default();
         warnings.extend(deferred_demotions(&self.store, &members, time::now()));

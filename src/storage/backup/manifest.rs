@@ -78,8 +78,6 @@ pub struct Manifest {
     /// Whether the root CA key is encrypted with a passphrase.
     #[serde(default)]
     pub ca_key_encrypted: bool,
-    /// True if the raft log was not replayed first, so the backup lacks any unapplied entries.
-    pub log_left_out: bool,
     pub files: Vec<FileEntry>,
 }
 
@@ -291,7 +289,6 @@ mod tests {
             members: Vec::new(),
             objects: BTreeMap::from([("task".to_owned(), 3)]),
             locked: false,
-            log_left_out: false,
             files: vec![FileEntry {
                 path: path.into(),
                 bytes: 1,

@@ -29,7 +29,7 @@ const TOP_LEVEL_NAMES: [&str; 4] = ["certificates", "node.json", "state.json", "
 
 /// Verifies a backup and restores it to an absent or empty directory. Cleans up on error.
 /// `ring` must decrypt the backup's database. A manager starts from the restored directory only
-/// with `--force-new-cluster` or `--rejoin`.
+/// by a forced recovery.
 pub fn restore(
     backup: &Backup,
     target: &Path,

@@ -36,7 +36,6 @@ fn source_info() -> SourceInfo {
         address: "127.0.0.1:1".into(),
         term: 9,
         locked: false,
-        log_left_out: false,
     }
 }
 

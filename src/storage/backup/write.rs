@@ -61,8 +61,6 @@ pub struct SourceInfo {
     pub unlock_key_fingerprint: Option<String>,
     /// See [`BackupHeader::credentials`].
     pub credentials: String,
-    /// True if the raft log was not replayed first, so the backup lacks any unapplied entries.
-    pub log_left_out: bool,
 }
 
 /// An in-memory copy of a small file from the state directory.
@@ -250,7 +248,6 @@ fn write_contents(
         locked: source.locked,
         unlock_key_fingerprint: source.unlock_key_fingerprint.clone(),
         ca_key_encrypted: checkpoint.ca_key_encrypted,
-        log_left_out: source.log_left_out,
         files: entries,
     };
     fail::fail_point!("backup::before_manifest");

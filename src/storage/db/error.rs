@@ -37,10 +37,7 @@ pub enum DbError {
     MissingRecord { path: String, record: String },
     #[error("the database {0} has lost some writes, but holds later ones; {ADVICE_CORRUPT}")]
     LostWrites(String),
-    #[error(
-        "the database file {path} is corrupt at offset {offset}; use another manager's data, or \
-         restore a backup"
-    )]
+    #[error("the database file {path} is corrupt at offset {offset}")]
     CorruptTable { path: String, offset: u64 },
     #[error(
         "the database {path} has layout {found}, this release knows layout {supported}; start the \
@@ -83,12 +80,9 @@ impl From<StateDirError> for DbError {
     }
 }
 
-const ADVICE_CORRUPT: &str = "its files are corrupt: examine them with `swarm-db inspect`, then \
-     restore a backup with `swarm-db restore` or rejoin the cluster";
+const ADVICE_CORRUPT: &str = "its files are corrupt";
 const ADVICE_FULL: &str = "free space on the file system";
 const ADVICE_IO: &str = "check the disk and the file permissions";
-const ADVICE_LOST_FILE: &str = "check the disk; if the file is lost, run `swarmd --rejoin` or, on \
-     a single manager, restore a backup";
 const ADVICE_RETRY: &str = "try again";
 
 /// Wraps a RocksDB error with the operation, path and remedy.
@@ -96,7 +90,6 @@ pub(super) fn rocksdb_error(operation: &str, path: &Path, error: rocksdb::Error)
     let kind = FailureKind::of_rocksdb(&error);
     let advice = match kind {
         FailureKind::NoSpace => ADVICE_FULL,
-        FailureKind::Corruption if error.kind() == ErrorKind::IOError => ADVICE_LOST_FILE,
         _ if error.kind() == ErrorKind::IOError => ADVICE_IO,
         FailureKind::Corruption => ADVICE_CORRUPT,
         FailureKind::Inaccessible => ADVICE_RETRY,

@@ -1,6 +1,8 @@
 //! The state directory: its layout, atomic file writes, safety markers and quarantined copies.
 
+pub(crate) mod ballast;
 pub mod files;
 pub(crate) mod quarantine;
-pub mod safety;
+pub mod remedy;
+pub(crate) mod safety;
 pub mod state_dir;

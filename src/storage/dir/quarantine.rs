@@ -1,8 +1,9 @@
 //! Moving and erasing the contents of a state directory.
 //!
-//! State that a node gives up is not deleted, but moved to `quarantine/<kind>-<time>/`. Such a
-//! directory is called a *copy* and is laid out like a state directory. It has the suffix
-//! `.partial` until it is complete, and [`resume`] finishes an interrupted move.
+//! State that a node gives up is not deleted, but moved to `quarantine/raft-<time>/`. Such a
+//! directory is called a *copy*. It is laid out like a state directory, and includes the keys that
+//! open its data. It has the suffix `.partial` until it is complete, and [`resume`] finishes an
+//! interrupted move.
 //!
 //! Operators put parts of the state on other disks, so any directory may be a mount point or a
 //! symbolic link. Such a directory stays in place and only its contents move. Entries of `raft/`
@@ -16,147 +17,127 @@ use std::time::SystemTime;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
+use super::ballast;
 use super::files::{self, children};
-use super::safety::EpochHistory;
+use super::safety::Marker;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 
-/// The limit on copies of one kind. Only `evict_oldest` enforces it, leaving room for one new copy.
+/// The number of copies that are kept. A new one displaces the oldest.
 pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL_SUFFIX: &str = ".partial";
-/// The name prefix of the raft log copies that `--accept-log-loss` leaves in `raft/`.
-pub(in crate::storage) const CORRUPT_LOG_PREFIX: &str = "log-damaged-";
-/// The other entries of `raft/` that this program creates.
+/// The entries of `raft/` that this program creates.
 const RAFT_ENTRIES: [&str; 6] = ["log", "db", "incoming", "backup", "MARK", "FORMAT"];
 
-/// The contents of a quarantined copy. Every kind includes the keys that open its data.
+/// The part of its state that a node gives up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// Raft data whose writes a quorum also holds. It is erased when the node becomes a worker.
-    Superseded,
-    /// Raft data that may hold the only copy of a write.
-    Raft,
-    /// The identity and raft data of a removed node. The agent keeps its task records.
-    Removed,
-    /// All state of a node, including its task records. Used for a manager that was forced to
-    /// leave, and for a locked node that left or was removed.
+pub enum Scope {
+    /// The raft data. The node keeps its identity.
+    RaftData,
+    /// The identity as well.
     Node,
 }
 
-impl Kind {
-    pub(crate) const ALL: [Kind; 4] = [Kind::Superseded, Kind::Raft, Kind::Removed, Kind::Node];
+/// The prefix of a complete copy, and of a partial one with [`Scope::RaftData`].
+const RAFT_PREFIX: &str = "raft-";
+/// The prefix of a partial copy with [`Scope::Node`].
+const NODE_PREFIX: &str = "node-";
 
-    fn prefix(self) -> &'static str {
-        match self {
-            Kind::Superseded => "superseded-",
-            Kind::Raft => "raft-",
-            Kind::Removed => "removed-",
-            Kind::Node => "node-",
-        }
-    }
-
-    /// Returns the time in the name of a copy of this kind, or `None` for any other name.
-    fn time_of(self, path: &Path) -> Option<&str> {
-        let time = path.file_name()?.to_str()?.strip_prefix(self.prefix())?;
-        // The time is in UTC, so the name of a complete copy ends in `Z`.
-        let is_time = time.starts_with(|first: char| first.is_ascii_digit())
-            && (time.ends_with('Z') || time.ends_with(PARTIAL_SUFFIX));
-        is_time.then_some(time)
-    }
+/// Returns the time in the name of a copy, or `None` for any other name. Earlier builds had more
+/// prefixes.
+fn time_of(path: &Path) -> Option<&str> {
+    let (prefix, time) = path.file_name()?.to_str()?.split_once('-')?;
+    // The time is in UTC, so the name of a complete copy ends in `Z`.
+    let is_time = time.starts_with(|first: char| first.is_ascii_digit())
+        && (time.ends_with('Z') || time.ends_with(PARTIAL_SUFFIX));
+    (is_time && ["raft", "node", "removed", "superseded"].contains(&prefix)).then_some(time)
 }
 
-/// Erases the oldest copies of `kind` to make room for one more. Every kind but `Superseded` may
-/// hold the only copy of a write, so only an operator's command on this node may evict those.
-pub(crate) fn evict_oldest(dir: &StateDir, kind: Kind) -> Result<(), StateDirError> {
-    resume(dir)?;
-    for path in list(dir, kind)?.iter().rev().skip(COPIES_MAX - 1) {
+/// Moves state into a new copy and returns its path. Erases the oldest copies beyond the limit.
+pub fn create(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
+    let copy = move_aside(dir, scope)?;
+    tracing::warn!(path = %copy.display(), "state quarantined");
+    // The clock may have been set back, so the new copy need not sort first.
+    let others = list(&dir.quarantine())?.into_iter();
+    for path in others.filter(|path| *path != copy).skip(COPIES_MAX - 1) {
         tracing::warn!(path = %path.display(), "removing oldest quarantined copy");
-        erase(path)?;
+        erase(&path)?;
     }
+    Ok(copy)
+}
+
+/// Erases raft data whose writes a quorum is known to hold. The data is moved first, so that an
+/// interruption leaves no part of it in place.
+pub(crate) fn erase_raft_data(dir: &StateDir) -> Result<(), StateDirError> {
+    erase(&move_aside(dir, Scope::RaftData)?)?;
+    remove_if_empty(&dir.quarantine());
+    tracing::info!("raft data erased");
     Ok(())
 }
 
-/// Moves state into a new copy and returns its path. Evicts old copies only for `Superseded`.
-pub fn create(dir: &StateDir, kind: Kind) -> Result<PathBuf, StateDirError> {
+fn move_aside(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
     resume(dir)?;
-    if kind == Kind::Superseded {
-        evict_oldest(dir, kind)?;
-    }
+    ballast::release(dir);
+    let prefix = match scope {
+        Scope::RaftData => RAFT_PREFIX,
+        Scope::Node => NODE_PREFIX,
+    };
     let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
-    let name = format!("{}{}{PARTIAL_SUFFIX}", kind.prefix(), time.replace(':', ""));
+    let name = format!("{prefix}{}{PARTIAL_SUFFIX}", time.replace(':', ""));
     let partial = dir.quarantine().join(name);
     create_dir(&partial)?;
-    finish_move(dir, kind, &partial)
-}
-
-/// Turns a `Raft` copy into a `Superseded` one, and evicts old copies of that kind.
-pub(crate) fn supersede(dir: &StateDir, copy: &Path) -> Result<(), StateDirError> {
-    let Some(time) = Kind::Raft.time_of(copy) else {
-        return Ok(());
-    };
-    evict_oldest(dir, Kind::Superseded)?;
-    let target = copy.with_file_name(format!("{}{time}", Kind::Superseded.prefix()));
-    fs::rename(copy, &target).map_err(|error| StateDirError::io("rename", copy, error))?;
-    tracing::info!(path = %target.display(), "quarantined copy is superseded");
-    sync_dir(&dir.quarantine())
+    finish_move(dir, &partial)
 }
 
 /// Finishes interrupted moves. Must run before the state is opened.
 pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
-    for kind in Kind::ALL {
-        for path in list(dir, kind)? {
-            if path.to_string_lossy().ends_with(PARTIAL_SUFFIX) {
-                finish_move(dir, kind, &path)?;
-            }
+    for path in list(&dir.quarantine())? {
+        if path.to_string_lossy().ends_with(PARTIAL_SUFFIX) {
+            finish_move(dir, &path)?;
         }
     }
     Ok(())
 }
 
-/// Returns the copies of one kind, oldest first.
-pub fn list(dir: &StateDir, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
-    list_in(&dir.quarantine(), kind)
-}
-
-/// Returns the copies of every kind, newest first.
-pub fn quarantined_copies(dir: &StateDir) -> Result<Vec<PathBuf>, StateDirError> {
-    let mut copies = Vec::new();
-    for kind in Kind::ALL {
-        let with_time = |copy: PathBuf| (kind.time_of(&copy).map(str::to_owned), copy);
-        copies.extend(list(dir, kind)?.into_iter().map(with_time));
-    }
-    copies.sort();
-    Ok(copies.into_iter().rev().map(|(_, copy)| copy).collect())
-}
-
 /// Returns whether the directory at `path` is named like a copy, which its node may erase.
 pub fn is_quarantined_copy(path: &Path) -> bool {
-    let path = fs::canonicalize(path).unwrap_or_default();
-    Kind::ALL.iter().any(|kind| kind.time_of(&path).is_some())
+    time_of(&fs::canonicalize(path).unwrap_or_default()).is_some()
 }
 
-/// Returns the copies of one kind in the quarantine directory `root`, oldest first.
-pub(crate) fn list_in(root: &Path, kind: Kind) -> Result<Vec<PathBuf>, StateDirError> {
+/// Returns the copies in the quarantine directory `root`, newest first.
+pub(crate) fn list(root: &Path) -> Result<Vec<PathBuf>, StateDirError> {
     let mut copies = children(root).map_err(|error| StateDirError::read(root, error))?;
-    copies.retain(|path| kind.time_of(path).is_some());
-    copies.sort();
+    copies.retain(|path| time_of(path).is_some());
+    copies.sort_by(|a, b| time_of(b).cmp(&time_of(a)));
     Ok(copies)
 }
 
-/// Erases the `Superseded` copies, whose writes a quorum is known to hold.
-pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
-    for path in list(dir, Kind::Superseded)? {
-        erase(&path)?;
-    }
-    remove_if_empty(&dir.quarantine());
-    Ok(())
+/// Replaces the node's raft data and certificates with those of the state directory `source`, which
+/// is consumed. The previous data is quarantined, and the path of that copy is returned.
+pub(crate) fn replace(dir: &StateDir, source: &StateDir) -> Result<Option<PathBuf>, StateDirError> {
+    // Until the last file has arrived, the node must not take itself for a new one.
+    Marker::JoinPending.set(dir, "")?;
+    let has_state = raft_entries(dir).any(|path| path.exists());
+    let copy = has_state
+        .then(|| create(dir, Scope::RaftData))
+        .transpose()?;
+    let move_in = || {
+        for path in children(&source.certificates())? {
+            move_into(&path, &dir.certificates())?;
+        }
+        raft_entries(source).try_for_each(|path| move_into(&path, &dir.raft()))
+    };
+    move_in().map_err(|error| StateDirError::io("move state to", dir.path(), error))?;
+    Marker::JoinPending.clear(dir)?;
+    Ok(copy)
 }
 
 /// Erases the state of a node that leaves its cluster. The data is erased before the certificates,
-/// so an interrupted run can be repeated. Quarantined copies are kept, except `Superseded` ones.
+/// so an interrupted run can be repeated. Quarantined copies are kept, and so is
+/// [`Marker::ForceFlagUsed`], because the flag may still be in the unit file.
 pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     resume(dir)?;
-    erase_superseded(dir)?;
+    ballast::release(dir);
     for path in raft_entries(dir) {
         erase(&path)?;
     }
@@ -166,13 +147,10 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
         dir.state_json(),
         dir.certificates(),
         dir.node_json(),
-        dir.join_pending(),
     ] {
         erase(&path)?;
     }
-    // The records of used one-shot flags stay in `safety/`, because the flags may still be in the
-    // systemd unit file.
-    EpochHistory::erase(dir)?;
+    Marker::JoinPending.clear(dir)?;
     remove_if_empty(&dir.safety());
     sync_dir(dir.path())
 }
@@ -180,55 +158,47 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
 /// Returns the entries of `raft/` that this program did not create.
 pub fn foreign_entries(dir: &StateDir) -> Vec<PathBuf> {
     let mut entries = children(&dir.raft()).unwrap_or_default();
-    let own = raft_entries(dir);
-    entries.retain(|path| !own.contains(path));
+    let is_own = |path: &Path| RAFT_ENTRIES.iter().any(|name| path.ends_with(name));
+    entries.retain(|path| !is_own(path) && !path.ends_with(ballast::FILE_NAME));
     entries
 }
 
 /// Returns the entries of `raft/` that this program may have created, with `FORMAT` last.
-fn raft_entries(dir: &StateDir) -> Vec<PathBuf> {
-    let mut entries = children(&dir.raft()).unwrap_or_default();
-    entries.retain(|path| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with(CORRUPT_LOG_PREFIX)
-    });
-    entries.extend(RAFT_ENTRIES.map(|name| dir.raft().join(name)));
-    entries
+fn raft_entries(dir: &StateDir) -> impl Iterator<Item = PathBuf> {
+    RAFT_ENTRIES.into_iter().map(|name| dir.raft().join(name))
 }
 
 /// Fills the partial copy and gives it its final name.
-fn finish_move(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, StateDirError> {
-    let target = partial.with_extension("");
-    move_state(dir, kind, partial)
+fn finish_move(dir: &StateDir, partial: &Path) -> Result<PathBuf, StateDirError> {
+    let name = format!("{RAFT_PREFIX}{}", time_of(partial).unwrap_or_default());
+    let target = partial.with_file_name(name).with_extension("");
+    move_state(dir, partial)
         .and_then(|()| fs::rename(partial, &target))
         .map_err(|error| StateDirError::io("move state to", partial, error))?;
     sync_dir(&dir.quarantine())?;
-    tracing::warn!(path = %target.display(), "state quarantined");
     Ok(target)
 }
 
-fn move_state(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
-    match kind {
-        Kind::Superseded | Kind::Raft => {
-            let entries = children(&dir.certificates())?;
-            for file in entries.iter().filter(|path| path.is_file()) {
-                copy_file(file, &prepare_target(&target.join("certificates"), file)?)?;
-            }
-        }
-        Kind::Removed | Kind::Node => {
-            move_into(&dir.certificates(), target)?;
-            move_into(&dir.state_json(), target)?;
-            EpochHistory::erase(dir).map_err(io::Error::other)?;
-        }
-    }
-    if kind == Kind::Node {
-        move_into(&dir.worker(), target)?;
-        move_into(&dir.node_json(), target)?;
+fn move_state(dir: &StateDir, partial: &Path) -> io::Result<()> {
+    let name = partial.file_name().unwrap_or_default().to_string_lossy();
+    if name.starts_with(NODE_PREFIX) {
+        move_into(&dir.certificates(), partial)?;
+        move_into(&dir.state_json(), partial)?;
+    } else {
+        copy_files(&dir.certificates(), &partial.join("certificates"))?;
     }
     for path in raft_entries(dir) {
-        move_into(&path, &target.join("raft"))?;
+        move_into(&path, &partial.join("raft"))?;
     }
     remove_if_empty(&dir.raft());
+    Ok(())
+}
+
+/// Durably copies the files, but not the subdirectories, of the directory `from` into `to`.
+pub(crate) fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    for file in children(from)?.iter().filter(|path| path.is_file()) {
+        copy_file(file, &prepare_target(to, file)?)?;
+    }
     Ok(())
 }
 
@@ -319,9 +289,8 @@ mod tests {
 
     use super::*;
 
-    const FILES: [&str; 5] = [
+    const FILES: [&str; 4] = [
         "raft/FORMAT",
-        "raft/log-damaged-1/1",
         "raft/log/1",
         "raft/db/1/CURRENT",
         "certificates/key",
@@ -342,34 +311,24 @@ mod tests {
     }
 
     #[test]
-    fn superseded_copies_do_not_evict_unique_data() {
+    fn newest_copies_are_kept_and_erased_data_displaces_none() {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
-        let quarantine = |kind| {
-            populate(&dir);
-            create(&dir, kind).unwrap()
-        };
-        let unique = quarantine(Kind::Raft);
-        let copies = [Kind::Superseded; 5].map(quarantine);
-        assert_eq!(
-            list(&dir, Kind::Superseded).unwrap(),
-            copies[5 - COPIES_MAX..]
-        );
-        assert_complete(&copies[4]);
+        create_dir(&dir.quarantine().join("superseded-2001-01-01T000000.0Z")).unwrap();
+        let mut copies =
+            [Scope::Node, Scope::RaftData, Scope::Node, Scope::RaftData].map(|scope| {
+                populate(&dir);
+                create(&dir, scope).unwrap()
+            });
+        populate(&dir);
+        erase_raft_data(&dir).unwrap();
+        assert!(!dir.has_raft_data());
         erase_node(&dir).unwrap();
-        assert!(list(&dir, Kind::Superseded).unwrap().is_empty());
-        assert_complete(&unique);
-    }
-
-    #[test]
-    fn unique_data_is_evicted_only_on_request() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = StateDir::open(temp.path()).unwrap();
-        let copies = [Kind::Raft; COPIES_MAX + 1].map(|kind| create(&dir, kind).unwrap());
-        assert_eq!(list(&dir, Kind::Raft).unwrap(), copies);
-        evict_oldest(&dir, Kind::Raft).unwrap();
-        // Two copies go: the one over the limit, and one to make room for a new copy.
-        assert_eq!(list(&dir, Kind::Raft).unwrap(), copies[2..]);
+        copies.reverse();
+        assert_eq!(list(&dir.quarantine()).unwrap(), copies[..COPIES_MAX]);
+        copies[..COPIES_MAX]
+            .iter()
+            .for_each(|copy| assert_complete(copy));
     }
 
     #[test]
@@ -397,7 +356,7 @@ mod tests {
             fs::write(dir.raft().join("notes"), "").unwrap();
             let is_cleared = || FILES.iter().all(|name| !dir.path().join(name).exists());
 
-            let copy = create(&dir, Kind::Node).unwrap();
+            let copy = create(&dir, Scope::Node).unwrap();
             assert!(is_cleared(), "{linked}");
             populate(&dir);
             erase_node(&dir).unwrap();

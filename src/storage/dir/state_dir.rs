@@ -7,14 +7,15 @@
 //! node.json                  node settings given through the Docker API
 //! raft/FORMAT                format version of everything under raft/
 //! raft/MARK                  watermark: how far the log is known to be durable
+//! raft/BALLAST               disk space held for a start on a full disk
 //! raft/log/                  raft log
 //! raft/db/ACTIVE             number of the active database
 //! raft/db/<n>/               RocksDB database
 //! raft/incoming/             snapshots being received
 //! raft/backup/               checkpoint of a backup in progress
 //! worker/                    unused; left by earlier builds and erased with the node
-//! safety/                    records of forced recoveries and rejoins; see `safety`
-//! quarantine/<kind>-<time>/  state that the node gave up; see `quarantine`
+//! safety/                    two markers that outlive the raft data; see `safety`
+//! quarantine/raft-<time>/    state that the node gave up; see `quarantine`
 //! ```
 //!
 //! The node and all writing tools take `LOCK` exclusively before anything else. Read-only tools
@@ -162,6 +163,12 @@ impl StateDir {
         Ok(dir)
     }
 
+    /// Like [`StateDir::open`], but fails instead of creating a mistyped directory.
+    pub fn open_existing(path: &Path) -> Result<StateDir, StateDirError> {
+        drop(StateDir::open_shared(path)?);
+        StateDir::open(path)
+    }
+
     /// Fails if a subdirectory is a symbolic link to nothing, as when its disk is not mounted.
     pub fn check_links(&self) -> Result<(), StateDirError> {
         let subdirs = [
@@ -201,6 +208,15 @@ impl StateDir {
         })
     }
 
+    /// Returns a read-only handle that relies on this one's lock.
+    pub(crate) fn view(&self) -> StateDir {
+        StateDir {
+            path: self.path.clone(),
+            access: Access::Shared,
+            _lock: None,
+        }
+    }
+
     pub(crate) fn access(&self) -> Access {
         self.access
     }
@@ -228,11 +244,6 @@ impl StateDir {
     /// Returns the directory of [quarantined](super::quarantine) state.
     pub fn quarantine(&self) -> PathBuf {
         self.path.join("quarantine")
-    }
-
-    /// Returns the file that exists while a removed node has yet to obtain its new identity.
-    pub(crate) fn join_pending(&self) -> PathBuf {
-        self.safety().join("join-pending")
     }
 
     /// Returns the directory of the [safety state](super::safety).

@@ -62,30 +62,6 @@ impl Inspection {
         report::build(&self.dir, &self.stores)
     }
 
-    /// Returns the raft log's first index, or 1 if the log is unreadable.
-    pub fn first_index(&self) -> u64 {
-        self.stores.log.as_ref().map_or(1, RaftLog::first_index)
-    }
-
-    /// Returns the term and index of the last entry in the raft log or the database, as far as they
-    /// are readable.
-    pub(crate) fn last_known_entry(&self) -> (u64, u64) {
-        let applied = self
-            .stores
-            .db
-            .as_ref()
-            .ok()
-            .and_then(|db| db.applied().ok());
-        let last = self.stores.log.as_ref().ok().map(RaftLog::last);
-        let applied = applied.map(|applied| (applied.term, applied.index));
-        let last = last.map(|last| (last.term, last.index));
-        applied.max(last).unwrap_or_default()
-    }
-
-    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
-        self.stores.log.as_ref().ok()?.term(index).ok()
-    }
-
     /// Returns whether this is a backup, or a restored backup that was never started.
     pub fn is_backup(&self) -> bool {
         let is_restored = |log: &RaftLog<_>| matches!(log.marker(RESTORED_MARKER), Ok(Some(_)));
@@ -110,7 +86,7 @@ impl Inspection {
         warnings
     }
 
-    /// Returns the ID of the recovery epoch (see `storage::dir::safety`), if the log is readable.
+    /// Returns the ID of the recovery epoch, if the log is readable.
     pub fn epoch(&self) -> Option<u64> {
         Some(self.stores.log.as_ref().ok()?.epoch().ok()?.id)
     }
@@ -165,15 +141,6 @@ impl Inspection {
     /// Returns the error with which the database failed to open, if it did.
     pub fn check_database_open(&self) -> Result<(), StoreError> {
         self.require_database().map(drop)
-    }
-
-    /// Reads the database's table files as a forced recovery does, and describes any corruption.
-    pub(crate) fn table_corruption(&self) -> Result<Option<String>, StoreError> {
-        let db = self.require_database()?;
-        match db.verify_tables() {
-            Err(error) if db.corruption().is_none() => Err(error.into()),
-            result => Ok(result.err().map(|error| error.to_string())),
-        }
     }
 
     fn require_database(&self) -> Result<&Arc<Db>, StoreError> {

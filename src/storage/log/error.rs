@@ -24,7 +24,7 @@ pub enum LogError {
         advice: &'static str,
         kind: FailureKind,
     },
-    #[error("raft log file {0}; {ADVICE_CORRUPT}")]
+    #[error("raft log file {0}")]
     Corrupt(Corruption),
     #[error("the record {record} of the raft log {dir} is unreadable: {error}")]
     Record {
@@ -115,11 +115,5 @@ impl From<WatermarkError> for LogError {
     }
 }
 
-/// Strips the remedy for corruption from an error's text. It is wrong for an applied entry.
-pub(crate) fn without_remedy(text: &str) -> &str {
-    text.trim_end_matches(ADVICE_CORRUPT).trim_end_matches("; ")
-}
-
-pub(super) const ADVICE_CORRUPT: &str = "run `swarmd --rejoin` to resync from the other managers \
-     or, on a single manager, start with `--accept-log-loss`, which reports the lost entries";
+pub(super) const ADVICE_CORRUPT: &str = "its files are corrupt";
 pub(super) const ADVICE_DISK: &str = "check the disk and the file permissions";

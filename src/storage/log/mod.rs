@@ -13,7 +13,7 @@
 //! * A new log is *claimed* by writing a member's identity to it.
 //! * The *watermark* is a separate file that records how far the log was synced, so that startup
 //!   can detect a lost tail.
-//! * A *marker* is a named string stored in the log, such as [`FORCED_MARKER`].
+//! * A *marker* is a named string stored in the log, such as `RESTORED_MARKER`.
 //! * An *epoch* identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
 //!
 //! Validation at startup, and the choice of a repair, are in `storage::recovery`.
@@ -45,10 +45,10 @@ use engine::{open_engine, remove_all_but_newest};
 use records::{HardStateRecord, key};
 
 pub use engine::LogOptions;
-pub(crate) use error::{LogError, without_remedy};
+pub(crate) use error::LogError;
 pub(super) use files::Disk;
 pub(crate) use files::Overlay;
-pub use records::{FORCED_MARKER, Identity, LogPosition};
+pub use records::{Identity, LogPosition};
 pub(crate) use records::{RESEALED_MARKER, RESTORED_MARKER};
 pub(super) use watermark::{Watermark, WatermarkFile};
 
@@ -515,15 +515,13 @@ impl RaftLog {
     }
 
     /// Starts a new epoch under a new identity, as one durable batch. `entries` overwrite the log
-    /// from their first index on. Removes the `RESTORED_MARKER` and sets the `FORCED_MARKER`, with
-    /// `time` as its text.
+    /// from their first index on. Removes the `RESTORED_MARKER`.
     pub(crate) fn fork(
         &mut self,
         identity: Identity,
         epoch: &Epoch,
         entries: &[Entry],
         hard_state: &HardState,
-        time: &str,
     ) -> Result<(), LogError> {
         let hard_state = HardStateRecord::of(hard_state);
         let mut batch = LogBatch::default();
@@ -531,7 +529,6 @@ impl RaftLog {
         let last = self.add_entries(&mut batch, entries)?;
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
         batch.delete(GROUP, marker_key(RESTORED_MARKER));
-        self.put_marker(&mut batch, FORCED_MARKER, time)?;
         self.put(&mut batch, key::EPOCH, epoch.encode_to_vec())?;
         if let Some(first) = entries.first() {
             self.lower_watermark(first.index - 1)?;
@@ -708,19 +705,6 @@ impl RaftLog {
         }
     }
 
-    /// Durably overwrites the hard state without validation.
-    pub(super) fn force_hard_state(
-        &mut self,
-        term: u64,
-        vote: u64,
-        commit: u64,
-    ) -> Result<(), LogError> {
-        self.write_hard_state(
-            HardStateRecord { term, vote, commit },
-            "write the hard state of",
-        )
-    }
-
     fn write_hard_state(
         &mut self,
         hard_state: HardStateRecord,
@@ -793,14 +777,6 @@ impl RaftLog {
         drop(log);
         remove_all_but_newest(&path).map_err(LogError::io("remove old files of", &path))?;
         Ok(true)
-    }
-
-    /// Recreates the watermark file at the current end of the log. The old file may be missing,
-    /// corrupt or ahead of the log.
-    pub(super) fn replace_watermark(&mut self) -> Result<(), LogError> {
-        let file = WatermarkFile::create(&self.watermark_path, self.watermark_at_end())?;
-        self.watermark = Some(file);
-        Ok(())
     }
 
     fn watermark_at_end(&self) -> Watermark {

@@ -23,9 +23,6 @@ pub mod key {
 
 /// Marks a log that was restored from a backup and not started since. Its text names the backup.
 pub const RESTORED_MARKER: &str = "restored";
-/// Marks a forced recovery whose one-shot flag is not yet recorded as used in `safety/`. Its text
-/// is a timestamp.
-pub const FORCED_MARKER: &str = "forced";
 /// Marks a log whose files still contain data sealed with a previous data key. It has no text.
 pub const RESEALED_MARKER: &str = "resealed";
 

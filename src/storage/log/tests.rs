@@ -169,7 +169,7 @@ fn locked_log_is_not_reported_as_corrupt() {
     let again = RaftLog::open(&dir, None, &ring(), &options);
     let error = again.err().unwrap().to_string();
     assert!(error.contains("is open already"), "{error}");
-    assert!(!error.contains("--accept-log-loss"), "{error}");
+    assert!(!error.contains("corrupt"), "{error}");
 }
 
 /// raft-engine would panic on such appends, so the wrapper must reject them.

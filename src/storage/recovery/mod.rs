@@ -3,13 +3,10 @@
 //! Both RocksDB and raft-engine can lose data and still open cleanly. [`RaftStores::open`]
 //! therefore scans the log files, compares the database, log and watermark (a file that records the
 //! durable end of the log), and verifies every unapplied entry before raft starts. A mismatch is
-//! reported with the file, index and remedy; it never causes a panic.
-//!
-//! With `accept_log_loss`, the only voter of a group starts from the intact part of the log and
-//! reports a [`LogLoss`].
+//! reported with the file and index; it never causes a panic. [`salvage`] rebuilds what is left.
 
-mod loss;
 mod read_only;
+pub(crate) mod salvage;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -24,19 +21,18 @@ use super::StoreError;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Db, DbError, DbOptions, meta};
+use super::dir::ballast;
 use super::dir::files::{children, total_file_bytes};
 use super::dir::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
-use super::log::scan::{self, Corruption, Scan};
+use super::log::scan::{self, Scan};
 use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, RaftLog, STARTUP_REWRITE_BYTES_MAX,
     Watermark, WatermarkFile,
 };
 use super::snapshot::{self, SnapshotError};
-use super::tables::rows;
 use crate::storage::failure::FailureKind;
 use validate::{DiskState, RecoveryAction, validate};
 
-pub use loss::LogLoss;
 pub use read_only::{ReadOnlyStores, missing_log_reason};
 pub use validate::ValidationError;
 
@@ -46,8 +42,6 @@ const FORMAT_PREFIX: &str = "swarm-manager raft data, format ";
 pub(crate) const OPEN_BYTES_MIN: u64 = 16 << 20;
 /// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
-/// Bound on the rounds of `Recovery::reconcile`. Each kind of loss needs at most one round.
-const REPAIR_ROUNDS_MAX: usize = 8;
 
 /// Options for [`RaftStores::open`].
 #[derive(Debug, Clone, Default)]
@@ -56,8 +50,6 @@ pub struct RaftStoreOptions {
     pub log: LogOptions,
     /// The cluster ID from the node's certificate. Data from another cluster is rejected.
     pub cluster_id: Option<String>,
-    /// Start from the intact part of a corrupt log. Allowed only if there is no other voter.
-    pub accept_log_loss: bool,
 }
 
 /// A validated database and raft log.
@@ -66,8 +58,6 @@ pub struct RaftStores {
     pub log: RaftLog,
     /// The last applied entry. Raft resumes after it.
     pub applied: LogPosition,
-    /// The entries discarded by `accept_log_loss`, if any.
-    pub loss: Option<LogLoss>,
 }
 
 /// An error opening the database or the raft log.
@@ -141,14 +131,9 @@ impl RaftStores {
         prepare_raft_dir(dir)?;
         snapshot::install_at_startup(dir, ring, &options.db)?;
         let db = open_db(dir, ring, &options.db)?;
-        let mut recovery = Recovery {
-            dir,
-            ring,
-            options,
-            loss: LogLoss::default(),
-        };
-        recovery.repair_log_files(db.as_ref())?;
-        let (mut log, watermark) = recovery.open_log(db.as_ref())?;
+        let applied = applied_position(db.as_ref())?;
+        prepare_log_files(dir, applied.index)?;
+        let (mut log, watermark) = open_log(dir, ring, options, applied)?;
         let db = match db {
             Some(db) => db,
             // The watermark is created after the database, so it proves that a database existed.
@@ -160,151 +145,126 @@ impl RaftStores {
         };
         check_owner(dir, &db, &log, &watermark, options)?;
         let applied = match log.identity() {
-            Some(_) => recovery.reconcile(&db, &mut log, watermark)?,
+            Some(_) => reconcile(dir, &db, &mut log, watermark)?,
             None => LogPosition::default(),
         };
-        let log = remove_old_key_log_files(dir, log, ring, options)?;
-        let loss = (!recovery.loss.reasons.is_empty()).then_some(recovery.loss);
-        Ok(RaftStores {
-            db,
-            log,
-            applied,
-            loss,
-        })
+        let has_corrupt_files = drop_corrupt_entries(dir, &db, &mut log, applied.index)?;
+        // The ring has older keys until a rotation is complete.
+        if has_corrupt_files
+            || (log.marker(RESEALED_MARKER)?.is_some() && ring.older_keys().is_empty())
+        {
+            log = rewrite_log_files(dir, log, ring, options)?;
+        }
+        Ok(RaftStores { db, log, applied })
     }
 }
 
-/// The steps of [`RaftStores::open`] that may discard log entries, and the report of that loss.
-struct Recovery<'a> {
-    dir: &'a StateDir,
-    ring: &'a DekRing,
-    options: &'a RaftStoreOptions,
-    loss: LogLoss,
+/// Scans the log files and prepares them for raft-engine. Fails on corruption.
+fn prepare_log_files(dir: &StateDir, applied: u64) -> Result<(), OpenError> {
+    let log_scan = scan_log(dir, applied)?;
+    if let Some(corruption) = log_scan.corruption {
+        return Err(validation_error(
+            dir,
+            ValidationError::Corruption(corruption),
+        ));
+    }
+    if let Some(torn) = log_scan.torn {
+        tracing::info!(
+            file = %torn.file.display(),
+            offset = torn.offset,
+            "dropping torn, unacknowledged write at the end of the raft log"
+        );
+    }
+    for padding in log_scan.paddings {
+        let file = &padding.location.file;
+        let written = padding.write_to(file);
+        written.map_err(|error| StateDirError::io("write", file, error))?;
+    }
+    Ok(())
 }
 
-impl Recovery<'_> {
-    /// Scans the log files and prepares them for raft-engine. Fails on corruption, or truncates the
-    /// log there if that is allowed.
-    fn repair_log_files(&mut self, db: Option<&Arc<Db>>) -> Result<(), OpenError> {
-        let applied_index = applied_position(db)?.index;
-        let mut log_scan = scan_log(self.dir, applied_index)?;
-        if let Some(torn) = log_scan.torn {
-            tracing::info!(
-                file = %torn.file.display(),
-                offset = torn.offset,
-                "dropping torn, unacknowledged write at the end of the raft log"
-            );
-        }
-        if let Some(corruption) = log_scan.corruption {
-            self.truncate_log(db, &corruption)?;
-            log_scan = scan_log(self.dir, applied_index)?;
-        }
-        for padding in log_scan.paddings {
-            let file = &padding.location.file;
-            tracing::warn!(file = %file.display(), "raft log file ends in a corrupt applied entry");
-            let written = padding.write_to(file);
-            written.map_err(|error| StateDirError::io("write", file, error))?;
-        }
-        Ok(())
-    }
+/// Opens the log, and returns it with the watermark or the error from reading that file.
+fn open_log(
+    dir: &StateDir,
+    ring: &DekRing,
+    options: &RaftStoreOptions,
+    applied: LogPosition,
+) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
+    let (watermark, file) = match WatermarkFile::open_writable(&dir.raft_watermark()) {
+        Ok(file) => (Ok(file.watermark()), Some(file)),
+        Err(error) if error.kind() == FailureKind::Corruption => (Err(error.to_string()), None),
+        Err(error) => return Err(LogError::from(error).into()),
+    };
+    let log = RaftLog::open_with(
+        dir,
+        &dir.raft_log(),
+        Disk,
+        file,
+        ring,
+        &options.log,
+        applied,
+    )?;
+    Ok((log, watermark))
+}
 
-    /// Opens the log, and returns it with the watermark or the error from reading that file. With
-    /// `accept_log_loss`, truncates the log until its last entry is readable.
-    fn open_log(
-        &mut self,
-        db: Option<&Arc<Db>>,
-    ) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
-        let (dir, ring, options) = (self.dir, self.ring, self.options);
-        loop {
-            let (watermark, file) = match WatermarkFile::open_writable(&dir.raft_watermark()) {
-                Ok(file) => (Ok(file.watermark()), Some(file)),
-                Err(error) if error.kind() == FailureKind::Corruption => {
-                    (Err(error.to_string()), None)
-                }
-                Err(error) => return Err(LogError::from(error).into()),
-            };
-            let (path, applied) = (dir.raft_log(), applied_position(db)?);
-            match RaftLog::open_with(dir, &path, Disk, file, ring, &options.log, applied) {
-                Err(LogError::Corrupt(corruption)) if options.accept_log_loss => {
-                    self.truncate_log(db, &corruption)?
-                }
-                opened => return Ok((opened?, watermark)),
+/// Validates the log against the database, and finishes an interrupted snapshot install. Returns
+/// the last applied entry.
+fn reconcile(
+    dir: &StateDir,
+    db: &Db,
+    log: &mut RaftLog,
+    watermark: Result<Watermark, String>,
+) -> Result<LogPosition, OpenError> {
+    let disk = read_disk_state(db, log, watermark)?;
+    match validate(&disk) {
+        RecoveryAction::Start { commit } => {
+            log.raise_commit(commit);
+            if disk.installing.is_some() {
+                db.finish_install()?;
             }
+            let verified = log.verify(disk.applied.index + 1);
+            verified.map_err(|(_, error)| error)?;
+            Ok(disk.applied)
         }
-    }
-
-    /// Truncates the log files at a corruption. Fails if log loss is not allowed.
-    fn truncate_log(
-        &mut self,
-        db: Option<&Arc<Db>>,
-        corruption: &Corruption,
-    ) -> Result<(), OpenError> {
-        self.check_loss_allowed(db, &ValidationError::Corruption(corruption.clone()))?;
-        self.loss.truncate_at(&self.dir.raft_log(), corruption)
-    }
-
-    /// Validates the log against the database, repairing it where allowed. Returns the last applied
-    /// entry.
-    fn reconcile(
-        &mut self,
-        db: &Arc<Db>,
-        log: &mut RaftLog,
-        watermark: Result<Watermark, String>,
-    ) -> Result<LogPosition, OpenError> {
-        let mut disk = read_disk_state(db, log, watermark, self.options)?;
-        for _ in 0..REPAIR_ROUNDS_MAX {
-            let applied = disk.applied;
-            match validate(&disk) {
-                RecoveryAction::Start { commit } => {
-                    log.raise_commit(commit);
-                    if disk.installing.is_some() {
-                        db.finish_install()?;
-                    }
-                    if let Err((index, error)) = log.verify(applied.index + 1) {
-                        if !self.options.accept_log_loss {
-                            return Err(error.into());
-                        }
-                        require_single_voter(self.dir, db)?;
-                        self.loss.discard_from(log, applied, index, &error)?;
-                    }
-                    return Ok(applied);
-                }
-                RecoveryAction::FinishInstall { at } => {
-                    tracing::info!(index = at.index, "finishing snapshot install");
-                    log.reset(at)?;
-                }
-                RecoveryAction::Refuse(rejection) => {
-                    self.check_loss_allowed(Some(db), &rejection)?;
-                    self.loss.repair(log, applied, &rejection)?;
-                }
-            }
-            disk = read_disk_state(db, log, read_watermark(self.dir), self.options)?;
+        RecoveryAction::FinishInstall { at } => {
+            tracing::info!(index = at.index, "finishing snapshot install");
+            // After the reset, `validate` does not ask for another.
+            log.reset(at)?;
+            reconcile(dir, db, log, read_watermark(dir))
         }
-        Err(OpenError::Other(format!(
-            "cannot reconcile the raft log and database in {}; restore a backup with `swarm-db \
-             restore`",
-            self.dir.raft().display()
-        )))
+        RecoveryAction::Refuse(rejection) => Err(validation_error(dir, rejection)),
     }
+}
 
-    /// Fails unless `accept_log_loss` is set, `rejection` is a log loss, and there is no other
-    /// voter.
-    fn check_loss_allowed(
-        &self,
-        db: Option<&Arc<Db>>,
-        rejection: &ValidationError,
-    ) -> Result<(), OpenError> {
-        if !self.options.accept_log_loss || !rejection.is_log_loss() {
-            return Err(validation_error(self.dir, rejection.clone()));
-        }
-        db.map_or(Ok(()), |db| require_single_voter(self.dir, db))
+/// Drops the applied entries if the log files are corrupt, and returns whether it did. The entries
+/// are kept if the database is corrupt too, because they may then be the last copy of a write.
+fn drop_corrupt_entries(
+    dir: &StateDir,
+    db: &Db,
+    log: &mut RaftLog,
+    applied: u64,
+) -> Result<bool, OpenError> {
+    let findings = scan::verify_all(&dir.raft_log(), |_| {});
+    let findings = findings.map_err(|error| StateDirError::read(&dir.raft_log(), error))?;
+    let Some(corruption) = findings.corruptions.first() else {
+        return Ok(false);
+    };
+    if let Err(error) = db.flush_and_verify() {
+        tracing::error!(%corruption, %error, "keeping corrupt applied entries of the raft log");
+        return Ok(false);
     }
+    tracing::warn!(%corruption, "dropping corrupt applied entries of the raft log");
+    log.compact(applied)?;
+    Ok(true)
 }
 
 /// Checks that there is space to flush the database's WAL (`*.log`) and install a pending snapshot.
 fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     let unflushed = active_database(dir)?.map_or(0, |path| total_file_bytes(&path, ".log"));
     let needed = unflushed + snapshot::space_needed_to_install(dir) + OPEN_BYTES_MIN;
+    if dir.free_bytes()? < needed && ballast::release(dir) {
+        tracing::warn!("disk is full; using the space that was held for this start");
+    }
     let free = dir.free_bytes()?;
     if free < needed {
         return Err(OpenError::NoSpace {
@@ -316,22 +276,20 @@ fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Copies the log to a new file after a key rotation, and removes the files that hold data sealed
-/// with the previous key. Deferred to a later start if space is short or the log is too large.
-fn remove_old_key_log_files(
+/// Copies the log to a new file and removes the others, which are corrupt or hold data sealed with
+/// a previous key. Deferred to a later start if space is short or the log is too large.
+fn rewrite_log_files(
     dir: &StateDir,
     mut log: RaftLog,
     ring: &DekRing,
     options: &RaftStoreOptions,
 ) -> Result<RaftLog, OpenError> {
-    // The ring has older keys until the rotation is complete.
-    let has_old_files = log.marker(RESEALED_MARKER)?.is_some() && ring.older_keys().is_empty();
-    if !has_old_files || dir.free_bytes()? < STARTUP_REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
+    if dir.free_bytes()? < STARTUP_REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
         return Ok(log);
     }
     // A corrupt entry cannot be copied, so wait for a start after it has been compacted.
     if let Err((_, error)) = log.verify(log.first_index()) {
-        tracing::warn!(%error, "keeping log files sealed with the previous data key");
+        tracing::warn!(%error, "keeping the old raft log files");
         return Ok(log);
     }
     // Persist the reconciled commit index.
@@ -340,24 +298,11 @@ fn remove_old_key_log_files(
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
     let watermark = WatermarkFile::open_writable(&dir.raft_watermark()).map_err(LogError::from)?;
     let mut log = RaftLog::open(dir, Some(watermark), ring, &options.log)?;
-    if rewritten {
+    if rewritten && ring.older_keys().is_empty() {
         log.set_marker(RESEALED_MARKER, None)?;
-        tracing::info!("removed log files sealed with the previous data key");
+        tracing::info!("removed the old raft log files");
     }
     Ok(log)
-}
-
-/// Fails if there are other voters: a member that forgets acknowledged entries or votes could make
-/// the group lose committed writes.
-fn require_single_voter(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
-    let membership =
-        rows::read_membership(&db.view()).map_err(|error| OpenError::Other(error.to_string()))?;
-    let voters = membership.conf_state.voters.len();
-    if voters > 1 {
-        let rejection = ValidationError::NotSingleVoter { voters };
-        return Err(validation_error(dir, rejection));
-    }
-    Ok(())
 }
 
 fn read_watermark(dir: &StateDir) -> Result<Watermark, String> {
@@ -368,14 +313,11 @@ fn read_disk_state<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,
     watermark: Result<Watermark, String>,
-    options: &RaftStoreOptions,
 ) -> Result<DiskState, OpenError> {
     let applied = db.applied()?;
     let term_at = |index: u64| {
         let is_in_log = (log.last_compacted().index..=log.last_index()).contains(&index);
         match is_in_log.then(|| log.term(index)).transpose() {
-            // An unreadable entry cannot be compared. It is truncated later unless already applied.
-            Err(_) if options.accept_log_loss => Ok(None),
             // An entry before the last applied one need not be compared: if that one's term
             // matches, so do all earlier ones (raft's log matching property). Compaction later
             // drops the corrupt entry.

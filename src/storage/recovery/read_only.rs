@@ -136,7 +136,7 @@ fn check_startup(
     let db = db.as_ref().map_err(copy_error)?;
     db.check_batches()?;
     super::check_owner(dir, db, log, &watermark, options)?;
-    let disk = read_disk_state(db, log, watermark, options)?;
+    let disk = read_disk_state(db, log, watermark)?;
     match validate(&disk) {
         RecoveryAction::Start { .. } => {}
         // A snapshot installation was interrupted, so the log's entries are obsolete.

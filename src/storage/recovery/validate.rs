@@ -50,20 +50,14 @@ pub enum RecoveryAction {
     Refuse(ValidationError),
 }
 
-const ADVICE_REJOIN: &str = "run `swarmd --rejoin` to resync from the other managers";
-const ADVICE_RESTORE: &str =
-    "restore a backup with `swarm-db restore`, or resync with `swarmd --rejoin`";
-const ADVICE_ACCEPT_LOSS: &str =
-    "a single manager can start with `--accept-log-loss`, which reports the lost entries";
-
 /// The reason raft data failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValidationError {
-    #[error("log file {0}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}")]
+    #[error("log file {0}")]
     Corruption(Corruption),
     #[error(
         "the log has lost its tail: it ends at entry {last}, but entry {expected} was \
-         {evidence}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
+         {evidence}"
     )]
     TailLost {
         last: u64,
@@ -73,8 +67,7 @@ pub enum ValidationError {
         evidence: &'static str,
     },
     #[error(
-        "the log holds entry {index} of term {log_term}, but {evidence} says term {expected_term}; \
-         {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
+        "the log holds entry {index} of term {log_term}, but {evidence} says term {expected_term}"
     )]
     TermMismatch {
         index: u64,
@@ -84,60 +77,32 @@ pub enum ValidationError {
         evidence: &'static str,
     },
     #[error(
-        "the log's term is {term}, but term {expected} was reached: its newest records are lost; \
-         {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
+        "the log's term is {term}, but term {expected} was reached: its newest records are lost"
     )]
     TermLost { term: u64, expected: u64 },
-    #[error("cannot read the log watermark ({0}); {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}")]
+    #[error("cannot read the log watermark ({0})")]
     NoWatermark(String),
     #[error(
         "the database ends at entry {applied}, but the log is compacted up to entry \
-         {truncated}; {ADVICE_RESTORE}"
+         {truncated}"
     )]
     DatabaseBehind { applied: u64, truncated: u64 },
-    #[error(
-        "the log has no member identity, but data is present; {ADVICE_RESTORE}. \
-         --accept-log-loss cannot replace a missing log: on a single manager, restore the output \
-         of `swarm-db backup --without-log`"
-    )]
+    #[error("the log has no member identity, but data is present")]
     NoIdentity,
-    #[error(
-        "raft/db/ACTIVE is missing or unreadable ({0}), but the log is in use; {ADVICE_RESTORE}"
-    )]
+    #[error("raft/db/ACTIVE is missing or unreadable ({0}), but the log is in use")]
     NoDatabase(String),
     #[error(
         "it belongs to cluster {found}, but this node's certificate to cluster {expected}; use the \
          state directory of that cluster, or an empty one"
     )]
     OtherCluster { found: String, expected: String },
-    #[error(
-        "--accept-log-loss requires a single manager, but there are {} other managers; \
-         {ADVICE_REJOIN}. If they are lost for good, run `swarm-db backup --without-log` on this \
-         directory and restore that backup",
-        .voters - 1
-    )]
-    NotSingleVoter { voters: usize },
-    #[error("raft/FORMAT {0}; {ADVICE_RESTORE}")]
+    #[error("raft/FORMAT {0}")]
     Format(String),
     #[error(
         "raft/FORMAT says format {found}, this release knows format {supported}; start the release \
          that wrote it"
     )]
     UnsupportedVersion { found: u32, supported: u32 },
-}
-
-impl ValidationError {
-    /// Returns true if `--accept-log-loss` can recover from this error.
-    pub fn is_log_loss(&self) -> bool {
-        matches!(
-            self,
-            ValidationError::Corruption(_)
-                | ValidationError::TailLost { .. }
-                | ValidationError::TermMismatch { .. }
-                | ValidationError::TermLost { .. }
-                | ValidationError::NoWatermark(_)
-        )
-    }
 }
 
 /// Chooses the startup action.
@@ -269,8 +234,6 @@ mod tests {
             });
         });
         assert_eq!(error, tail_lost(23, "written and synced"));
-        assert!(error.is_log_loss());
-        assert!(error.to_string().contains("--accept-log-loss"));
     }
 
     #[test]
@@ -315,7 +278,6 @@ mod tests {
                 truncated: 10
             }
         );
-        assert!(!rejection.is_log_loss());
     }
 
     #[test]

@@ -470,6 +470,30 @@ impl SpoolReader {
     }
 }
 
+/// Applies objects as one made-up log entry, so that they are validated and indexed as usual.
+pub(super) fn load_objects(
+    store: &Store,
+    action: Action,
+    term: u64,
+    objects: &[(Table, Bytes)],
+) -> Result<(), StoreError> {
+    if objects.is_empty() {
+        return Ok(());
+    }
+    let bytes = objects
+        .iter()
+        .map(|(table, payload)| proposal::change_bytes(*table, payload.len()))
+        .sum();
+    let changes = objects
+        .iter()
+        .map(|(table, payload)| (action, *table, payload));
+    store.apply(vec![CommittedEntry {
+        index: store.applied() + 1,
+        term,
+        payload: Payload::Request(proposal::encode(0, bytes, changes).into()),
+    }])
+}
+
 /// Populates an empty database from a spooled snapshot.
 fn build(
     chunks: &mut SpoolReader,
@@ -480,27 +504,7 @@ fn build(
     let metadata = raftpb::SnapshotMetadata::decode(first).map_err(corrupt)?;
     let (index, term) = (metadata.index(), metadata.term());
     let store = Store::open(db.clone())?;
-    let mut batches = 0;
-    // Applies objects as one made-up log entry, so that they are validated and indexed as usual.
-    let mut put = |objects: &[(Table, Bytes)]| {
-        if objects.is_empty() {
-            return Ok(());
-        }
-        let bytes = objects
-            .iter()
-            .map(|(table, payload)| proposal::change_bytes(*table, payload.len()))
-            .sum();
-        let changes = objects
-            .iter()
-            .map(|(table, payload)| (Action::Create, *table, payload));
-        let payload = Payload::Request(proposal::encode(0, bytes, changes).into());
-        batches += 1;
-        store.apply(vec![CommittedEntry {
-            index: batches,
-            term,
-            payload,
-        }])
-    };
+    let put = |objects: &[(Table, Bytes)]| load_objects(&store, Action::Create, term, objects);
     let mut decoder = Decoder::default();
     // SwarmKit sends the few `Resource` objects before the extensions they need, so defer them.
     let mut resources = Vec::new();

@@ -50,8 +50,7 @@ pub fn table_of(key: &[u8]) -> Option<Table> {
 }
 
 /// The remedy for a corrupt record.
-pub const ADVICE: &str = "check the state directory with `swarm-db verify --index`, then restore \
-     a backup with `swarm-db restore` or rejoin the cluster";
+pub const ADVICE: &str = "stop the manager and run `swarm-db verify` on its state directory";
 
 /// Returns the column family of a table's rows.
 pub fn family_of(table: Table) -> ColumnFamily {

@@ -89,7 +89,7 @@ fn failures_that_must_not_be_retried_exit_with_2() {
     for (setting, error) in [
         ("colour = true", "swarmd.toml:1: unknown key"),
         ("availability = 'x'", "invalid --availability"),
-        ("force-new-cluster = true", "nothing to recover"),
+        ("force-new-cluster = true", "can only be given as a flag"),
     ] {
         let mut node = Swarmd::prepare(NO_EXECUTOR);
         let path = node.dir.path().join("swarmd.toml");

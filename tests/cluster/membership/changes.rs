@@ -2,7 +2,7 @@
 //! between Raft and node objects.
 
 use crate::harness::members::{
-    NO_EXECUTOR, config_count, config_spec, create_config, id_of, raft_ids, rearm, start_joiner,
+    NO_EXECUTOR, config_count, config_spec, create_config, id_of, raft_ids, rejoin, start_joiner,
     start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
@@ -96,10 +96,8 @@ fn node_objects_converge_with_raft_membership() {
             // With two members, discarding the raft data of one would lose quorum.
             (1, true) if members.len() > 2 => {
                 nodes[index].stop();
-                rearm(&nodes[index], "rejoin");
-                nodes[index].flags.push("--rejoin".to_owned());
+                rejoin(&nodes[index], None);
                 nodes[index].start_and_wait_for_socket();
-                nodes[index].flags.pop();
                 "rejoined"
             }
             (_, true) if members.len() > 2 => {

@@ -256,7 +256,7 @@ fn quorum_loss_error_lists_missing_members() {
     for address in stopped_addrs {
         assert!(text.contains(&address), "{text}");
     }
-    assert!(text.contains("--force-new-cluster"), "{text}");
+    assert!(text.contains("swarmctl cluster recover"), "{text}");
     // Stale reads still work.
     assert!(survivor.ctl(&["node", "ls", "--stale"]).contains("Ready"));
     assert!(
@@ -324,7 +324,8 @@ async fn last_survivor_forces_new_cluster() {
     survivor.kill();
     survivor.start_and_wait_ready();
     wait_reachable_voters("still two managers", &survivor, 2);
-    // One of the killed managers returns. The recovery removed it, so it rejoins as a new member.
+    // One of the killed managers returns. The recovery removed it, so it must rejoin.
+    crate::harness::members::rejoin(&nodes[0], None);
     nodes[0].start_and_wait_for_socket();
     wait_reachable_voters("three managers", &survivor, 3);
     assert_eq!(config_names(&nodes[0]).await.len(), 21);

@@ -1,10 +1,9 @@
 //! Leaving a cluster.
 
 use crate::harness::group::Group;
-use crate::harness::members::{NO_EXECUTOR, create_config, start_managers, wait_applied};
+use crate::harness::members::{create_config, start_managers, wait_applied};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, failure_stderr, wait_for, wait_for_file};
-use crate::recovery::mistakes::swarm_db;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -123,16 +122,9 @@ async fn state_of_a_survivor_is_recoverable_after_a_forced_leave() {
     );
     nodes[0].wait_exit();
 
-    let plan = swarm_db("recover", &[Path::new("--plan"), &nodes[0].state_dir()]);
-    let plan = String::from_utf8_lossy(&plan.stdout);
-    assert!(plan.contains("cp -a") && plan.contains("/node-"), "{plan}");
-    let mut copies = std::fs::read_dir(nodes[0].state_dir().join("quarantine")).unwrap();
-    let mut recovered = Swarmd::prepare(&[NO_EXECUTOR, &["--force-new-cluster"]].concat());
-    std::fs::rename(
-        copies.next().unwrap().unwrap().path(),
-        recovered.state_dir(),
-    )
-    .unwrap();
+    crate::harness::members::salvage(&nodes[0]);
+    let recovered = &mut nodes[0];
+    recovered.flags.push("--force-new-cluster".to_owned());
     recovered.start_and_wait_ready();
     wait_for("the recovered config", TIMEOUT, || {
         crate::harness::stdout(recovered.ctl_output(&["config", "inspect", "kept"]))

@@ -1,6 +1,6 @@
 //! Online backup and restore.
 
-use crate::harness::members::{config_spec, rearm};
+use crate::harness::members::config_spec;
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::{Swarmd, swarmctl};
 use crate::harness::{TIMEOUT, assert_contains, output_text, pace_writer, scaled, wait_for};
@@ -531,7 +531,6 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
                 (attempt * 60 + round as u64 * 17) % 200,
             ));
             restored.kill();
-            rearm(&restored, "force-new-cluster");
         }
         // Without the flag, the manager either starts as the only member or asks for the flag.
         restored.flags.retain(|flag| flag != "--force-new-cluster");
@@ -643,35 +642,4 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     let (one, other) = (restored.state_dir(), third.state_dir());
     let diff = swarm_db(&["diff", path_text(&one), path_text(&other)]);
     assert_eq!(diff.status.code(), Some(0), "{}", output_text(&diff));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_without_raft_log_requires_flag() {
-    let mut node = Swarmd::start(&["--executor", "none"]);
-    let mut client = node.control().await;
-    try_create_config(&mut client, "kept")
-        .await
-        .expect("create a config");
-    node.stop();
-    let (dir, backups) = (node.state_dir(), node.dir.path().join("backups"));
-    for entry in std::fs::read_dir(dir.join("raft/log")).expect("list the directory") {
-        std::fs::remove_file(entry.expect("an entry").path()).expect("remove the file");
-    }
-    let output = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
-    assert_contains(&output_text(&output), "--without-log");
-    let output = swarm_db(&[
-        "backup",
-        path_text(&dir),
-        path_text(&backups),
-        "--without-log",
-    ]);
-    assert!(output.status.success(), "{}", output_text(&output));
-    let backup = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
-    restore(&backup, &restored, &[]);
-    restored.start_and_wait_ready();
-    assert_eq!(
-        config_names(&restored).await,
-        BTreeSet::from(["kept".to_owned()])
-    );
 }

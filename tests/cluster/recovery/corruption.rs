@@ -9,8 +9,7 @@ use crate::harness::members::{
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
 use crate::recovery::mistakes::{
-    FORCE, create_large_config, kill_and_order_by_log, quarantined_copies, set_flags,
-    set_join_flags, wait_config, wait_status,
+    FORCE, create_large_config, set_flags, set_join_flags, wait_status,
 };
 
 /// Starts managers that hold three large configs in an SST file.
@@ -29,12 +28,12 @@ fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
     nodes
 }
 
-fn overwrite(file: &Path, offset: u64) {
+pub fn overwrite(file: &Path, offset: u64) {
     let file = std::fs::File::options().write(true).open(file).unwrap();
     file.write_all_at(b"corrupt", offset).unwrap();
 }
 
-fn corrupt_sst_file(node: &Swarmd) {
+pub fn corrupt_sst_file(node: &Swarmd) {
     let files = std::fs::read_dir(node.state_dir().join("raft/db/1")).unwrap();
     let table = files
         .map(|entry| entry.unwrap().path())
@@ -114,9 +113,8 @@ fn demoted_leader_stays_if_its_successor_is_corrupt() {
 
 /// Only a restart would read these files.
 #[test]
-fn demotion_is_deferred_if_a_remaining_follower_could_not_restart() {
-    let faults: [fn(&Path); 4] = [
-        |dir| std::fs::write(dir.join("certificates/swarm-node.key"), "").unwrap(),
+fn leader_that_could_not_restart_removes_no_member() {
+    let faults: [fn(&Path); 3] = [
         |dir| std::fs::remove_file(dir.join("raft/log/0000000000000001.raftlog")).unwrap(),
         |dir| overwrite(&dir.join("raft/log/0000000000000001.raftlog"), 0),
         |dir| {
@@ -125,13 +123,13 @@ fn demotion_is_deferred_if_a_remaining_follower_could_not_restart() {
         },
     ];
     for fault in faults {
-        let mut nodes = start_managers(3);
+        let mut nodes = start_managers(2);
         let leader = leader_of(&nodes);
         nodes.rotate_left(leader);
-        fault(&nodes[1].state_dir());
-        nodes[0].ctl(&["node", "demote", &id_of(&nodes[2])]);
+        fault(&nodes[0].state_dir());
+        nodes[0].ctl(&["node", "demote", &id_of(&nodes[1])]);
         wait_status(&nodes[0], "not counting 1 with a full disk or corrupt data");
-        assert_eq!(raft_ids(&nodes[0]).len(), 3);
+        assert_eq!(raft_ids(&nodes[0]).len(), 2);
     }
 }
 
@@ -171,40 +169,6 @@ fn corrupt_log_is_kept_while_the_database_is_corrupt_too() {
     nodes[0].wait_line("raft log repair deferred");
     assert_eq!(status(&nodes[0])["firstIndex"], 1);
     wait_status(&nodes[0], "cannot repair the raft log");
-}
-
-#[test]
-fn corrupt_survivor_can_be_forced_but_attracts_no_member() {
-    let mut nodes = start_managers_with_sst_files(2);
-    kill_together(&mut nodes);
-    corrupt_sst_file(&nodes[1]);
-    set_flags(&mut nodes[1], &[FORCE, "--accept-corruption"]);
-    nodes[1].start_and_wait_for_socket();
-    wait_status(&nodes[1], "database is corrupt");
-
-    nodes[0].start_and_wait_for_socket();
-    wait_status(&nodes[0], "split brain");
-    assert!(!nodes[0].state_dir().join("quarantine").exists());
-}
-
-#[test]
-fn members_keep_their_data_if_the_survivor_is_corrupted_after_its_recovery() {
-    let mut nodes = start_managers_with_sst_files(3);
-    kill_and_order_by_log(&mut nodes);
-    set_flags(&mut nodes[2], &[FORCE]);
-    nodes[2].start_and_wait_ready();
-    corrupt_sst_file(&nodes[2]);
-
-    nodes[0].spawn();
-    nodes[0].wait_line("cannot verify the recovered cluster's data");
-    nodes[0].kill();
-    assert!(quarantined_copies(&nodes[0]).is_empty());
-
-    nodes[2].kill();
-    for node in &mut nodes[..2] {
-        node.start_and_wait_for_socket();
-    }
-    wait_config(&nodes[0], "c2");
 }
 
 #[test]

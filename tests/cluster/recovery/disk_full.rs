@@ -62,6 +62,11 @@ async fn wait_until_writable(client: &mut ControlClient<Channel>, prefix: &str) 
     }
 }
 
+/// Removes the file that lets a manager start once on a full disk.
+fn use_up_ballast(node: &Swarmd) {
+    std::fs::remove_file(node.state_dir().join("raft/BALLAST")).unwrap();
+}
+
 fn prepare_on_small_disk() -> Option<(Swarmd, SmallDisk)> {
     let node = Swarmd::prepare(&["--executor", "none"]);
     let disk = SmallDisk::mount(&node.state_dir(), DISK_SIZE)?;
@@ -124,6 +129,7 @@ async fn kill_on_a_full_disk_loses_nothing() {
     node.kill();
 
     // Startup waits for disk space, and continues once there is some.
+    use_up_ballast(&node);
     disk.fill_leaving(0);
     node.spawn();
     node.wait_line("waiting for disk space");
@@ -150,6 +156,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
     wait_converged(&nodes);
     kill_together(&mut nodes);
     let [full, other] = &mut nodes;
+    use_up_ballast(full);
     disk.fill_leaving(0);
     full.spawn();
     full.wait_line("waiting for disk space");
@@ -165,7 +172,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
     ] {
         wait_for("the reason instead of advice to force", TIMEOUT, || {
             let text = output_text(&node.ctl_output(command));
-            (text.contains(reason) && !text.contains("--force-new-cluster"))
+            (text.contains(reason) && !text.contains("cluster recover"))
                 .then_some(())
                 .ok_or(text)
         });

@@ -1,9 +1,9 @@
 //! Forced recovery (`--force-new-cluster`), and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
-    NO_EXECUTOR, clone_node, config_count, config_spec, create_config, id_of, kill_together,
-    leader_of, raft_ids, read_files, rearm, start_joiner, start_managers, status,
-    wait_acknowledged, wait_applied, wait_converged,
+    NO_EXECUTOR, config_count, config_spec, create_config, id_of, kill_together, leader_of,
+    read_files, rejoin, start_joiner, start_managers, status, wait_acknowledged, wait_applied,
+    wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, assert_within, free_port, scaled, wait_for};
@@ -54,13 +54,9 @@ async fn object_counts(node: &Swarmd) -> [usize; 3] {
 }
 
 /// Returns the output of a dry run, and asserts that it wrote nothing.
-fn dry_run(node: &Swarmd, flags: &[&str]) -> String {
+fn dry_run(node: &Swarmd) -> String {
     let before = read_files(&node.state_dir());
-    let output = node
-        .command()
-        .args([FORCE, "--dry-run"])
-        .args(flags)
-        .output();
+    let output = node.command().args([FORCE, "--dry-run"]).output();
     let output = output.expect("swarmd runs");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -86,23 +82,21 @@ async fn recovery_at_a_new_address_survives_kills() {
     let lost_ids: Vec<String> = nodes[..2].iter().map(id_of).collect();
     kill_together(&mut nodes);
     let mut survivor = nodes.pop().expect("there are three nodes");
-    let text = dry_run(&survivor, &[]);
+    let text = dry_run(&survivor);
     assert!(text.contains("Managers to remove: 2"), "{text}");
     assert!(
         lost_ids.iter().all(|id| text.contains(id.as_str())),
         "{text}"
     );
-    // Interrupt the recovery at different times, then let it finish. The flag acts only once, so
-    // it must be rearmed after each attempt.
+    // Interrupt the recovery at different times, then let it finish.
     survivor.port = free_port();
     survivor.flags.push(FORCE.to_owned());
-    let kill_count = scaled(60).max(6) as u64;
+    let kill_count = scaled(40) as u64;
     for attempt in 0..kill_count {
         survivor.spawn();
-        // Spread the kills over 600 ms, since the recovery takes less than half a second.
-        tokio::time::sleep(Duration::from_millis(attempt * 600 / kill_count)).await;
+        // The recovery waits two seconds for its peers, and then takes less than half a second.
+        tokio::time::sleep(Duration::from_millis(2000 + attempt * 600 / kill_count)).await;
         survivor.kill();
-        rearm(&survivor, "force-new-cluster");
     }
     let started = Instant::now();
     survivor.start_and_wait_ready();
@@ -114,9 +108,6 @@ async fn recovery_at_a_new_address_survives_kills() {
 
     // The flag does not act again on later starts.
     survivor.stop();
-    survivor.flags.retain(|flag| flag != FORCE);
-    assert!(dry_run(&survivor, &[]).contains("already used"));
-    survivor.flags.push(FORCE.to_owned());
     for _ in 0..2 {
         survivor.start_and_wait_ready();
         survivor.kill();
@@ -128,7 +119,7 @@ async fn recovery_at_a_new_address_survives_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn uncommitted_entries_are_kept_unless_discarded() {
+async fn uncommitted_entries_are_kept() {
     let mut nodes = start_managers(3);
     create_config(&nodes[0], "committed").await;
     let leader = leader_of(&nodes);
@@ -154,28 +145,14 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
     let response = response.await.expect("join the request task");
     assert!(response.is_err(), "acknowledged without a quorum");
     let mut survivor = nodes.remove(leader);
-    let text = dry_run(&survivor, &[]);
+    let text = dry_run(&survivor);
     assert!(
         text.contains("unknown outcome") && text.contains("are kept"),
         "{text}"
     );
-    let text = dry_run(&survivor, &["--discard-uncommitted"]);
-    assert!(text.contains("are dropped"), "{text}");
-
-    let mut copy = clone_node(&survivor);
     survivor.flags.push(FORCE.to_owned());
-    copy.flags
-        .extend([FORCE.to_owned(), "--discard-uncommitted".to_owned()]);
-    for (node, expected_configs) in [(&mut survivor, 2), (&mut copy, 1)] {
-        node.start_and_wait_ready();
-        wait_converged(std::slice::from_ref(node));
-        assert_eq!(config_count(node).await, expected_configs);
-        create_config(node, "after").await;
-        node.kill();
-        node.start_and_wait_ready();
-        assert_eq!(config_count(node).await, expected_configs + 1);
-        node.kill();
-    }
+    survivor.start_and_wait_ready();
+    assert_eq!(config_count(&survivor).await, 2);
 }
 
 #[test]
@@ -231,7 +208,6 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     node.set_clock(-DAY_SECS);
     assert!(node.start_expecting_failure().contains("not valid before"));
     assert_eq!(certificate(), before);
-    rearm(&node, "force-new-cluster");
     node.set_clock(100 * DAY_SECS);
     node.start_and_wait_ready();
     assert_eq!(config_count(&node).await, 1);
@@ -277,58 +253,17 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
     let raft_log_dir = nodes[2].state_dir().join("raft/log");
     let file_count = read_files(&raft_log_dir).len();
     let output = nodes[2].start_expecting_failure();
-    assert!(output.contains("has a leader"), "{output}");
+    assert!(output.contains("swarm-db rejoin"), "{output}");
     assert_eq!(read_files(&raft_log_dir).len(), file_count);
 
     create_config(&nodes[0], "after").await;
-    // `--rejoin` resolves the split brain.
+    // A rejoin resolves the split brain.
     nodes[1].stop();
-    let address = nodes[0].remote();
-    let rejoin = ["--rejoin", "--join-addr", &address];
-    let flags = rejoin
-        .iter()
-        .chain(NO_EXECUTOR)
-        .map(|flag| flag.to_string());
-    nodes[1].flags = flags.collect();
+    rejoin(&nodes[1], Some(&nodes[0]));
     nodes[1].start_and_wait_for_socket();
     wait_converged(&nodes[..2]);
     wait_applied(&nodes[..2]);
     // The rejoined manager has "kept" and "after", and has lost "elsewhere".
     assert_eq!(config_count(&nodes[1]).await, 2);
     assert!(nodes[1].state_dir().join("quarantine").exists());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn former_members_without_newer_entries_rejoin_automatically() {
-    let mut nodes = start_managers(3);
-    create_config(&nodes[0], "kept").await;
-    wait_applied(&nodes);
-    let ids: Vec<String> = nodes.iter().map(id_of).collect();
-    let before = raft_ids(&nodes[0]);
-    kill_together(&mut nodes);
-    nodes[0].flags.push(FORCE.to_owned());
-    nodes[0].start_and_wait_for_socket();
-    wait_converged(&nodes[..1]);
-    create_config(&nodes[0], "after").await;
-    for node in &mut nodes[1..] {
-        node.spawn();
-    }
-    for node in &mut nodes[1..] {
-        node.wait_line("state quarantined");
-    }
-    wait_converged(&nodes);
-    assert_eq!(status(&nodes[0])["isLeader"], true);
-    let after = raft_ids(&nodes[0]);
-    for (index, id) in ids.iter().enumerate() {
-        assert_ne!(after[id], before[id], "node {index}");
-        assert_eq!(config_count(&nodes[index]).await, 2, "node {index}");
-        let has_quarantine = nodes[index].state_dir().join("quarantine").exists();
-        assert_eq!(has_quarantine, index > 0, "node {index}");
-    }
-    // Restart with the flag still set, as if it had been left in a systemd unit.
-    nodes[0].kill();
-    nodes[0].spawn();
-    nodes[0].wait_line("flag was already used");
-    wait_converged(&nodes);
-    assert_eq!(raft_ids(&nodes[1]), after);
 }

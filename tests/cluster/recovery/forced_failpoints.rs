@@ -1,7 +1,7 @@
 //! Forced recovery (`--force-new-cluster`) with a crash at each durable write.
 
 use crate::harness::members::{
-    assert_store_consistent, clone_node, config_count, create_config, id_of, rearm, start_managers,
+    assert_store_consistent, clone_node, config_count, create_config, id_of, start_managers,
     wait_applied, wait_converged,
 };
 use crate::harness::scaled;
@@ -35,7 +35,9 @@ async fn recovery_is_atomic() {
         for hit in 1..=scaled(HITS_MAX).max(3) {
             let context = format!("{point} at hit {hit}");
             let mut copy = clone_node(&nodes[2]);
-            copy.flags.push(FORCE.to_owned());
+            // Short ticks shorten the wait for the other managers.
+            copy.flags
+                .extend([FORCE, "--raft-tick=20ms"].map(str::to_owned));
             kill_at_failpoint(&mut copy, point, hit);
             copy.spawn();
             let was_ready = copy.wait_ready_or_exit();
@@ -52,7 +54,6 @@ async fn recovery_is_atomic() {
             }
             assert_store_consistent(&copy, &context);
             copy.env.clear();
-            rearm(&copy, "force-new-cluster");
             copy.start_and_wait_ready();
             wait_converged(std::slice::from_ref(&copy));
             assert_eq!(

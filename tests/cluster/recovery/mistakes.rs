@@ -1,8 +1,6 @@
 //! Recovery from operator mistakes, which must lose no acknowledged write. Also covers diagnostics
 //! for keys, tokens and certificates, and disk usage.
 //!
-//! `--force-new-cluster` is a one-shot flag: it acts once, and is then ignored or refused until
-//! `swarm-db rearm` enables it again. This protects a node whose systemd unit still has the flag.
 //! Raft data that a node gives up is moved to its `quarantine` directory instead of being deleted.
 
 use std::io::Read as _;
@@ -10,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::harness::members::{
-    NO_EXECUTOR, config_count, create_config, id_of, kill_together, raft_ids, rearm,
+    NO_EXECUTOR, config_count, create_config, id_of, kill_together, raft_ids, rejoin,
     start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
@@ -81,20 +79,6 @@ pub fn swarm_db(subcommand: &str, paths: &[&Path]) -> Output {
         .unwrap()
 }
 
-/// Kills all managers, and moves the one with the most recent log to the end of `nodes`. The others
-/// rejoin by themselves if a new cluster is forced on that one.
-pub fn kill_and_order_by_log(nodes: &mut [Swarmd]) {
-    wait_applied(nodes);
-    kill_together(nodes);
-    let dirs: Vec<PathBuf> = nodes.iter().map(Swarmd::state_dir).collect();
-    let mut args = vec![Path::new("--format=json"), Path::new("--plan")];
-    args.extend(dirs.iter().map(PathBuf::as_path));
-    let plan = swarm_db("recover", &args).stdout;
-    let plan: serde_json::Value = serde_json::from_slice(&plan).unwrap();
-    let most_recent = plan["start_from"].as_u64().unwrap() as usize;
-    nodes.swap(most_recent, nodes.len() - 1);
-}
-
 /// Returns the paths in the node's `quarantine` directory.
 pub fn quarantined_copies(node: &Swarmd) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.state_dir().join("quarantine"));
@@ -126,22 +110,20 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     nodes[2].ctl(&["node", "rm", "--force", &id_of(&nodes[1])]);
     nodes[..2].iter().for_each(Swarmd::thaw);
     for node in &nodes {
-        assert_contains(&wait_status(node, "split brain"), "--rejoin");
+        assert_contains(&wait_status(node, "split brain"), "swarm-db rejoin");
     }
     wait_config(&nodes[0], "acknowledged");
 
-    // Each member restarts without a quorum, while it can reach the forced manager.
+    // After a restart, the majority keeps its data. It is fenced until the other side goes away.
     kill_together(&mut nodes[..2]);
     for node in &mut nodes[..2] {
         node.start_and_wait_for_socket();
-        assert!(!wait_status(node, "split brain").contains(FORCE));
-        assert!(quarantined_copies(node).is_empty());
+        assert!(!wait_status(node, "fenced").contains("cluster recover"));
     }
+    nodes[2].kill();
     wait_config(&nodes[1], "acknowledged");
 
-    nodes[2].kill();
-    let majority = nodes[0].remote();
-    set_flags(&mut nodes[2], &["--rejoin", "--join-addr", &majority]);
+    rejoin(&nodes[2], Some(&nodes[0]));
     nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acknowledged");
@@ -173,7 +155,7 @@ async fn used_force_flag_is_still_ignored_after_demotion() {
     // The epoch identifies the raft group. Another forced recovery would change it.
     let epoch = status(&nodes[0])["epoch"].clone();
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
-    nodes[2].wait_line("state quarantined");
+    nodes[2].wait_line("raft data erased");
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
     wait_converged(&nodes);
     nodes[2].kill();
@@ -188,20 +170,18 @@ async fn used_force_flag_is_still_ignored_after_demotion() {
     wait_config(&nodes[2], "acknowledged");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
 
-    // A manual start without the flag does not rearm it.
+    // A manual start without the flag lets it act again.
     kill_together(&mut nodes);
     set_flags(&mut nodes[2], &[]);
     nodes[2].start_and_wait_for_socket();
     nodes[2].kill();
     set_flags(&mut nodes[2], &[FORCE]);
-    assert_contains(&nodes[2].start_expecting_failure(), "swarm-db rearm");
-    rearm(&nodes[2], "force-new-cluster");
     nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes[2..]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn running_member_rejoins_a_recovered_group_that_has_all_its_entries() {
+async fn running_member_is_fenced_by_a_recovery_at_a_new_address() {
     let mut nodes = start_managers(3);
     nodes[2].kill();
     create_config(&nodes[0], "acknowledged").await;
@@ -212,8 +192,8 @@ async fn running_member_rejoins_a_recovered_group_that_has_all_its_entries() {
     set_flags(&mut nodes[0], &[FORCE]);
     nodes[0].port = free_port();
     nodes[0].start_and_wait_for_socket();
-    wait_converged(&nodes);
-    wait_config(&nodes[1], "acknowledged");
+    let advice = format!("--join-addr {}", nodes[0].remote());
+    assert_contains(&wait_status(&nodes[1], &advice), "fenced");
 }
 
 /// `nodes[1]` is down while `nodes[3]` joins and `nodes[0]` is demoted. It must then form a quorum
@@ -296,7 +276,7 @@ fn removed_manager_reports_its_removal_and_joins_with_a_token() {
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[0].ctl(&["node", "rm", "--force", &id]);
     wait_applied(&nodes);
-    for flags in [&[][..], &[FORCE], &["--rejoin"]] {
+    for flags in [&[][..], &[FORCE]] {
         set_flags(&mut removed_node, flags);
         assert_contains(
             &removed_node.start_expecting_failure(),
@@ -330,10 +310,10 @@ async fn forcing_a_restored_backup_is_refused_while_the_majority_runs() {
     );
     set_flags(&mut nodes[2], &[FORCE]);
     let log = nodes[2].start_expecting_failure();
-    assert_contains(&log, "has a leader");
-    assert_contains(&log, "--rejoin");
+    assert_contains(&log, "swarm-db rejoin");
 
-    set_flags(&mut nodes[2], &["--rejoin"]);
+    rejoin(&nodes[2], None);
+    set_flags(&mut nodes[2], &[]);
     nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);
     wait_config(&nodes[2], "acknowledged");
@@ -356,48 +336,17 @@ fn manager_added_after_the_backup_rejoins_with_a_token() {
     set_flags(&mut first, &[FORCE]);
     first.start_and_wait_ready();
 
-    late_manager.flags.push("--rejoin".to_owned());
+    rejoin(&late_manager, Some(&first));
+    assert_contains(
+        &late_manager.start_expecting_failure(),
+        "swarmd leave --force",
+    );
+    let left = crate::membership::leave::leave(&late_manager, &["--force"]);
+    assert!(left.status.success());
     late_manager.start_and_wait_ready();
     assert_ne!(id_of(&late_manager), id);
-    assert!(
-        quarantined_copies(&late_manager)[0]
-            .join("raft/db/ACTIVE")
-            .exists()
-    );
+    assert_eq!(quarantined_copies(&late_manager).len(), 2);
     wait_converged(&[first, late_manager]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn recovery_is_refused_until_rearmed_if_a_peer_has_a_longer_raft_log() {
-    let mut nodes = start_managers(3);
-    nodes[2].kill();
-    create_config(&nodes[0], "acknowledged").await;
-    kill_together(&mut nodes);
-    nodes[1].start_and_wait_for_socket();
-    set_flags(&mut nodes[2], &[FORCE]);
-    let log = nodes[2].start_expecting_failure();
-    assert_contains(&log, "has entries that this one lacks");
-    assert_contains(&log, "swarm-db rearm");
-
-    // The flag stays set, as in a systemd unit. It must not act even once `nodes[1]` is down.
-    nodes[1].kill();
-    assert_contains(
-        &nodes[2].start_expecting_failure(),
-        "already used or refused",
-    );
-    rearm(&nodes[2], "force-new-cluster");
-
-    // Even a start that fails before it opens the state uses up the flag.
-    set_flags(&mut nodes[2], &[FORCE, "--control-group", "no-such-group"]);
-    nodes[2].start_expecting_failure();
-    set_flags(&mut nodes[2], &[FORCE]);
-    assert_contains(
-        &nodes[2].start_expecting_failure(),
-        "already used or refused",
-    );
-    rearm(&nodes[2], "force-new-cluster");
-    nodes[2].start_and_wait_for_socket();
-    wait_converged(&nodes[2..]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -431,10 +380,8 @@ async fn contradictory_identities_never_erase_data() {
         worker.state_dir().join("raft"),
     )
     .unwrap();
-    for flag in [FORCE, "--rejoin", "--accept-log-loss"] {
-        set_flags(&mut worker, &[flag]);
-        assert_contains(&worker.start_expecting_failure(), "is a worker");
-    }
+    set_flags(&mut worker, &[FORCE]);
+    assert_contains(&worker.start_expecting_failure(), "is a worker");
     set_join_flags(&mut worker, &other, "worker");
     worker.start_and_wait_ready();
     assert!(
@@ -458,7 +405,7 @@ fn raft_directory_may_be_a_mount_point() {
     wait_converged(&nodes);
     let id = id_of(&nodes[1]);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
-    nodes[1].wait_line("state quarantined");
+    nodes[1].wait_line("raft data erased");
     assert_eq!(std::fs::read_dir(&raft).unwrap().count(), 0);
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
     wait_converged(&nodes);
@@ -478,12 +425,12 @@ fn locked_peers_are_not_mistaken_for_lost_ones() {
     nodes[0].ctl(&unlock);
     for peer in &nodes[1..] {
         let text = wait_status(&nodes[0], &format!("{}: is locked", peer.remote()));
-        assert!(!text.contains(FORCE), "{text}");
+        assert!(!text.contains("cluster recover"), "{text}");
     }
     for command in [&["node", "ls"][..], &["doctor"]] {
         wait_for("advice to unlock instead of forcing", TIMEOUT, || {
             let text = output_text(&nodes[0].ctl_output(command));
-            (text.contains("swarmctl unlock") && !text.contains(FORCE))
+            (text.contains("swarmctl unlock") && !text.contains("cluster recover"))
                 .then_some(())
                 .ok_or(text)
         });

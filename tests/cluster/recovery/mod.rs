@@ -7,10 +7,13 @@ pub mod disk_full;
 pub mod doc_recipes;
 #[cfg(feature = "failpoints")]
 pub mod failpoints;
+#[cfg(feature = "failpoints")]
+pub mod fixture;
 pub mod forced;
 #[cfg(feature = "failpoints")]
 pub mod forced_failpoints;
 pub mod mistakes;
 pub mod offline;
+pub mod operators;
 pub mod rejoin;
 pub mod split_brain;

@@ -2,14 +2,13 @@
 //!
 //! `--force-new-cluster` starts a new raft history, called an *epoch*. If the old group survives,
 //! the two epochs are the *sides* of a split brain, and a manager must change sides only at the
-//! operator's request. `--force-new-cluster` and `--rejoin` are one-shot flags: each acts once, and
-//! is then ignored or refused until `swarm-db rearm` enables it again.
+//! operator's request.
 
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 
 use crate::harness::members::{
-    NO_EXECUTOR, clone_node, create_config, id_of, kill_together, rearm, start_managers, status,
+    NO_EXECUTOR, clone_node, create_config, id_of, kill_together, rejoin, start_managers, status,
     wait_converged,
 };
 use crate::harness::pair::{api_socket, configure_wait_for_init};
@@ -61,33 +60,10 @@ async fn other_epoch_cannot_demote_through_a_certificate_renewal() {
     node.wait_line("the manager is on another side of a forced recovery");
     node.set_clock(0);
 
+    drop(forced_manager);
     majority[1].start_and_wait_for_socket();
     wait_config(&majority[0], "acknowledged");
     assert!(quarantined_copies(&majority[0]).is_empty());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rejoin_changes_sides_only_with_a_join_addr_and_an_armed_flag() {
-    let (mut majority, mut forced_manager) = split_cluster().await;
-    let mut node = majority.remove(0);
-    set_flags(&mut node, &["--rejoin"]);
-    assert_contains(&node.start_expecting_failure(), "another side");
-
-    // A rejoin fails while the other side is down. The flags stay set, as in a systemd unit, but
-    // must not take effect once that side is back.
-    forced_manager.kill();
-    set_flags(
-        &mut node,
-        &["--rejoin", "--join-addr", &forced_manager.remote()],
-    );
-    assert_contains(&node.start_expecting_failure(), "cannot connect");
-    forced_manager.start_and_wait_ready();
-    assert_contains(&node.start_expecting_failure(), "already used or refused");
-    assert!(quarantined_copies(&node).is_empty());
-
-    rearm(&node, "rejoin");
-    node.start_and_wait_for_socket();
-    wait_converged(&[forced_manager, node]);
 }
 
 #[test]
@@ -108,7 +84,7 @@ fn used_force_flag_is_still_ignored_after_leaving() {
 }
 
 #[test]
-fn crash_during_a_forced_init_does_not_rearm_the_flag() {
+fn crash_during_a_forced_init_leaves_the_flag_ignored() {
     let first = recovered_manager();
     let mut nodes = [join(&first, "manager"), first];
     wait_converged(&nodes);
@@ -127,23 +103,7 @@ fn crash_during_a_forced_init_does_not_rearm_the_flag() {
     node.wait_line("stopping this manager loses the quorum");
     node.kill();
     node.spawn();
-    node.wait_line("flag was already used");
-}
-
-#[test]
-#[cfg_attr(not(feature = "failpoints"), ignore = "needs failpoints")]
-fn crash_during_a_forced_start_uses_up_the_flag() {
-    let mut node = Swarmd::start(NO_EXECUTOR);
-    node.kill();
-    set_flags(&mut node, &[FORCE]);
-    node.hold_at("manager::force");
-    node.spawn();
-    node.wait_line("starting raft member");
-    node.kill();
-    node.release();
-    assert_contains(&node.start_expecting_failure(), "already used or refused");
-    rearm(&node, "force-new-cluster");
-    node.start_and_wait_for_socket();
+    node.wait_line("was already used");
 }
 
 #[test]
@@ -166,7 +126,7 @@ fn manager_that_missed_a_root_rotation_cannot_force_while_its_cluster_runs() {
     });
 
     outdated_manager.start_and_wait_for_socket();
-    assert!(!wait_status(&outdated_manager, "TLS fails").contains(FORCE));
+    assert!(!wait_status(&outdated_manager, "TLS fails").contains("cluster recover"));
     outdated_manager.kill();
     set_flags(&mut outdated_manager, &[FORCE]);
     assert_contains(&outdated_manager.start_expecting_failure(), "TLS fails");
@@ -175,7 +135,6 @@ fn manager_that_missed_a_root_rotation_cannot_force_while_its_cluster_runs() {
     kill_together(&mut nodes);
     std::fs::remove_dir_all(nodes[0].state_dir()).unwrap();
     nodes[0].start_and_wait_ready();
-    rearm(&outdated_manager, "force-new-cluster");
     outdated_manager.start_and_wait_for_socket();
     wait_converged(&[outdated_manager]);
 }
@@ -211,14 +170,12 @@ async fn disk_copied_before_other_managers_joined_is_refused() {
         let mut copy = clone_node(&earlier);
         set_flags(&mut copy, &["--join-addr", &nodes[0].remote()]);
         copy.spawn();
-        copy.wait_any_line(&["it lists no other manager", "starting raft member"]);
+        copy.wait_any_line(&["swarm-db rejoin", "starting raft member"]);
         copy.kill();
         let log = copy.log_lines.join("\n");
-        log.contains("--rejoin --join-addr")
-            .then_some(copy)
-            .ok_or(log)
+        log.contains("swarm-db rejoin").then_some(copy).ok_or(log)
     });
-    copy.flags.push("--rejoin".to_owned());
+    rejoin(&copy, Some(&nodes[0]));
     copy.start_and_wait_for_socket();
     wait_config(&copy, "acknowledged");
 }

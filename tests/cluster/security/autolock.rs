@@ -1,7 +1,7 @@
 //! Autolock: starting locked managers, unlocking them, and rotating the unlock key.
 
 use crate::harness::members::{
-    NO_EXECUTOR, create_config, id_of, rearm, start_managers, status, wait_converged,
+    NO_EXECUTOR, create_config, id_of, rejoin, start_managers, status, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, failure_stderr, scaled, wait_for};
@@ -296,9 +296,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
     // It rejoins and adopts the current key.
     let flags = write_unlock_key(&nodes[2], &first_key);
     nodes[2].flags.extend(flags);
-    nodes[2].flags.push("--rejoin".to_owned());
+    rejoin(&nodes[2], None);
     nodes[2].start_and_wait_ready();
-    nodes[2].flags.pop();
     wait_locked_with(&nodes, &second_key);
     wait_converged(&nodes);
 
@@ -327,8 +326,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
         }
     });
 
-    // Lose quorum and force a new cluster. A start with a wrong key fails but still uses up the
-    // one-shot flag, which must then be rearmed. A start without a key waits for `swarmctl unlock`.
+    // Lose quorum and force a new cluster. A start with a wrong key fails, and one without a key
+    // waits for `swarmctl unlock`.
     nodes[1].kill();
     nodes[0].kill();
     let before = key_file_text(&nodes[0]);
@@ -339,7 +338,6 @@ async fn locked_cluster_rotates_key_and_recovers() {
         .args(write_unlock_key(&survivor, &first_key))
         .output();
     assert!(failure_stderr(&output.expect("swarmd runs")).contains("the unlock key is wrong"));
-    rearm(&survivor, "force-new-cluster");
     let mut dry_run = survivor.command();
     dry_run
         .arg("--dry-run")

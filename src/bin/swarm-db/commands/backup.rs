@@ -25,9 +25,6 @@ pub struct Args {
     passphrase: PassphraseArgs,
     #[command(flatten)]
     unlock: UnlockArgs,
-    /// Skip an unreadable raft log. Writes that exist only in the log are lost
-    #[arg(long)]
-    without_log: bool,
 }
 
 /// Writes the backup and prints its path.
@@ -46,7 +43,6 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         directory: &args.to,
         passphrase: passphrase.as_ref(),
         locked: keys.locked,
-        without_log: args.without_log,
     };
     let result =
         ByteProgress::track(|observer| back_up_stopped(&dir, &keys.ring, &options, observer))?;
@@ -54,11 +50,6 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         eprintln!(
             "applied {} log entries to the backup, {} of them not known to be committed",
             result.replayed_entries, result.uncertain_entries
-        );
-    }
-    if result.written.manifest.log_left_out {
-        eprintln!(
-            "warning: raft log skipped; writes that exist only in the log are not in this backup"
         );
     }
     let _ = writeln!(io::stdout(), "{}", result.written.path.display());

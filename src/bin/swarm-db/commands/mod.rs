@@ -8,7 +8,6 @@ mod index_report;
 pub mod inspect;
 pub mod log;
 pub mod objects;
-pub mod rearm;
 pub mod recover;
 pub mod renew_certs;
 pub mod restore;

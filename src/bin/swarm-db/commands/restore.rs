@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::Outcome;
 use crate::keys::parse_node_keys;
@@ -11,6 +11,7 @@ use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missi
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::backup::{self, Backup};
+use swarm_manager::storage::dir::remedy::Remedy;
 
 /// The path of the node's key file within a backup.
 const KEY_FILE: &str = "certificates/swarm-node.key";
@@ -85,7 +86,8 @@ fn report(backup: &Backup, dir: &str) -> String {
     }
     let _ = writeln!(
         text,
-        "start it once with: swarmd --state-dir {dir} --force-new-cluster"
+        "next, {}",
+        Remedy::StartRestored.advice(Path::new(dir))
     );
     text
 }

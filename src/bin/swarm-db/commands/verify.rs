@@ -14,6 +14,7 @@ use crate::print::{self, Format};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
 use swarm_manager::storage::OpenError;
+use swarm_manager::storage::dir::remedy::Remedy;
 use swarm_manager::storage::inspect::verify::{Fault, Part, PartSummary, Verification};
 
 const EXAMPLES: &str = "\
@@ -23,11 +24,6 @@ Examples:
 
 Reads every file in full and shows progress on a terminal.
 Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened.";
-
-/// The remedy printed when corruption is found.
-const ADVICE: &str = "to recover, keep a copy of the directory, then run `swarmd --rejoin` if \
-     there are other managers; otherwise restore a backup, or start with `--accept-log-loss` if \
-     only the log is corrupt";
 
 /// The remedy if only log entries that the database already holds are corrupt.
 const ADVICE_NO_DATA_LOST: &str = "the corrupt log entries are already applied and no data is lost: start \
@@ -160,6 +156,12 @@ fn print_text(
             None => writeln!(out, "{}: {}", fault.file, fault.reason)?,
         }
     }
+    let dir = inspection.dir().path();
+    let (rejoin, salvage) = (
+        Remedy::Rejoin(None).advice(dir),
+        Remedy::Salvage.advice(dir),
+    );
+    let advice = format!("{rejoin}; or, {salvage}");
     let listed = report.faults.len() as u64;
     let is_in_log = |fault: &Fault| matches!(fault.part, Part::LogFiles | Part::LogEntries);
     match (report.fault_count, report.fault_count - listed) {
@@ -172,8 +174,8 @@ fn print_text(
         {
             writeln!(out, "{faults} faults; {ADVICE_NO_DATA_LOST}")?
         }
-        (faults, 0) => writeln!(out, "{faults} faults; {ADVICE}")?,
-        (faults, more) => writeln!(out, "{faults} faults, {more} of them not listed; {ADVICE}")?,
+        (faults, 0) => writeln!(out, "{faults} faults; {advice}")?,
+        (faults, more) => writeln!(out, "{faults} faults, {more} of them not listed; {advice}")?,
     }
     Ok(())
 }

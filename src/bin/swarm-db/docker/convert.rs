@@ -24,7 +24,7 @@ use swarm_manager::raft::{ForcePlan, replay};
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
-use swarm_manager::storage::log::{FORCED_MARKER, RaftLog};
+use swarm_manager::storage::log::RaftLog;
 use swarm_manager::storage::snapshot::Incoming;
 use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store, StoreOptions};
 
@@ -193,12 +193,7 @@ impl Converter {
         self.append(source, unapplied, &mut log, None)?;
         log.append(&[], Some(&hard_state))?;
 
-        let plan = ForcePlan::new(
-            &log,
-            &store.membership(),
-            store.applied(),
-            /* discard_uncommitted */ false,
-        )?;
+        let plan = ForcePlan::new(&log, &store.membership(), store.applied())?;
         // The source's WAL header has the member's original address. Use its latest one instead.
         let identity = &mut source.identity;
         let mut members = plan.members.iter();
@@ -208,10 +203,8 @@ impl Converter {
         }
         if let Mode::Takeover(addr) = mode {
             let addr = addr.map_or(identity.address.clone(), |addr| addr.to_string());
-            // A takeover is an offline `--force-new-cluster`. `execute` leaves a marker that makes
-            // `swarmd` record this one-shot flag as used. Clear it: nobody passed the flag.
+            // A takeover is an offline `--force-new-cluster`.
             plan.execute(&mut log, &addr, /* detached */ false)?;
-            log.set_marker(FORCED_MARKER, None)?;
             replay(&log, &store)?;
         }
         store.sync()?;

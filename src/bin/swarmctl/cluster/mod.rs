@@ -4,6 +4,7 @@ pub(super) mod backup;
 pub(super) mod ca;
 mod consistency;
 mod quorum;
+pub(super) mod recover;
 pub(super) mod token;
 pub(super) mod unlock;
 
@@ -47,6 +48,11 @@ pub enum Command {
     },
     /// Show the join tokens and how to use them
     Tokens,
+    /// Recover from a lost quorum by making this the only manager
+    ///
+    /// Writes that only the other managers hold are lost. If several survive, compare their dry
+    /// runs first.
+    Recover(recover::Args),
     /// Rotate the key that encrypts this manager's data at rest
     ///
     /// The manager keeps serving; `cluster status` shows the progress. Each manager has its own
@@ -135,6 +141,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Ls { quiet } => list(context, quiet).await,
         Command::Inspect { cluster } => inspect(context, &cluster).await,
         Command::Tokens => print_tokens(context).await,
+        Command::Recover(args) => recover::run(&context.socket, &args).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
         Command::Update(args) => {

@@ -1,8 +1,8 @@
 //! The simulated hosts and network, and the invariant checks.
 //!
 //! Time advances in *steps* of 50 ms. An *epoch* is one branch of the cluster's history; each
-//! forced recovery starts a new one. A host's *flag* is `--force-new-cluster` or `--rejoin`, which
-//! must act only once even if it stays in the host's systemd unit file.
+//! forced recovery starts a new one. A host's *flag* is `--force-new-cluster`, which must act only
+//! once even if it stays in the host's systemd unit file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +22,10 @@ use crate::raft::error::Fatal;
 use crate::raft::inbox;
 use crate::raft::membership::bootstrap::initial_log;
 use crate::raft::membership::conf_change::{Change, ChangeResult};
+use crate::raft::membership::fence::{Fence, find_successor};
 use crate::raft::membership::recovery::fork_entries;
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, PeerReport, RaftData, RecoveryRequest, StartError, StartFacts,
+    self, LocalLog, PeerReport, RaftData, RecoveryRequest, Responses, StartError, StartFacts,
     StartMode,
 };
 use crate::raft::node::{Applied, Node};
@@ -33,7 +34,6 @@ use crate::raft::transport::admission::{JoinPlan, plan_join};
 use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
 use crate::storage::dir::quarantine::COPIES_MAX;
-use crate::storage::dir::safety::{EpochHistory, FlagState};
 use crate::storage::{Proposal, Proposer as _};
 
 /// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.
@@ -43,6 +43,9 @@ pub const SECOND: u64 = 20;
 const STEP: Duration = Duration::from_millis(1000 / SECOND);
 /// The length of a raft tick. The election timeout is five ticks.
 const STEPS_PER_TICK: u64 = 4;
+const ELECTION_TICKS: usize = 5;
+/// The seconds for which a leaderless member may reach a successor before it must be fenced.
+const FENCE_SECONDS: u64 = 5;
 /// The number of steps within which a connected majority must commit a write.
 const LIVENESS_TIMEOUT: u64 = 40 * SECOND;
 
@@ -55,10 +58,10 @@ pub enum Mechanism {
     EpochCheck,
     /// Members announce their current address to their peers.
     Handshake,
-    /// A host remembers the epochs that it has left, and does not return to them by itself.
-    EpochHistory,
+    /// A member that has no leader and reaches a successor epoch neither campaigns nor votes.
+    Fence,
     /// A host records that its flag has acted.
-    OneShotFlags,
+    FlagMarker,
     /// After a start, a member supports only a candidate whose log is as up-to-date as that of
     /// every voter that it can reach, because its own disk may have been rolled back.
     FirstElectionRule,
@@ -73,8 +76,10 @@ pub enum Violation {
     Diverged { host: String, index: u64 },
     #[error("the connected majority around {0} commits nothing")]
     NoProgress(String),
-    #[error("{0} returned to an epoch that it had left")]
-    ReturnedToEpoch(String),
+    #[error("{0} was elected although it had no leader and reached a successor")]
+    ElectedBesideSuccessor(String),
+    #[error("{0} forced a new cluster beside another that it reached")]
+    ForcedBesideSuccessor(String),
     #[error("a flag acted twice on {0}")]
     FlagActedTwice(String),
     #[error("the repaired cluster does not converge")]
@@ -113,22 +118,25 @@ struct Member {
     handle: Handle,
     outbox: SimOutbox,
     directory: PeerDirectory,
-    leaderless_seconds: u64,
+    fence: Fence,
+    /// How long the member has had no leader while it reached a successor. The simulator counts
+    /// this itself, so that it notices if `fence` is wrong.
+    seconds_beside_successor: u64,
 }
 
 /// A manager that is calling `Join`.
 #[derive(Clone)]
 struct Joiner {
     raft_id: u64,
-    target: JoinTarget,
-    request: RecoveryRequest,
+    /// The address to join through, or `None` for any manager.
+    via: Option<String>,
 }
 
-/// `--force-new-cluster` or `--rejoin` in a host's systemd unit file. The operator never removes
-/// it.
+/// `--force-new-cluster` in a host's systemd unit file.
+#[derive(Default)]
 struct UnitFlag {
-    request: RecoveryRequest,
-    state: FlagState,
+    /// The marker that makes a start ignore the flag.
+    is_marked: bool,
     has_acted: bool,
 }
 
@@ -139,9 +147,8 @@ enum Discard {
     Wipe,
     /// Moved aside with its encryption keys, until newer copies evict it.
     Quarantine,
-    /// Moved aside without its keys, because the group has all of it. It is then unreadable and
-    /// does not count as a copy.
-    Superseded,
+    /// Deleted by the manager, because a quorum is known to hold it.
+    Erase,
 }
 
 #[derive(Default)]
@@ -149,6 +156,8 @@ enum Process {
     #[default]
     Down,
     Joining(Joiner),
+    /// Deciding on a forced recovery, since this step.
+    Forcing(RecoveryRequest, u64),
     Running(Box<Member>),
 }
 
@@ -166,14 +175,11 @@ pub struct Host {
     demoted: bool,
     process: Process,
     flag: Option<UnitFlag>,
-    /// The production code's record of the epochs that the host has left.
-    history: EpochHistory,
-    /// Every epoch that the host has entered, in order. The simulator keeps this itself, so that it
-    /// can detect a return to an old epoch even if `history` is wrong.
-    entered_epochs: Vec<u64>,
+    /// The host that `swarm-db rejoin --join-addr` named, until this one has caught up.
+    rejoin_via: Option<usize>,
     /// The writes in each quarantined copy, oldest first.
     quarantine: Vec<BTreeSet<u64>>,
-    /// Whether the host will crash in its next join, right after giving up its old data.
+    /// Whether the host will crash in its next join, right after its admission.
     pub interrupt_join: bool,
 }
 
@@ -209,17 +215,17 @@ pub struct Cluster {
     last_id: u64,
     /// The ID of the newest epoch, or 0 before the cluster is created.
     last_epoch: u64,
+    /// The epoch from which each later one was forked.
+    parent_epochs: BTreeMap<u64, u64>,
     /// The epoch in which each write was acknowledged, by write ID.
     acked: BTreeMap<u64, u64>,
-    /// Writes that may be lost, because an operator has discarded a copy of them: by a wipe, or by
-    /// a `--rejoin` that evicted a quarantined copy.
+    /// Writes that may be lost, because an operator has wiped a copy of them, or three later
+    /// quarantined copies have displaced one.
     discarded_writes: BTreeSet<u64>,
     /// The state hash by epoch and index.
     hashes: BTreeMap<(u64, u64), u64>,
     /// The raft IDs of members that have applied the entry that added them.
     caught_up: BTreeSet<u64>,
-    /// Whether a disk was rolled back, so that a leader may lack acknowledged writes.
-    has_rollback: bool,
 }
 
 impl Cluster {
@@ -240,11 +246,11 @@ impl Cluster {
             change_results: Vec::new(),
             last_id: 0,
             last_epoch: 0,
+            parent_epochs: BTreeMap::new(),
             acked: BTreeMap::new(),
             discarded_writes: BTreeSet::new(),
             hashes: BTreeMap::new(),
             caught_up: BTreeSet::new(),
-            has_rollback: false,
         }
     }
 
@@ -265,7 +271,7 @@ impl Cluster {
     fn member(&self, host: usize) -> Option<&Member> {
         match &self.hosts[host].process {
             Process::Running(member) => Some(member),
-            Process::Down | Process::Joining(_) => None,
+            Process::Down | Process::Joining(_) | Process::Forcing(..) => None,
         }
     }
 
@@ -275,6 +281,20 @@ impl Cluster {
 
     pub fn is_down(&self, host: usize) -> bool {
         matches!(self.hosts[host].process, Process::Down)
+    }
+
+    pub fn is_forcing(&self, host: usize) -> bool {
+        matches!(self.hosts[host].process, Process::Forcing(..))
+    }
+
+    /// Returns whether a host waits to rejoin through another than its `--join-addr`.
+    pub fn is_misdirected(&self, host: usize) -> bool {
+        let Host {
+            rejoin_via,
+            join_via,
+            ..
+        } = self.hosts[host];
+        self.member(host).is_none() && rejoin_via.is_some() && rejoin_via != join_via
     }
 
     pub fn is_acked(&self, write: u64) -> bool {
@@ -313,52 +333,75 @@ impl Cluster {
 
     // Operator and client actions
 
-    /// Starts a host's manager as an operator would, killing it first if it runs. The flag in
-    /// `request`, if any, may act even if it was used before, and stays in the unit file.
-    pub fn start(&mut self, host: usize, request: RecoveryRequest) -> Result {
-        let flag = &mut self.hosts[host].flag;
-        if request != RecoveryRequest::None {
-            *flag = Some(UnitFlag {
-                request,
-                state: FlagState::Armed,
-                has_acted: false,
-            });
-        } else if let Some(flag) = flag {
-            flag.state = flag.state.after_omission();
-        }
-        self.start_member(host, request)
+    /// Starts a host's manager without the flag, killing it first if it runs.
+    pub fn start(&mut self, host: usize) -> Result {
+        self.hosts[host].flag = None;
+        self.start_member(host, None)
     }
 
-    /// Restarts a host's manager with the flag in its unit file.
+    /// Puts the flag into a host's unit file, unless it is there already, and restarts the manager.
+    pub fn force(&mut self, host: usize) -> Result {
+        self.hosts[host].flag.get_or_insert_default();
+        self.reboot(host)
+    }
+
+    /// Restarts a host's manager with the flag in its unit file, if any.
     pub fn reboot(&mut self, host: usize) -> Result {
         let flag = self.hosts[host].flag.as_ref();
-        match flag.map(|flag| (flag.state, flag.request)) {
-            Some((FlagState::Armed, request)) => self.start_member(host, request),
-            Some((FlagState::Used, _)) | None => self.start_member(host, RecoveryRequest::None),
-            Some((FlagState::Withdrawn, _)) => {
-                self.crash(host, Crash::ProcessExit);
-                self.log(host, "start refused: flag already used");
-                Ok(())
-            }
-        }
+        let acts = flag.is_some_and(|flag| !flag.is_marked);
+        self.start_member(host, acts.then_some(RecoveryRequest::Flag))
     }
 
-    fn start_member(&mut self, host: usize, request: RecoveryRequest) -> Result {
+    /// Runs `swarmctl cluster recover`, if the host's manager runs.
+    pub fn recover(&mut self, host: usize) -> Result {
+        if self.member(host).is_none() {
+            return Ok(());
+        }
+        self.start_member(host, Some(RecoveryRequest::Command))
+    }
+
+    /// Stops a host's manager, runs `swarm-db rejoin` with its `--join-addr`, and starts it.
+    pub fn rejoin(&mut self, host: usize) -> Result {
+        self.crash(host, Crash::ProcessExit);
+        self.hosts[host].rejoin_via = self.hosts[host].join_via;
+        if self.hosts[host].disk.lock().data.raft_id != 0 {
+            self.discard(host, Discard::Quarantine)?;
+        }
+        self.start(host)
+    }
+
+    fn start_member(&mut self, host: usize, request: Option<RecoveryRequest>) -> Result {
         self.crash(host, Crash::ProcessExit);
         self.hosts[host].demoted = false;
-        match self.choose_start_mode(host, request) {
+        let Some(request) = request else {
+            return self.try_start(host, None, 0);
+        };
+        self.hosts[host].process = Process::Forcing(request, self.step);
+        Ok(())
+    }
+
+    /// Probes the peers once, and starts the manager or refuses to unless the choice is to wait.
+    fn try_start(&mut self, host: usize, request: Option<RecoveryRequest>, steps: u64) -> Result {
+        let timeouts_waited = (steps / STEPS_PER_TICK / ELECTION_TICKS as u64) as u32;
+        match self.choose_start_mode(host, request, timeouts_waited) {
+            Ok(StartMode::Wait) => Ok(()),
             Ok(mode) => {
                 self.log(host, format!("starting in mode {mode:?}"));
-                self.start_in_mode(host, &mode, request)?;
+                if request == Some(RecoveryRequest::Flag) {
+                    self.use_flag(host)?;
+                }
+                self.start_in_mode(host, &mode)
             }
             Err(error) => {
                 self.log(host, format!("start refused: {error:?}"));
-                if request == RecoveryRequest::ForceNewCluster {
-                    self.hosts[host].flag.as_mut().unwrap().state = FlagState::Withdrawn;
+                self.hosts[host].process = Process::Down;
+                // After a refused command, the manager goes on as before.
+                if request == Some(RecoveryRequest::Command) {
+                    return self.try_start(host, None, 0);
                 }
+                Ok(())
             }
         }
-        Ok(())
     }
 
     /// Kills a host's manager.
@@ -388,7 +431,6 @@ impl Cluster {
     /// Kills a host's manager and restores an earlier copy of its raft data. This is outside raft's
     /// fault model, so different entries may later be committed at the lost indexes.
     pub fn roll_back(&mut self, host: usize, data: Data) {
-        self.has_rollback = true;
         self.hashes
             .retain(|(_, index), _| *index <= data.last().index);
         self.hosts[host].disk.lock().data = data;
@@ -398,7 +440,7 @@ impl Cluster {
     /// Restarts a host's manager at a new address: `m1` becomes `m1'`.
     pub fn change_address(&mut self, host: usize) -> Result {
         self.hosts[host].addr.push('\'');
-        self.start(host, RecoveryRequest::None)
+        self.start(host)
     }
 
     /// Requests a host's removal. If the host leads, only transfers leadership, as a real leader
@@ -460,8 +502,8 @@ impl Cluster {
 
     // The I/O around the startup decisions, as in `manager::startup`
 
-    /// Returns the running peers that `host` has a working address for.
-    fn known_peers(&self, host: usize) -> Vec<usize> {
+    /// Returns the reachable hosts that `host` has a working address for.
+    fn known_hosts(&self, host: usize) -> Vec<usize> {
         let members = self.hosts[host].disk.lock().data.members_at_log_end();
         let has_address = |peer: usize| {
             self.hosts[host].join_via == Some(peer)
@@ -470,39 +512,62 @@ impl Cluster {
                     .any(|member| member.addr == self.hosts[peer].addr)
         };
         self.reachable(host)
-            .filter(|peer| *peer != host && self.member(*peer).is_some() && has_address(*peer))
+            .filter(|peer| *peer != host && has_address(*peer))
             .collect()
+    }
+
+    fn probe_all(&self, host: usize) -> Responses {
+        let mut responses = Responses::default();
+        for peer in self.known_hosts(host) {
+            let data = &self.hosts[peer].disk.lock().data;
+            let report = PeerReport {
+                addr: self.hosts[peer].addr.clone(),
+                epoch: data.epoch.clone(),
+                raft_id: data.raft_id,
+                leader: self.handle(peer).and_then(|handle| handle.status().leader),
+                last: data.last(),
+                ..PeerReport::default()
+            };
+            match self.hosts[peer].process {
+                _ if report.last.index == 0 => {}
+                Process::Running(_) => responses.peers.push(report),
+                Process::Forcing(..) => responses.rivals.push(report),
+                Process::Down | Process::Joining(_) => {}
+            }
+        }
+        responses
+    }
+
+    /// Returns whether `host` has the address of a running member of an epoch forked from its own.
+    fn reaches_successor(&self, host: usize) -> bool {
+        let is_successor = |peer: usize| {
+            let parent = |epoch: &u64| self.parent_epochs.get(epoch).copied();
+            std::iter::successors(parent(&self.epoch(peer)), parent)
+                .any(|epoch| epoch == self.epoch(host))
+        };
+        let has_entries = |peer: usize| self.hosts[peer].disk.lock().data.last().index > 0;
+        let mut known = self.known_hosts(host).into_iter();
+        known.any(|peer| self.member(peer).is_some() && has_entries(peer) && is_successor(peer))
     }
 
     fn choose_start_mode(
         &self,
         host: usize,
-        request: RecoveryRequest,
+        request: Option<RecoveryRequest>,
+        timeouts_waited: u32,
     ) -> std::result::Result<StartMode, StartError> {
-        let report = |peer| {
-            let Member {
-                handle, directory, ..
-            } = self.member(peer).unwrap();
-            PeerReport {
-                addr: self.hosts[peer].addr.clone(),
-                epoch: directory.epoch().clone(),
-                raft_id: handle.raft_id(),
-                leader: handle.status().leader,
-                last: self.hosts[peer].disk.lock().data.last(),
-                ..PeerReport::default()
-            }
-        };
-        let reports = self.known_peers(host).into_iter().map(report);
-        let peers: Vec<_> = reports.filter(|peer| peer.last.index > 0).collect();
+        let responses = &self.probe_all(host);
+        let rejoin_via = self.hosts[host].rejoin_via;
         let data = &self.hosts[host].disk.lock().data;
         let log = LocalLog {
             epoch: data.epoch.id,
             raft_id: data.raft_id,
             last: data.last(),
-            sole_member: data
+            other_members: data
                 .members_at_log_end()
                 .members()
-                .all(|member| member.raft_id == data.raft_id),
+                .filter(|member| member.node_id != name(host))
+                .count(),
             ..LocalLog::default()
         };
         start_mode::choose(&StartFacts {
@@ -513,20 +578,20 @@ impl Cluster {
                 RaftData::Intact(log)
             },
             can_bootstrap: self.last_epoch == 0,
-            has_join_addr: self.hosts[host].join_via.is_some(),
-            history: &self.hosts[host].history,
-            peers: &peers,
+            rejoin_addr: rejoin_via.map(|peer| self.hosts[peer].addr.as_str()),
+            responses,
+            timeouts_waited,
         })
     }
 
     /// Prepares the raft data for `mode`, and starts the member or its join.
-    fn start_in_mode(&mut self, host: usize, mode: &StartMode, request: RecoveryRequest) -> Result {
+    fn start_in_mode(&mut self, host: usize, mode: &StartMode) -> Result {
         let raft_id = self.next_id();
         let own_record = self.raft_member(host, raft_id);
 
         let disk = self.hosts[host].disk.clone();
         match mode {
-            StartMode::Resume => {}
+            StartMode::Resume { .. } | StartMode::Wait => {}
             StartMode::Bootstrap => {
                 let data = &mut disk.lock().data;
                 let (hard_state, entries) = initial_log(&[own_record]);
@@ -535,45 +600,34 @@ impl Cluster {
                 (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));
             }
             StartMode::Force { .. } => {
-                self.use_flag(host)?;
+                if self.reaches_successor(host) {
+                    return Err(Violation::ForcedBesideSuccessor(name(host)));
+                }
                 let data = &mut disk.lock().data;
                 let former_members: Vec<_> = data.members_at_log_end().members().cloned().collect();
                 let ids: Vec<_> = former_members.iter().map(|member| member.raft_id).collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
                 let entries = fork_entries(&own_record, &ids, fork.index, hard_state.term);
-                let commit = hard_state.commit;
                 hard_state.commit = fork.index + entries.len() as u64;
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;
-                data.epoch = data
-                    .epoch
-                    .fork(self.last_epoch, fork, commit, &former_members);
+                self.parent_epochs.insert(self.last_epoch, data.epoch.id);
+                data.epoch = data.epoch.fork(self.last_epoch, &former_members);
                 (data.raft_id, data.lost) = (raft_id, Default::default());
-                data.term_starts.clear();
             }
-            StartMode::Join(target) => {
+            StartMode::Join(via) => {
                 let stored_raft_id = &mut disk.lock().data.raft_id;
                 if *stored_raft_id == 0 {
                     *stored_raft_id = raft_id;
                 }
                 self.hosts[host].process = Process::Joining(Joiner {
                     raft_id: *stored_raft_id,
-                    target: target.clone(),
-                    request,
-                });
-                return Ok(());
-            }
-            StartMode::Rejoin(target) => {
-                self.hosts[host].process = Process::Joining(Joiner {
-                    raft_id,
-                    target: target.clone(),
-                    request,
+                    via: via.clone(),
                 });
                 return Ok(());
             }
         }
-        self.enter_epoch(host, self.epoch(host));
-        self.launch(host)
+        self.launch(host, *mode == StartMode::Resume { fenced: true })
     }
 
     /// Sends one `Join` request, and returns the membership changes that the leader plans for it.
@@ -596,22 +650,16 @@ impl Cluster {
         plan
     }
 
-    /// Makes one attempt to join. If the leader has admitted the host, the host gives up its old
-    /// data and starts its member.
+    /// Makes one attempt to join. If the leader has admitted the host, it starts its member.
     fn join(&mut self, host: usize, joiner: Joiner) -> Result {
-        let Host {
-            join_via, history, ..
-        } = &self.hosts[host];
-        let is_target = |peer: &usize| match &joiner.target {
-            JoinTarget::Known | JoinTarget::Epoch(_) => true,
-            JoinTarget::JoinAddr => *join_via == Some(*peer),
-            JoinTarget::Peer { addr, .. } => *addr == self.hosts[*peer].addr,
+        let is_target = |peer: &usize| {
+            let via = joiner.via.as_ref();
+            via.is_none_or(|addr| *addr == self.hosts[*peer].addr)
         };
         let leader = self
             .reachable(host)
             .filter(is_target)
             .map(|peer| self.epoch(peer))
-            .filter(|epoch| joiner.target.accepts(*epoch, history))
             .find_map(|epoch| self.leader_for(host, Some(epoch)));
         let Some(leader) = leader else {
             return Ok(());
@@ -623,40 +671,17 @@ impl Cluster {
             return Ok(());
         }
         let epoch = self.member(leader).unwrap().directory.epoch().clone();
-        let by_operator = joiner.request == RecoveryRequest::Rejoin;
-        let entered_epochs = &self.hosts[host].entered_epochs;
-        if !by_operator
-            && entered_epochs.contains(&epoch.id)
-            && entered_epochs.last() != Some(&epoch.id)
+        self.discard(host, Discard::Erase)?;
         {
-            return Err(Violation::ReturnedToEpoch(name(host)));
-        }
-        self.enter_epoch(host, epoch.id);
-        let old_data = self.hosts[host].disk.lock().data.clone();
-        if by_operator && old_data.hard_state.commit > 0 {
-            self.discard(host, Discard::Quarantine)?;
-        } else {
-            if !self.has_rollback {
-                self.check_writes_stored_on(&[leader], &old_data.writes(), host)?;
-            }
-            // The old data needs no copy if its log is empty or a prefix of the new epoch's log.
-            let is_prefix = old_data.lost.index == 0
-                && epoch.was_forked_in(old_data.epoch.id, old_data.last().term);
-            self.give_up_data(host, is_prefix || old_data.hard_state.commit == 0)?;
+            let data = &mut self.hosts[host].disk.lock().data;
+            (data.raft_id, data.epoch) = (raft_id, epoch);
         }
         if std::mem::take(&mut self.hosts[host].interrupt_join) {
             self.log(host, "crashed while joining");
             self.crash(host, Crash::ProcessExit);
             return Ok(());
         }
-        if by_operator {
-            self.use_flag(host)?;
-        }
-        {
-            let data = &mut self.hosts[host].disk.lock().data;
-            (data.raft_id, data.epoch) = (raft_id, epoch);
-        }
-        self.launch(host)?;
+        self.launch(host, false)?;
         for peer in self.handle(leader).unwrap().configuration().members() {
             self.member(host)
                 .unwrap()
@@ -666,27 +691,21 @@ impl Cluster {
         Ok(())
     }
 
-    fn enter_epoch(&mut self, host: usize, epoch: u64) {
-        self.hosts[host].entered_epochs.push(epoch);
-        if self.disabled != Some(Mechanism::EpochHistory) {
-            self.hosts[host].history.enter(epoch, None);
-        }
-    }
-
     /// Records that the host's flag acts, and checks that it has not acted before.
     fn use_flag(&mut self, host: usize) -> Result {
         let flag = self.hosts[host].flag.as_mut().unwrap();
         if std::mem::replace(&mut flag.has_acted, true) {
             return Err(Violation::FlagActedTwice(name(host)));
         }
-        if self.disabled != Some(Mechanism::OneShotFlags) {
-            flag.state = FlagState::Used;
+        if self.disabled != Some(Mechanism::FlagMarker) {
+            flag.is_marked = true;
         }
         Ok(())
     }
 
     /// Starts the raft member on the host's current data.
-    fn launch(&mut self, host: usize) -> Result {
+    fn launch(&mut self, host: usize, is_fenced: bool) -> Result {
+        let is_fenced = is_fenced && self.disabled != Some(Mechanism::Fence);
         let disk = self.hosts[host].disk.clone();
         let Data {
             raft_id,
@@ -696,7 +715,8 @@ impl Cluster {
         } = disk.lock().data.clone();
         let config = Config {
             tick: STEP * STEPS_PER_TICK as u32,
-            election_ticks: 5,
+            election_ticks: ELECTION_TICKS,
+            is_fenced,
             seed: self.rng.random(),
             reserve_bytes: 0,
             learner_timeout: Duration::from_secs(10),
@@ -718,27 +738,41 @@ impl Cluster {
             self.now(),
         )
         .map_err(|error| Violation::Failed(error.to_string()))?;
+        let seconds_beside_successor = FENCE_SECONDS * u64::from(self.reaches_successor(host));
         self.hosts[host].process = Process::Running(Box::new(Member {
             handle: node.handle(),
             node,
             applier,
             outbox,
             directory: PeerDirectory::new(epoch, raft_id, self.hosts[host].addr.clone()),
-            leaderless_seconds: 0,
+            fence: Fence::new(is_fenced),
+            seconds_beside_successor,
         }));
         Ok(())
     }
 
-    /// Runs a manager's periodic tasks: peer probes, the address update and the epoch monitor.
-    fn monitor(&mut self, host: usize) -> Result {
-        let Process::Running(member) = &mut self.hosts[host].process else {
-            return Ok(());
+    /// Runs a manager's periodic tasks: peer probes, the fence and the address update.
+    fn monitor(&mut self, host: usize) {
+        let Some(member) = self.member(host) else {
+            return;
         };
         let (status, hello) = (member.handle.status(), member.directory.hello().clone());
-        member.leaderless_seconds = status.leader.map_or(member.leaderless_seconds + 1, |_| 0);
-        let leaderless_seconds = member.leaderless_seconds;
-        if leaderless_seconds > 0 {
+        let has_leader = status.leader.is_some();
+        let (mut finds_successor, mut is_beside_successor) = (false, false);
+        if !has_leader {
             self.probe_peers(host, &hello);
+            finds_successor = self.disabled != Some(Mechanism::Fence)
+                && find_successor(hello.epoch, &self.probe_all(host).peers).is_some();
+            is_beside_successor = self.reaches_successor(host);
+        }
+        if let Process::Running(member) = &mut self.hosts[host].process {
+            member.fence.observe(has_leader, finds_successor);
+            member.handle.set_fenced(member.fence.is_raised());
+            member.seconds_beside_successor =
+                (member.seconds_beside_successor + 1) * u64::from(is_beside_successor);
+        }
+        if self.caught_up.contains(&hello.raft_id) {
+            self.hosts[host].rejoin_via = None;
         }
         if status
             .members
@@ -748,16 +782,6 @@ impl Cluster {
         {
             self.call_join(host, leader, hello.raft_id, status.last);
         }
-        // A member that stays leaderless checks whether a forced recovery has left it behind.
-        if leaderless_seconds >= 4
-            && matches!(
-                self.choose_start_mode(host, RecoveryRequest::None),
-                Ok(StartMode::Rejoin(_))
-            )
-        {
-            self.start_member(host, RecoveryRequest::None)?;
-        }
-        Ok(())
     }
 
     /// Exchanges handshakes with the known peers, and with the peers that those report.
@@ -770,7 +794,7 @@ impl Cluster {
             })
         };
         let reported_addrs: Vec<_> = self
-            .known_peers(host)
+            .known_hosts(host)
             .into_iter()
             .filter_map(probe)
             .flatten()
@@ -804,7 +828,7 @@ impl Cluster {
                 .handle(from)
                 .filter(|sender| sender.raft_id() == hello.raft_id)
         {
-            sender.report_removed((*receiver.handle.status().term_starts).clone());
+            sender.report_removed();
         }
         result.is_ok()
     }
@@ -924,13 +948,16 @@ impl Cluster {
             for host in 0..HOSTS {
                 self.update_connections(host);
                 self.step_member(host)?;
-                if let Process::Joining(joiner) = &self.hosts[host].process
-                    && self.step.is_multiple_of(STEPS_PER_TICK)
-                {
-                    self.join(host, joiner.clone())?;
+                match &self.hosts[host].process {
+                    _ if !self.step.is_multiple_of(STEPS_PER_TICK) => {}
+                    Process::Joining(joiner) => self.join(host, joiner.clone())?,
+                    &Process::Forcing(request, since) => {
+                        self.try_start(host, Some(request), self.step - since)?;
+                    }
+                    Process::Down | Process::Running(_) => {}
                 }
                 if self.step.is_multiple_of(SECOND) {
-                    self.monitor(host)?;
+                    self.monitor(host);
                 }
             }
         }
@@ -948,6 +975,7 @@ impl Cluster {
             applier,
             handle,
             outbox,
+            seconds_beside_successor,
             ..
         } = &mut **member;
         let batch = handle
@@ -958,6 +986,13 @@ impl Cluster {
         while !self.rng.random_bool(self.loss_probability)
             && applier.step().unwrap() == ApplyStep::Progressed
         {}
+        let leader = handle.shared.status.lock().leader;
+        if leader.is_some()
+            && std::mem::take(seconds_beside_successor) >= FENCE_SECONDS
+            && leader == Some(handle.raft_id())
+        {
+            return Err(Violation::ElectedBesideSuccessor(name(host)));
+        }
         let messages = std::mem::take(&mut *outbox.messages.lock());
         for message in messages {
             self.send(host, message);
@@ -965,14 +1000,20 @@ impl Cluster {
         self.check_applied(host)?;
         match result {
             Ok(_) => {}
-            Err(Fatal::RestartRequired) => self.start_member(host, RecoveryRequest::None)?,
+            Err(Fatal::RestartRequired) => self.start_member(host, None)?,
             Err(Fatal::Removed) => {
                 self.log(host, "removed");
+                let is_rolled_back = self.handle(host).unwrap().status().is_rolled_back;
                 self.crash(host, Crash::ProcessExit);
-                let is_consistent = self.hosts[host].disk.lock().data.lost.index == 0;
-                self.give_up_data(host, is_consistent)?;
+                let raft_id = self.hosts[host].disk.lock().data.raft_id;
+                let is_expendable = self.hosts[host].demoted || !self.caught_up.contains(&raft_id);
+                if is_expendable && !is_rolled_back {
+                    self.discard(host, Discard::Erase)?;
+                } else {
+                    self.discard(host, Discard::Quarantine)?;
+                }
                 if !self.hosts[host].demoted {
-                    self.start_member(host, RecoveryRequest::None)?;
+                    self.start_member(host, None)?;
                 }
             }
             Err(Fatal::Log(reason)) if reason == POWER_LOSS => {
@@ -1029,9 +1070,9 @@ impl Cluster {
         match discard {
             Discard::Wipe => self.discarded_writes.extend(&writes),
             Discard::Quarantine => copies.push(writes.clone()),
-            Discard::Superseded => {}
+            Discard::Erase => {}
         }
-        while discard == Discard::Quarantine && copies.len() > COPIES_MAX {
+        while copies.len() > COPIES_MAX {
             self.discarded_writes.extend(copies.remove(0));
         }
         let copies = self.hosts.iter().flat_map(|host| &host.quarantine);
@@ -1040,17 +1081,6 @@ impl Cluster {
             |without_other_copy, copy| &without_other_copy - copy,
         );
         self.check_writes_stored_on(&Vec::from_iter(0..HOSTS), &without_other_copy, host)
-    }
-
-    /// Gives up a host's raft data without an operator's command. Unless the group already has all
-    /// of it (`is_superseded`), a copy is quarantined, without evicting any older copy.
-    fn give_up_data(&mut self, host: usize, is_superseded: bool) -> Result {
-        if !is_superseded {
-            let writes = self.hosts[host].disk.lock().data.writes();
-            self.hosts[host].quarantine.push(writes);
-        }
-        // `Discard::Quarantine` would add a second copy and evict older ones.
-        self.discard(host, Discard::Superseded)
     }
 
     /// Checks that each of the acknowledged `writes` of `host` is on one of the `holders`.
@@ -1078,9 +1108,10 @@ impl Cluster {
 
     /// Returns whether the group around `host` should be able to commit. That requires that no
     /// reachable peer has a higher commit index, so that the host's configuration is current, and
-    /// that the host can reach a majority of the voters. Voters that never caught up do not count.
+    /// that the host can reach a majority of the voters. Voters that never caught up do not count,
+    /// and a fenced one is as good as down.
     fn has_majority(&self, host: usize) -> bool {
-        let Some(handle) = self.handle(host) else {
+        let Some(handle) = self.handle(host).filter(|handle| !handle.is_fenced()) else {
             return false;
         };
         let handle_in_epoch = |peer| {
@@ -1100,7 +1131,7 @@ impl Cluster {
                 || self
                     .route(host, raft_id)
                     .and_then(handle_in_epoch)
-                    .is_some_and(|peer| peer.raft_id() == raft_id)
+                    .is_some_and(|peer| peer.raft_id() == raft_id && !peer.is_fenced())
         };
         let members = handle.configuration();
         let voters = members.voters().filter(|id| self.caught_up.contains(id));
@@ -1159,8 +1190,10 @@ impl Cluster {
                 Process::Down if data.raft_id == 0 => continue,
                 Process::Down => "down",
                 Process::Joining(_) => "joining",
+                Process::Forcing(..) => "forcing",
                 Process::Running(_) if self.leader_term(host).is_some() => "leader",
                 Process::Running(member) if member.handle.status().leader.is_some() => "follower",
+                Process::Running(member) if member.handle.is_fenced() => "fenced",
                 Process::Running(_) => "leaderless",
             };
             let membership = &data.state.membership;

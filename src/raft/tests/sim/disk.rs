@@ -12,7 +12,7 @@ use crate::raft::apply::{InstallOutcome, StateMachine};
 use crate::raft::config::Retention;
 use crate::raft::convert;
 use crate::raft::membership::Members;
-use crate::raft::storage::{DiskError, LogStore, TermStarts};
+use crate::raft::storage::{DiskError, LogStore};
 use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
@@ -53,8 +53,6 @@ pub struct Data {
     pub corrupt_index: Option<u64>,
     /// The position up to which a disk rollback lost acknowledged entries. Index 0 means none.
     pub lost: LogPosition,
-    /// The first known committed index of each recent term.
-    pub term_starts: TermStarts,
     /// The commit index that survives a crash.
     synced_commit: u64,
     /// The state that survives a power loss.
@@ -270,14 +268,6 @@ impl LogStore for Disk {
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
         self.write_log(|data| data.lost = lost)
-    }
-
-    fn term_starts(&self) -> Result<TermStarts, DiskError> {
-        Ok(self.lock().data.term_starts.clone())
-    }
-
-    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError> {
-        self.write_log(|data| data.term_starts.clone_from(starts))
     }
 
     fn size_bytes(&self) -> u64 {

@@ -7,7 +7,6 @@ use rand::seq::IndexedRandom as _;
 
 use super::cluster::{Cluster, HOSTS, Mechanism, Result, SECOND, Violation};
 use super::disk::{Crash, Fault};
-use crate::raft::membership::start_mode::RecoveryRequest;
 use crate::raft::tests::scaled;
 
 const SEEDS: u64 = 200;
@@ -27,8 +26,12 @@ enum Action {
     ChangeAddress,
     Demote,
     Wipe,
+    // The operator picks the host, and the side to rejoin, at random, so these are mostly mistakes.
     Force,
+    Recover,
     Rejoin,
+    /// Cut the power everywhere, and start all hosts with `--force-new-cluster`.
+    ForceAll,
     Reboot,
     InterruptJoin,
     CheckLiveness,
@@ -41,7 +44,7 @@ const BASE_ACTIONS: [(Action, u32); 3] = [
     (Action::CheckLiveness, 5),
 ];
 /// Each seed uses a random subset of these, so that frequent faults do not mask rare ones.
-const FAULT_ACTIONS: [(Action, u32); 15] = [
+const FAULT_ACTIONS: [(Action, u32); 17] = [
     (Action::Kill, 4),
     (Action::CutPower, 4),
     (Action::Disk(Fault::PowerLoss), 2),
@@ -53,7 +56,9 @@ const FAULT_ACTIONS: [(Action, u32); 15] = [
     (Action::ChangeAddress, 2),
     (Action::Demote, 5),
     (Action::Wipe, 1),
-    (Action::Force, 3),
+    (Action::Force, 2),
+    (Action::Recover, 3),
+    (Action::ForceAll, 1),
     (Action::Rejoin, 2),
     (Action::Reboot, 3),
     (Action::InterruptJoin, 2),
@@ -62,7 +67,7 @@ const FAULT_ACTIONS: [(Action, u32); 15] = [
 fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
     cluster.log(host, format!("{action:?}"));
     match action {
-        Action::Start if cluster.is_down(host) => cluster.start(host, RecoveryRequest::None)?,
+        Action::Start if cluster.is_down(host) => cluster.start(host)?,
         Action::Start => {}
         Action::Kill => cluster.crash(host, Crash::ProcessExit),
         Action::CutPower => cluster.crash(host, Crash::PowerLoss),
@@ -77,8 +82,20 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
         Action::ChangeAddress => cluster.change_address(host)?,
         Action::Demote => cluster.demote(host),
         Action::Wipe => cluster.wipe(host)?,
-        Action::Force => cluster.start(host, RecoveryRequest::ForceNewCluster)?,
-        Action::Rejoin => cluster.start(host, RecoveryRequest::Rejoin)?,
+        Action::Force => cluster.force(host)?,
+        Action::Recover => cluster.recover(host)?,
+        Action::Rejoin => {
+            let via = cluster.rng.random_range(0..2 * HOSTS);
+            cluster.hosts[host].join_via = Some(via).filter(|via| *via < HOSTS && *via != host);
+            cluster.rejoin(host)?;
+        }
+        Action::ForceAll => {
+            let running = Vec::from_iter((0..HOSTS).filter(|host| !cluster.is_down(*host)));
+            for host in running {
+                cluster.crash(host, Crash::PowerLoss);
+                cluster.force(host)?;
+            }
+        }
         Action::Reboot => cluster.reboot(host)?,
         Action::InterruptJoin => cluster.hosts[host].interrupt_join = true,
         Action::CheckLiveness => cluster.check_liveness()?,
@@ -96,7 +113,7 @@ fn simulate(cluster: &mut Cluster) -> Result {
             .filter(|_| cluster.rng.random_bool(0.6)),
     );
     for host in 0..cluster.rng.random_range(1..=host_count) {
-        cluster.start(host, RecoveryRequest::None)?;
+        cluster.start(host)?;
         cluster.run(SECOND)?;
     }
     let mut may_need_force = false;
@@ -104,7 +121,10 @@ fn simulate(cluster: &mut Cluster) -> Result {
         let (action, _) = *actions
             .choose_weighted(&mut cluster.rng, |(_, weight)| *weight)
             .unwrap();
-        may_need_force |= matches!(action, Action::Wipe | Action::Force | Action::Rejoin);
+        may_need_force |= matches!(
+            action,
+            Action::Wipe | Action::Force | Action::Recover | Action::Rejoin | Action::ForceAll
+        );
         let host = cluster.rng.random_range(0..host_count);
         perform(cluster, action, host)?;
         // A short gap (up to 8 steps) lets the next action interrupt this one; a long gap lets this
@@ -138,25 +158,30 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
         surviving_epoch = leader.map(|leader| cluster.epoch(leader));
         for host in 0..host_count {
             cluster.hosts[host].join_via = Some(leader.unwrap_or(second % host_count));
-            if surviving_epoch.is_some_and(|epoch| epoch != cluster.epoch(host)) && second % 5 == 0
-            {
-                cluster.start(host, RecoveryRequest::Rejoin)?;
-            } else if cluster.handle(host).is_none() && second % 5 == 0 {
-                cluster.start(host, RecoveryRequest::None)?;
+            let is_running = cluster.handle(host).is_some();
+            let is_astray = |epoch| epoch != cluster.epoch(host) || cluster.is_misdirected(host);
+            if second % 5 != 0 || cluster.is_forcing(host) {
+                continue;
+            }
+            if surviving_epoch.is_some_and(is_astray) {
+                cluster.rejoin(host)?;
+            } else if !is_running {
+                cluster.start(host)?;
             }
         }
         // Force a recovery about every 8 s for as long as there is no leader.
         if may_need_force && leaderless_seconds % 8 == 7 {
             let has_data =
                 |host: &usize| cluster.hosts[*host].disk.lock().data.hard_state.commit > 0;
+            // A successor fences the earlier epochs, so the survivor is in the newest.
             let log_end = |host: &usize| {
                 let last = cluster.hosts[*host].disk.lock().data.last();
-                (last.term, last.index)
+                (cluster.epoch(*host), last.term, last.index)
             };
             let Some(survivor) = (0..host_count).filter(has_data).max_by_key(log_end) else {
                 return Ok(());
             };
-            perform(cluster, Action::Force, survivor)?;
+            perform(cluster, Action::Recover, survivor)?;
         }
         cluster.run(SECOND)?;
         let has_converged = |host| {
@@ -236,17 +261,17 @@ fn majority_elects_no_leader_without_the_handshake() {
 }
 
 #[test]
-fn host_returns_to_an_abandoned_epoch_without_the_epoch_history() {
+fn former_members_form_a_second_cluster_without_the_fence() {
     assert!(
-        violations_without(Mechanism::EpochHistory)
-            .any(|violation| matches!(violation, Violation::ReturnedToEpoch(_)))
+        violations_without(Mechanism::Fence)
+            .any(|violation| matches!(violation, Violation::ElectedBesideSuccessor(_)))
     );
 }
 
 #[test]
-fn one_shot_flag_acts_twice_if_its_use_is_not_recorded() {
+fn flag_acts_twice_without_its_marker() {
     assert!(
-        violations_without(Mechanism::OneShotFlags)
+        violations_without(Mechanism::FlagMarker)
             .any(|violation| matches!(violation, Violation::FlagActedTwice(_)))
     );
 }
@@ -257,7 +282,7 @@ fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
     let mut cluster = Cluster::new(seed, disabled);
     let host_count = cluster.rng.random_range(3..=HOSTS);
     for host in 0..host_count {
-        cluster.start(host, RecoveryRequest::None)?;
+        cluster.start(host)?;
         cluster.run(3 * SECOND)?;
     }
     let quorum = host_count / 2 + 1;
@@ -268,7 +293,7 @@ fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
     }
     if cluster.rng.random() {
         // Restart the leader, so that the rollback also undoes a vote.
-        cluster.start(0, RecoveryRequest::None)?;
+        cluster.start(0)?;
     }
     cluster.check_liveness()?;
     for host in 0..quorum {
@@ -277,7 +302,7 @@ fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
     cluster.run(SECOND)?;
     cluster.roll_back(victim, earlier);
     for host in 0..host_count {
-        cluster.start(host, RecoveryRequest::None)?;
+        cluster.start(host)?;
     }
     cluster.check_liveness()
 }

@@ -5,11 +5,12 @@
 //!
 //! | Command | Effect |
 //! |---|---|
-//! | `start` HOST... | Start without a flag |
+//! | `start` HOST... | Start without the flag |
 //! | `force` HOST... | Start with `--force-new-cluster` |
-//! | `rejoin` HOST... | Start with `--rejoin` |
-//! | `reboot` HOST... | Restart with the last flag again, as a systemd unit would |
-//! | `interrupt_join` HOST... | Crash in the next join, after giving up the old data |
+//! | `recover` HOST... | Run `swarmctl cluster recover` |
+//! | `rejoin` HOST... | Run `swarm-db rejoin`, and start |
+//! | `reboot` HOST... | Restart with the flag if it was last given, as a systemd unit would |
+//! | `interrupt_join` HOST... | Crash in the next join, after the admission |
 //! | `via` HOST=HOST | Set the first host's `--join-addr` |
 //! | `kill`, `cut_power` HOST... | Crash; a power cut also loses unsynced writes |
 //! | `demote` HOST... | Request removal from the raft group |
@@ -32,7 +33,6 @@ use goldenscript::{Command, Runner};
 
 use super::cluster::{Cluster, HOSTS, SECOND, name};
 use super::disk::{Crash, Data, Fault};
-use crate::raft::membership::start_mode::RecoveryRequest;
 
 struct Script {
     cluster: Cluster,
@@ -55,9 +55,10 @@ impl Script {
         let host = host_named(argument)?;
         let disk = cluster.hosts[host].disk.clone();
         match command {
-            "start" => cluster.start(host, RecoveryRequest::None)?,
-            "force" => cluster.start(host, RecoveryRequest::ForceNewCluster)?,
-            "rejoin" => cluster.start(host, RecoveryRequest::Rejoin)?,
+            "start" => cluster.start(host)?,
+            "force" => cluster.force(host)?,
+            "recover" => cluster.recover(host)?,
+            "rejoin" => cluster.rejoin(host)?,
             "reboot" => cluster.reboot(host)?,
             "interrupt_join" => cluster.hosts[host].interrupt_join = true,
             "kill" => cluster.crash(host, Crash::ProcessExit),

@@ -81,10 +81,7 @@ pub enum BackupFailure {
     #[error("this manager has no state yet; try again after it has joined")]
     NoState,
     /// The state of a stopped node is unreadable.
-    #[error(
-        "cannot back up the state: {0}; if only the raft log is unusable, --without-log \
-         omits the writes that are only in the log"
-    )]
+    #[error("cannot back up the state: {0}; `swarm-db verify` names the remedy")]
     Unusable(String),
     #[error("cannot start a thread for the backup: {0}")]
     Thread(std::io::Error),
@@ -455,7 +452,6 @@ impl Shared {
             locked,
             unlock_key_fingerprint: self.unlock_key_fingerprint(),
             credentials,
-            log_left_out: false,
         };
         let plan = Plan {
             directory,

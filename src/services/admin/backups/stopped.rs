@@ -4,14 +4,12 @@
 //! log entries are replayed into the copy, because after a power loss they may include acknowledged
 //! writes.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use time::{Duration, OffsetDateTime};
 
 use super::{BackupFailure, require_outside};
-use crate::identity::pki::cert::Certificate;
 use crate::raft;
 use crate::storage::Store;
 use crate::storage::backup::{
@@ -21,7 +19,8 @@ use crate::storage::backup::{
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
 use crate::storage::dir::files;
-use crate::storage::dir::state_dir::{StateDir, create_dir};
+use crate::storage::dir::quarantine::copy_files;
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 
 /// Options for [`back_up_stopped`].
@@ -31,8 +30,6 @@ pub struct OfflineBackupOptions<'a> {
     pub passphrase: Option<&'a Passphrase>,
     /// Whether the node's key file is encrypted with an unlock key (autolock).
     pub locked: bool,
-    /// Proceeds if the raft log is unreadable, omitting the writes that are only in the log.
-    pub without_log: bool,
 }
 
 /// The result of an offline backup.
@@ -54,10 +51,10 @@ pub fn back_up_stopped(
     require_outside(dir, options.directory)?;
     let stores =
         ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default()).map_err(BackupError::Open)?;
-    if let (Err(error), false) = (&stores.status, options.without_log) {
+    if let Err(error) = &stores.status {
         return Err(BackupFailure::Unusable(error.to_string()));
     }
-    let info = source_info(dir, &stores, options)?;
+    let info = source_info(&stores, options)?;
     backup::prepare_directory(options.directory)?;
     backup::remove_partials(options.directory, &info.node_id)?;
     // The staging directory is named like a partial backup, so that the next backup removes it if
@@ -85,7 +82,7 @@ fn stage_and_write(
 ) -> Result<OfflineBackup, BackupFailure> {
     let copy = staging.join("tables");
     let source = stores.db.as_ref().map_err(unusable)?.path();
-    copy_files(source, &copy)?;
+    copy_files(source, &copy).map_err(BackupError::io("copy", source))?;
     let (mut replayed_entries, mut uncertain_entries) = (0, 0);
     if let (Ok(log), Ok(applied)) = (&stores.log, &stores.status)
         && log.last_index() > applied.index
@@ -116,63 +113,20 @@ fn unusable(error: impl ToString) -> BackupFailure {
 
 /// Describes the node and cluster that are backed up.
 fn source_info(
-    dir: &StateDir,
     stores: &ReadOnlyStores,
     options: &OfflineBackupOptions<'_>,
 ) -> Result<SourceInfo, BackupFailure> {
-    if let Ok(log) = &stores.log
-        && let Some(identity) = log.identity()
-    {
-        return Ok(SourceInfo {
-            cluster_id: identity.cluster_id.clone(),
-            node_id: identity.node_id.clone(),
-            raft_id: identity.raft_id,
-            epoch: log.epoch().map_err(unusable)?.id,
-            address: identity.address.clone(),
-            term: log.hard_state().term,
-            locked: options.locked,
-            unlock_key_fingerprint: None,
-            credentials: String::new(),
-            log_left_out: stores.status.is_err(),
-        });
-    }
-    // Without the raft log, only the cluster ID and node ID are known, from the certificate.
-    let path = dir.certificates().join("swarm-node.crt");
-    let failed = |reason: String| {
-        BackupFailure::Unusable(format!("cannot read {}: {reason}", path.display()))
-    };
-    let text = fs::read(&path).map_err(|error| failed(error.to_string()))?;
-    let bundle = Certificate::parse_bundle(&text).map_err(|error| failed(error.to_string()))?;
-    let leaf = bundle
-        .first()
-        .ok_or_else(|| failed("no certificate".into()))?;
-    let subject = leaf
-        .node_subject()
-        .map_err(|error| failed(error.to_string()))?;
+    let log = stores.log.as_ref().map_err(unusable)?;
+    let identity = log.identity().ok_or(BackupFailure::NoState)?;
     Ok(SourceInfo {
-        cluster_id: subject.organization,
-        node_id: subject.node_id,
-        raft_id: 0,
-        // The recovery epoch, which identifies the cluster's raft history, is unknown. A random one
-        // matches no running manager, whereas 0 would match groups that Docker Engines created.
-        epoch: raft::membership::epoch::new_epoch_id(),
-        address: String::new(),
-        term: 0,
+        cluster_id: identity.cluster_id.clone(),
+        node_id: identity.node_id.clone(),
+        raft_id: identity.raft_id,
+        epoch: log.epoch().map_err(unusable)?.id,
+        address: identity.address.clone(),
+        term: log.hard_state().term,
         locked: options.locked,
         unlock_key_fingerprint: None,
         credentials: String::new(),
-        log_left_out: true,
     })
-}
-
-/// Copies the files of a database into a new directory.
-fn copy_files(source: &Path, target: &Path) -> Result<(), BackupError> {
-    create_dir(target)?;
-    for entry in fs::read_dir(source).map_err(BackupError::io("list", source))? {
-        let from = entry.map_err(BackupError::io("list", source))?.path();
-        if let (true, Some(name)) = (from.is_file(), from.file_name()) {
-            fs::copy(&from, target.join(name)).map_err(BackupError::io("copy", &from))?;
-        }
-    }
-    Ok(())
 }

@@ -20,7 +20,7 @@ use crate::storage::db::table_file::{self, CorruptRegion};
 use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::dir::files::total_file_bytes;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
-use crate::storage::log::{LogPosition, WatermarkFile, scan, without_remedy};
+use crate::storage::log::{LogPosition, WatermarkFile, scan};
 use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::tables::{records, rows};
 use crate::storage::{OpenError, StoreError, recovery};
@@ -241,10 +241,7 @@ fn verify_log(
                     bytes += entry.data.len() as u64;
                     progress(Part::LogEntries, bytes);
                 }
-                Err(error) => {
-                    let text = error.to_string();
-                    report.add_fault(Part::LogEntries, &dir, None, without_remedy(&text));
-                }
+                Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
             }
             ControlFlow::Continue(())
         }),

@@ -1,6 +1,5 @@
-//! Corrupt and missing files are either named in a startup error or, with `accept_log_loss`,
-//! discarded with a report. "Log" means the raft log. `create_member(dir, n)` writes and applies
-//! entries 1 to `n`.
+//! Corrupt and missing files are named in a startup error. "Log" means the raft log.
+//! `create_member(dir, n)` writes and applies entries 1 to `n`.
 
 use super::*;
 use crate::storage::tests::support::scaled;
@@ -24,30 +23,12 @@ fn corrupt_entry_error_names_file_and_index() {
     let name = location.file.file_name().unwrap().to_str().unwrap();
     assert!(error.contains(name), "{error}");
     assert!(error.contains("entry 8 cannot be read"), "{error}");
-    assert!(error.contains("--rejoin"), "{error}");
-
-    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
-    let loss = stores.loss.as_ref().unwrap();
-    assert_eq!(loss.entries, Some((8, 12)));
-    assert!(
-        loss.to_string()
-            .starts_with("5 log entries are lost (8 to 12)")
-    );
-    assert_eq!(
-        stores.log.entries(6, 8, u64::MAX).unwrap(),
-        [entry(6), entry(7)]
-    );
-    // Entry 8 was replaced by an empty entry.
-    assert_eq!(stores.log.last_index(), 8);
-    drop(stores);
-    let stores = open(temp.path(), &options()).unwrap();
-    assert_eq!(stores.loss, None);
 }
 
 /// A clean shutdown writes a record after the last entry, so corruption of that entry is not
 /// mistaken for a torn write.
 #[test]
-fn corrupt_unapplied_last_entry_is_discarded_on_request() {
+fn corrupt_unapplied_last_entry_is_rejected() {
     let temp = TempDir::new().unwrap();
     let mut stores = create_member(temp.path(), 8);
     append(&mut stores, 9);
@@ -62,23 +43,12 @@ fn corrupt_unapplied_last_entry_is_discarded_on_request() {
     flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("entry 9 cannot be read"), "{error}");
-    assert!(error.contains("--accept-log-loss"), "{error}");
-
-    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
-    assert_eq!(stores.applied.index, 8);
-    check_log(&stores, 8);
-    check_rows(&stores);
-    let loss = stores.loss.as_ref().unwrap();
-    assert_eq!(loss.entries, Some((9, 9)));
-    assert!(loss.copy_dir.is_some());
-    drop(stores);
-    assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
 
 /// Validation reads the term of the applied entry, 6. That entry is unreadable too, because it
 /// shares a batch with the corrupt entry 7.
 #[test]
-fn corrupt_entries_around_applied_index_are_discarded_on_request() {
+fn corrupt_entries_around_applied_index_are_rejected() {
     let temp = TempDir::new().unwrap();
     let mut stores = create_member(temp.path(), 5);
     let batch = [entry(6), entry(7), entry(8)];
@@ -90,13 +60,6 @@ fn corrupt_entries_around_applied_index_are_discarded_on_request() {
     drop(stores);
     flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
     assert!(open(temp.path(), &options()).is_err());
-
-    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
-    assert_eq!(stores.loss.as_ref().unwrap().entries, Some((7, 9)));
-    check_log(&stores, 6);
-    check_rows(&stores);
-    drop(stores);
-    assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
 
 #[test]
@@ -111,8 +74,9 @@ fn corrupt_applied_entry_at_the_watermark_is_tolerated() {
     flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
 
     let stores = open(temp.path(), &options()).unwrap();
-    assert!(stores.log.term(5).is_err());
-    assert_eq!(stores.applied.index, 6);
+    assert_eq!((stores.applied.index, stores.log.first_index()), (6, 7));
+    let findings = scan::verify_all(stores.log.dir(), |_| {}).unwrap();
+    assert_eq!(findings.corruptions, []);
 }
 
 #[test]
@@ -137,84 +101,11 @@ fn corrupt_footer_hiding_later_entries_is_rejected() {
         panic!("{error}");
     };
     assert_eq!(corruption.location, first);
-    assert!(error.to_string().contains("--accept-log-loss"), "{error}");
-    let before = files_below(&temp.path().join("raft"));
-
-    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
-    assert_eq!(stores.applied.index, 30);
-    check_log(&stores, 30);
-    check_rows(&stores);
-    let loss = stores.loss.clone().unwrap();
-    // The truncated entries were all applied, so the database still has their effects.
-    assert_eq!(loss.entries, None);
-    let preserved_dir = loss.copy_dir.unwrap();
-    for (path, content) in before {
-        if path.starts_with(temp.path().join("raft/log")) && path.extension().is_some() {
-            let copy = preserved_dir.join(path.file_name().unwrap());
-            assert_eq!(fs::read(copy).unwrap(), content);
-        }
-    }
-    drop(stores);
-    check_log(&open(temp.path(), &options()).unwrap(), 30);
-}
-
-#[test]
-fn accept_log_loss_requires_single_voter() {
-    let temp = TempDir::new().unwrap();
-    let mut stores = create_member(temp.path(), 30);
-    append(&mut stores, 31);
-    let membership = Membership {
-        conf_state: ConfState {
-            voters: vec![11, 12, 13],
-            ..ConfState::default()
-        },
-        ..Membership::default()
-    };
-    let mut changes = stores.db.changes();
-    rows::put_membership(&mut changes, &membership).unwrap();
-    changes.commit().unwrap();
-    let location = scan::locate(stores.log.dir(), 21).unwrap();
-    let unapplied = scan::locate(stores.log.dir(), 31).unwrap();
-    drop(stores);
-    // Truncate the log at an applied entry, and then at the unapplied one.
-    for location in [location, unapplied] {
-        let copy = TempDir::new().unwrap();
-        copy_dir(temp.path(), copy.path());
-        let file = copy
-            .path()
-            .join(location.file.strip_prefix(temp.path()).unwrap());
-        fs::OpenOptions::new()
-            .write(true)
-            .open(&file)
-            .unwrap()
-            .set_len(location.offset)
-            .unwrap();
-        let before = files_below(&copy.path().join("raft/log"));
-        match open(copy.path(), &options_accepting_loss()) {
-            // This loss is undetectable: the entry was neither applied nor recorded as durable in
-            // the watermark file.
-            Ok(stores) => check_log(&stores, 30),
-            Err(error) => {
-                assert!(
-                    matches!(
-                        &error,
-                        OpenError::Refused {
-                            rejection: ValidationError::NotSingleVoter { voters: 3 },
-                            ..
-                        }
-                    ),
-                    "{error}"
-                );
-                assert!(error.to_string().contains("2 other managers"), "{error}");
-                assert!(files_below(&copy.path().join("raft/log")) == before);
-            }
-        }
-    }
 }
 
 /// raft-engine alone cannot open a log with a corrupt older file.
 #[test]
-fn corrupt_older_file_is_truncated_on_request() {
+fn corrupt_older_file_is_rejected() {
     let temp = TempDir::new().unwrap();
     let stores = create_member(temp.path(), 200);
     let location = scan::locate(stores.log.dir(), 50).unwrap();
@@ -228,15 +119,6 @@ fn corrupt_older_file_is_truncated_on_request() {
         error.contains(&format!("offset {}", location.offset)),
         "{error}"
     );
-    let mut stores = open(temp.path(), &options_accepting_loss()).unwrap();
-    assert_eq!(stores.applied.index, 200);
-    assert_eq!(stores.log.first_index(), 201);
-    check_rows(&stores);
-    append(&mut stores, 201);
-    drop(stores);
-    let stores = open(temp.path(), &options()).unwrap();
-    assert_eq!(stores.loss, None);
-    check_log(&stores, 201);
 }
 
 #[test]
@@ -365,11 +247,6 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
                     text.contains("/raft") || text.contains("raft/"),
                     "{case}: {text}"
                 );
-                let advice_words = ["backup", "rejoin", "disk", "release", "single manager"];
-                assert!(
-                    advice_words.iter().any(|word| text.contains(word)),
-                    "{case}: {text}"
-                );
                 false
             }
         }
@@ -437,7 +314,6 @@ fn corruption_in_every_applied_entry_is_tolerated() {
         assert!(files_below(temp.path()) == before);
 
         let mut stores = open(temp.path(), &options()).unwrap();
-        assert_eq!(stores.loss, None);
         check_log(&stores, last);
         append(&mut stores, last + 1);
         stores.log.compact(APPLIED).unwrap();

@@ -40,11 +40,6 @@ fn opens_after_corruption(
                 text.contains("raft/db") || text.contains("/raft "),
                 "{case}: {text}"
             );
-            let advice_words = ["backup", "rejoin", "release"];
-            assert!(
-                advice_words.iter().any(|word| text.contains(word)),
-                "{case}: {text}"
-            );
             false
         }
     }
@@ -129,10 +124,6 @@ fn foreign_database_is_rejected() {
     // The foreign database has applied 20 entries, and the raft log is compacted beyond that.
     let error = open(copy.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("raft"), "{error}");
-    assert!(
-        error.contains("backup") || error.contains("rejoin"),
-        "{error}"
-    );
 }
 
 /// The database must not be mistaken for the remains of an interrupted first start.

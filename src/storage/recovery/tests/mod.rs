@@ -13,8 +13,6 @@ use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
-use crate::api::raftpb::ConfState;
-use crate::storage::Membership;
 use crate::storage::db::ColumnFamily;
 use crate::storage::log::{Identity, LogPosition};
 use crate::storage::testutil::ring;
@@ -37,13 +35,6 @@ fn options() -> RaftStoreOptions {
             purge_bytes: 24 << 10,
         },
         ..RaftStoreOptions::default()
-    }
-}
-
-fn options_accepting_loss() -> RaftStoreOptions {
-    RaftStoreOptions {
-        accept_log_loss: true,
-        ..options()
     }
 }
 
@@ -202,7 +193,6 @@ fn new_directory_is_initialized_and_reopens() {
     drop(stores);
     let stores = open(temp.path(), &options()).unwrap();
     assert_eq!(stores.applied, LogPosition { index: 3, term: 1 });
-    assert_eq!(stores.loss, None);
     // A lagging commit index is raised to the applied one.
     assert_eq!(stores.log.hard_state().commit, 3);
     check_log(&stores, 3);
@@ -351,10 +341,6 @@ fn watermark_detects_lost_unapplied_tail() {
         ),
         "{error}"
     );
-    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
-    assert_eq!(stores.loss.as_ref().unwrap().entries, Some((6, 6)));
-    drop(stores);
-    open(temp.path(), &options()).unwrap();
 }
 
 #[test]

@@ -1,0 +1,67 @@
+//! `swarmctl cluster recover`: forced recovery of a running manager.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::bail;
+
+use swarm_manager::api::admin::admin_client::AdminClient;
+use swarm_manager::api::admin::node_client::NodeClient;
+use swarm_manager::api::admin::{RecoverRequest, StatusRequest};
+use swarm_manager::cli::connect::control_socket;
+use swarm_manager::cli::output::{print_line, print_text};
+use swarm_manager::node::leave::socket_beside;
+
+/// A manager needs up to two election timeouts to notice that its peers are gone.
+const QUORUM_POLLS: u32 = 30;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Change nothing; show the data that this manager has, to compare it with other survivors
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
+    let mut node = NodeClient::new(control_socket(&socket_beside(socket)).await?);
+    let response = node.recover(RecoverRequest { dry_run: true }).await?;
+    print_text(&response.into_inner().preview)?;
+    if args.dry_run {
+        return Ok(());
+    }
+    if keeps_quorum(socket).await {
+        bail!(
+            "the managers have a quorum, so there is nothing to recover from; remove a lost \
+             manager with `swarmctl node demote`"
+        );
+    }
+    node.recover(RecoverRequest { dry_run: false }).await?;
+    print_line(
+        "\nThis is now the only manager. On each former manager that returns, `swarmctl cluster \
+         status` shows how to rejoin.",
+    )
+}
+
+/// Returns whether the manager keeps reporting a leader and other managers. A manager that could not
+/// start has neither.
+async fn keeps_quorum(socket: &Path) -> bool {
+    let Ok(channel) = control_socket(socket).await else {
+        return false;
+    };
+    let mut admin = AdminClient::new(channel);
+    for _ in 0..QUORUM_POLLS {
+        let Ok(status) = admin.status(StatusRequest {}).await else {
+            return false;
+        };
+        let members = &status.get_ref().members;
+        let reachable_voters = members
+            .iter()
+            .filter(|member| member.reachable && !member.learner);
+        if status.get_ref().leader_raft_id == 0 || reachable_voters.count() < 2 {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
+}

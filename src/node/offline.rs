@@ -1,0 +1,216 @@
+//! The recovery commands that work on a node's files: a dry run, `swarm-db rejoin` and `swarm-db
+//! salvage`.
+//!
+//! None deletes the data that it replaces, and each can be repeated after an interruption. All
+//! functions block.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::{Context as _, bail, ensure};
+
+use super::{addresses, locked, preflight};
+use crate::agent::remotes;
+use crate::api::roles::Role;
+use crate::identity::pki::cert::Subject;
+use crate::identity::{CaPassphrases, Clock, UnlockKey};
+use crate::manager::offline_renewal::renew_certificate;
+use crate::manager::recovery::{Preview, data_keys, last_write};
+use crate::raft::membership::epoch::{Epoch, new_epoch_id};
+use crate::raft::{is_incomplete, replay_until};
+use crate::storage::dir::files::remove_directory;
+use crate::storage::dir::quarantine::{self, Scope};
+use crate::storage::dir::remedy::Remedy;
+use crate::storage::dir::safety::Marker;
+use crate::storage::dir::state_dir::{StateDir, create_dir};
+use crate::storage::inspect::Inspection;
+use crate::storage::log::Identity;
+use crate::storage::recovery::RaftStoreOptions;
+use crate::storage::recovery::salvage::{self, Report};
+
+/// The directory in `quarantine/` in which salvaged data is built.
+const STAGING_DIR: &str = ".salvaging";
+
+/// Describes the data that a forced recovery would keep, or fails if there is none.
+pub fn preview(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<Preview> {
+    preflight::check_recoverable(dir)?;
+    Ok(Preview::read(dir, keys)?)
+}
+
+/// The outcome of [`rejoin`].
+pub struct Rejoin {
+    /// The quarantined raft data, unless an earlier call has moved it.
+    pub copy: Option<PathBuf>,
+    /// The managers through which the next start joins.
+    pub managers: Vec<String>,
+}
+
+/// Quarantines a manager's raft data, so that its next start joins under a new raft ID: through
+/// `join_addr`, or else through any manager that it knows. Needs no unlock key.
+pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
+    let (dir, own) = open(path)?;
+    let own = own.with_context(|| format!("{} holds no node", path.display()))?;
+    ensure!(
+        own.role == Some(Role::Manager),
+        "this node is a worker, and has no raft data to give up"
+    );
+    // Without data, only the manager to join through can be changed.
+    ensure!(
+        dir.has_raft_data() || join_addr.is_some(),
+        "this manager has no raft data, and already joins at its next start"
+    );
+    let join_addr = join_addr.map(addresses::with_default_port);
+    let known = remotes::load(&dir.state_json()).unwrap_or_default();
+    let (itself, others): (Vec<_>, Vec<_>) = known
+        .into_iter()
+        .partition(|remote| remote.node_id == own.node_id);
+    let mut managers = Vec::from_iter(others.into_iter().map(|remote| remote.addr));
+    if let Some(addr) = &join_addr {
+        let authority = addr.parse::<http::uri::Authority>();
+        ensure!(
+            authority.is_ok_and(|addr| !addr.host().is_empty() && addr.port().is_some()),
+            "invalid --join-addr {addr:?}; give HOST[:PORT]"
+        );
+        ensure!(
+            itself.iter().all(|remote| remote.addr != *addr),
+            "{addr} is this manager's own address; name another manager"
+        );
+        managers = vec![addr.clone()];
+    }
+    ensure!(
+        !managers.is_empty(),
+        "this manager knows no other, so its data may be the only copy; name one with \
+         --join-addr, or, {}",
+        Remedy::Salvage.advice(dir.path())
+    );
+    // The marker comes first, so that the node never finds itself without both.
+    Marker::JoinPending.set(&dir, &join_addr.unwrap_or_default())?;
+    fail::fail_point!("rejoin::marked");
+    let copy = dir
+        .has_raft_data()
+        .then(|| quarantine::create(&dir, Scope::RaftData));
+    Ok(Rejoin {
+        copy: copy.transpose()?,
+        managers,
+    })
+}
+
+/// The outcome of [`salvage`].
+pub struct Salvage {
+    /// The directory that was read. It is unchanged, and now in `quarantine/`.
+    pub original: PathBuf,
+    pub report: Report,
+    pub preview: Preview,
+}
+
+/// Replaces a node's raft data with what is readable of it, as if restored from a backup. A node
+/// that has given up its data, or has not caught up since, uses its newest quarantined copy.
+pub fn salvage(
+    path: &Path,
+    keys: &[UnlockKey],
+    passphrases: &CaPassphrases,
+) -> anyhow::Result<Salvage> {
+    let (dir, own) = open(path)?;
+    let mut copy = None;
+    if !has_whole_history(&dir, keys)? {
+        copy = Some(newest_copy(&dir, own.as_ref(), keys)?);
+    } else if own.is_some_and(|own| own.role == Some(Role::Manager))
+        && Preview::read(&dir, keys).is_ok()
+    {
+        bail!("the raft data is intact, so there is nothing to salvage; start swarmd");
+    }
+    let staging = dir.quarantine().join(STAGING_DIR);
+    let remove_staging = || remove_directory(&staging).context("cannot remove partial data");
+    remove_staging()?;
+    let result =
+        rebuild(copy.as_ref().unwrap_or(&dir), &staging, keys, passphrases).and_then(|report| {
+            let salvaged = StateDir::open(&staging)?;
+            let preview = Preview::read(&salvaged, keys)?;
+            Marker::ForceFlagUsed.clear(&dir)?;
+            let replaced = quarantine::replace(&dir, &salvaged)?;
+            let original = copy
+                .as_ref()
+                .map(|copy| copy.path().to_owned())
+                .or(replaced);
+            Ok(Salvage {
+                original: original.unwrap_or_default(),
+                report,
+                preview,
+            })
+        });
+    remove_staging()?;
+    result
+}
+
+/// Locks a node's state directory, and returns it with the subject of its certificate.
+fn open(path: &Path) -> anyhow::Result<(StateDir, Option<Subject>)> {
+    ensure!(
+        !quarantine::is_quarantined_copy(path),
+        "{} is a quarantined copy; name the state directory of its node",
+        path.display()
+    );
+    let dir = StateDir::open_existing(path)?;
+    quarantine::resume(&dir)?;
+    Ok((dir, locked::subject(path)))
+}
+
+/// Returns whether `dir` has raft data, corrupt or not, that is more than the start of a join.
+fn has_whole_history(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<bool> {
+    if !dir.has_raft_data() {
+        return Ok(false);
+    }
+    let ring = data_keys(dir, keys)?;
+    let inspection = Inspection::open(dir.view(), &ring, &RaftStoreOptions::default());
+    Ok(!inspection.is_ok_and(|inspection| is_incomplete(&inspection)))
+}
+
+/// Returns the newest quarantined copy that holds the history of the node's cluster.
+fn newest_copy(
+    dir: &StateDir,
+    own: Option<&Subject>,
+    keys: &[UnlockKey],
+) -> anyhow::Result<StateDir> {
+    for path in quarantine::list(&dir.quarantine())? {
+        let cluster = locked::subject(&path).map(|subject| subject.organization);
+        let copy = StateDir::open_shared(&path)?;
+        if own.is_none_or(|own| cluster.as_ref() == Some(&own.organization))
+            && has_whole_history(&copy, keys)?
+        {
+            return Ok(copy);
+        }
+    }
+    bail!(
+        "{} holds no complete raft data, in place or quarantined; use another manager, or restore \
+         a backup with `swarm-db restore`",
+        dir.path().display()
+    )
+}
+
+/// Builds a manager's state directory at `staging` from `source`, and returns the losses.
+fn rebuild(
+    source: &StateDir,
+    staging: &Path,
+    keys: &[UnlockKey],
+    passphrases: &CaPassphrases,
+) -> anyhow::Result<Report> {
+    let own = locked::subject(source.path())
+        .context("cannot read the node's certificate; run `swarm-db renew-certs` first")?;
+    let ring = data_keys(source, keys)?;
+    create_dir(staging)?;
+    let target = StateDir::open(staging)?;
+    quarantine::copy_files(&source.certificates(), &target.certificates())
+        .context("cannot copy the certificates")?;
+    let written = last_write(source).and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let mut identity = Identity::new(0, &own.node_id, &own.organization, "");
+    identity.created_unix_s = written.map_or(identity.created_unix_s, |age| age.as_secs());
+    // Without a log the epoch is unknown. A random one matches no running manager.
+    let fallback = (identity, Epoch::new(new_epoch_id()));
+    let report = salvage::salvage(source, &target, &ring, fallback, |log, store, end| {
+        replay_until(log, store, end).map_err(|error| error.to_string())
+    })?;
+    drop(target);
+    if own.role != Some(Role::Manager) {
+        renew_certificate(staging, keys, passphrases, &Clock::system())?;
+    }
+    Ok(report)
+}

@@ -1,0 +1,40 @@
+//! A file that holds disk space for a start on a full disk.
+//!
+//! RocksDB and the raft log need free space to open. A manager that cannot start cannot delete
+//! objects either, so it gives up this file instead, and creates it again at a start with room.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::state_dir::StateDir;
+
+/// The name of the file in `raft/`.
+pub(super) const FILE_NAME: &str = "BALLAST";
+/// Room for the database's WAL, which is flushed when it opens, and for the new files.
+const BYTES: u64 = 32 << 20;
+/// The free space that must remain beside the file, so that it does not itself stop writes.
+const SPARE_BYTES: u64 = 128 << 20;
+
+fn path(dir: &StateDir) -> PathBuf {
+    dir.raft().join(FILE_NAME)
+}
+
+/// Creates the file if there is room. The manager works without it, so a failure is only logged.
+pub(crate) fn reserve(dir: &StateDir) {
+    let path = path(dir);
+    let exists = path.metadata().is_ok_and(|file| file.len() == BYTES);
+    if exists || dir.free_bytes().unwrap_or(0) < BYTES + SPARE_BYTES {
+        return;
+    }
+    let allocate = |file| Ok(fallocate(file, FallocateFlags::empty(), 0, BYTES)?);
+    if let Err(error) = File::create(&path).and_then(allocate) {
+        tracing::warn!(path = %path.display(), %error, "cannot reserve disk space");
+    }
+}
+
+/// Removes the file, and returns whether there was one.
+pub(crate) fn release(dir: &StateDir) -> bool {
+    fs::remove_file(path(dir)).is_ok()
+}

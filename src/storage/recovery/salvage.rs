@@ -1,0 +1,328 @@
+//! Rebuilding raft data from the readable parts of a corrupt copy.
+//!
+//! The source is only read. Its readable objects are loaded into a new database, and the readable
+//! entries after them are replayed. The result may lack acknowledged writes and votes, so it is
+//! marked as restored: it can start a new epoch, but never resume as a member.
+
+use std::fs::{self, OpenOptions};
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use prost::Message as _;
+
+use super::{OpenError, RaftStoreOptions, RaftStores, active_database, missing_database_error};
+use crate::api::admin::Epoch;
+use crate::api::types::{Node, NodeRole};
+use crate::storage::crypto::seal::DekRing;
+use crate::storage::db::{Db, DbOptions, Rows, View, meta};
+use crate::storage::dir::files::{if_exists, remove_directory};
+use crate::storage::dir::quarantine::copy_files;
+use crate::storage::dir::state_dir::StateDir;
+use crate::storage::log::scan::{self, Corruption, Queue};
+use crate::storage::log::{Identity, LogError, LogOptions, LogPosition, Overlay, RaftLog};
+use crate::storage::snapshot::load_objects;
+use crate::storage::tables::counts::TableCounts;
+use crate::storage::tables::rows;
+use crate::storage::{Action, Store, StoreError, Table};
+
+/// The most times that the log is cut short in search of a prefix that opens.
+const TRUNCATIONS_MAX: usize = 1000;
+/// The size above which loaded objects are written.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The findings of a salvage.
+#[derive(Debug, Default)]
+pub struct Report {
+    faults: Vec<String>,
+    losses: Vec<String>,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for fault in &self.faults {
+            writeln!(f, "Found: {fault}")?;
+        }
+        if self.losses.is_empty() {
+            writeln!(f, "Nothing is known to be lost.")?;
+        }
+        self.losses
+            .iter()
+            .try_for_each(|loss| writeln!(f, "Lost: {loss}"))
+    }
+}
+
+/// A failed salvage. The source is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum SalvageError {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error("cannot replay the raft log: {0}")]
+    Replay(String),
+    #[error(
+        "the cluster's keys or this node's record are lost ({}); restore a backup with `swarm-db \
+         restore`",
+        .0.faults.join("; ")
+    )]
+    Unusable(Report),
+}
+
+/// Builds raft data in the empty directory `target`.
+///
+/// `identity` and `epoch` are used if the log does not tell them. `replay` applies a log to a store
+/// up to an index.
+pub fn salvage(
+    source: &StateDir,
+    target: &StateDir,
+    ring: &DekRing,
+    (mut identity, mut epoch): (Identity, Epoch),
+    replay: impl FnOnce(&RaftLog<Overlay>, &Store, u64) -> Result<u64, String>,
+) -> Result<Report, SalvageError> {
+    let mut report = Report::default();
+    let old_db = open_database(source, ring);
+    let old_db = old_db.inspect_err(|error| report.faults.push(error.to_string()));
+    let applied = old_db.as_ref().map_or(LogPosition::default(), |db| db.1);
+    let scratch = target.path().join("log");
+    let old_log = open_log_prefix(source, &scratch, ring, applied, &mut report);
+    let old_log = old_log.inspect_err(|error| report.faults.push(error.to_string()));
+
+    let RaftStores { db, mut log, .. } =
+        RaftStores::open(target, ring, &RaftStoreOptions::default())?;
+    // An interrupted snapshot install leaves a log of another history.
+    let is_foreign = |log: &RaftLog<Overlay>| {
+        log.term(applied.index)
+            .is_ok_and(|term| term != applied.term)
+    };
+    // A log that was never compacted makes up for any damage to the database.
+    let is_log_complete =
+        |log: &RaftLog<Overlay>| !is_foreign(log) && readable_end(log, 0) >= applied.index;
+    if let Ok((old_db, _)) = &old_db
+        && !old_log.as_ref().is_ok_and(is_log_complete)
+    {
+        copy_objects(&old_db.view(), &db, applied, &mut report)?;
+    }
+    let store = Store::open(db.clone())?;
+    let watermark = super::read_watermark(source).unwrap_or_default();
+    let mut last = watermark.last.index;
+    if let Ok(old_log) = &old_log {
+        if !is_foreign(old_log) {
+            let end = readable_end(old_log, store.applied());
+            replay(old_log, &store, end).map_err(SalvageError::Replay)?;
+        }
+        last = last.max(old_log.last_index());
+        if let Some(own) = old_log.identity() {
+            (identity.raft_id, identity.address) = (own.raft_id, own.address.clone());
+            epoch = old_log.epoch().unwrap_or(epoch);
+        }
+    }
+    if last > store.applied() {
+        let first = store.applied() + 1;
+        report
+            .losses
+            .push(format!("the writes in log entries {first} to {last}"));
+    } else if old_log.is_err() {
+        report
+            .losses
+            .push("any writes that were only in the raft log".to_owned());
+    }
+    if let count @ 1.. = store.discarded_indexes()?.len() {
+        report
+            .losses
+            .push(format!("{count} writes that depend on lost objects"));
+    }
+    if store.len(Table::Cluster) == 0 || !keep_manager_role(&store, &identity.node_id)? {
+        return Err(SalvageError::Unusable(report));
+    }
+    store.sync()?;
+    store.close();
+    let at = db.applied().map_err(OpenError::from)?;
+    log.claim_restored(identity, at, at.term, "salvaged data")?;
+    log.set_epoch(&epoch)?;
+    log.close()?;
+    remove_directory(&scratch).map_err(LogError::io("remove", &scratch))?;
+    Ok(report)
+}
+
+/// Opens the source's database, and returns it with its last applied entry.
+fn open_database(dir: &StateDir, ring: &DekRing) -> Result<(Arc<Db>, LogPosition), OpenError> {
+    let path = active_database(dir)?.ok_or_else(|| missing_database_error(dir))?;
+    let db = Db::open_read_only(&path, ring, &DbOptions::default())?;
+    let applied = db.applied()?;
+    Ok((Arc::new(db), applied))
+}
+
+/// Copies the source's log files to `scratch`, and cuts them short until they open.
+fn open_log_prefix(
+    source: &StateDir,
+    scratch: &Path,
+    ring: &DekRing,
+    applied: LogPosition,
+    report: &mut Report,
+) -> Result<RaftLog<Overlay>, LogError> {
+    let io_error = |error| LogError::io("salvage", scratch)(error);
+    copy_files(&source.raft_log(), scratch).map_err(io_error)?;
+    let options = LogOptions::default();
+    let open = || RaftLog::open_with(source, scratch, Overlay, None, ring, &options, applied);
+    for _ in 0..TRUNCATIONS_MAX {
+        let found = scan::scan(scratch, applied.index).map_err(io_error)?;
+        for padding in found.paddings {
+            padding.write_to(&padding.location.file).map_err(io_error)?;
+        }
+        let mut corruption = match found
+            .corruption
+            .map_or_else(open, |c| Err(LogError::Corrupt(c)))
+        {
+            Err(LogError::Corrupt(corruption)) => corruption,
+            opened => return opened,
+        };
+        let name = corruption.location.file.file_name().unwrap_or_default();
+        corruption.location.file = scratch.join(name);
+        truncate_files(scratch, &corruption).map_err(io_error)?;
+        report
+            .faults
+            .push(format!("corrupt raft log: {}", corruption.reason));
+    }
+    open()
+}
+
+/// Truncates the corrupt file at the error and removes all later files of its [`Queue`].
+fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
+    let corrupt = &corruption.location.file;
+    let queue = match corrupt.extension().and_then(|extension| extension.to_str()) {
+        Some("rewrite") => Queue::Rewrite,
+        _ => Queue::Append,
+    };
+    for file in scan::list(log_dir, queue)? {
+        // File numbers are zero-padded, so the paths of one queue sort numerically.
+        if file.path > *corrupt {
+            fs::remove_file(&file.path)?;
+        }
+    }
+    match if_exists(OpenOptions::new().write(true).open(corrupt))? {
+        // Without its header, the file would not open.
+        Some(_) if corruption.location.offset == 0 => fs::remove_file(corrupt),
+        Some(file) => file.set_len(corruption.location.offset),
+        None => Ok(()),
+    }
+}
+
+/// Returns the last index up to which the entries after `after` are readable without a gap.
+fn readable_end(log: &RaftLog<Overlay>, after: u64) -> u64 {
+    match log.verify(after + 1) {
+        _ if log.first_index() > after + 1 => after,
+        Ok(()) => log.last_index(),
+        Err((index, _)) => index - 1,
+    }
+}
+
+/// Loads the readable objects of `view`, which is at entry `applied`, into the empty database `db`.
+fn copy_objects(
+    view: &View,
+    db: &Arc<Db>,
+    applied: LogPosition,
+    report: &mut Report,
+) -> Result<(), StoreError> {
+    let faults = [
+        view.db().verify_tables().err(),
+        view.db().check_batches().err(),
+    ];
+    report
+        .faults
+        .extend(faults.into_iter().flatten().map(|error| error.to_string()));
+    let counts = view.record::<TableCounts>(meta::COUNTS).ok().flatten();
+    let store = Store::open(db.clone())?;
+    for table in Table::ALL {
+        copy_table(view, table, &store, applied.term)?;
+        let stored = counts.as_ref().map_or(0, |counts| counts.of(table));
+        if let lost @ 1.. = stored.saturating_sub(store.len(table)) {
+            report
+                .losses
+                .push(format!("{lost} of {stored} {} objects", table.name()));
+        }
+    }
+    store.close();
+    let mut changes = db.changes();
+    // A forced recovery replaces the members anyway.
+    rows::put_membership(
+        &mut changes,
+        &rows::read_membership(view).unwrap_or_default(),
+    )?;
+    changes.put_record(meta::APPLIED, &applied)?;
+    Ok(changes.commit_synced()?)
+}
+
+fn copy_table(view: &View, table: Table, store: &Store, term: u64) -> Result<(), StoreError> {
+    let mut cursor = view.scan_prefix(rows::family_of(table), &[table as u8], false);
+    let (mut batch, mut bytes, mut position) = (Vec::new(), 0, 0);
+    loop {
+        match cursor.next_row() {
+            Ok(Some((key, sealed))) => {
+                position = id_prefix(key);
+                if let Ok(row) = rows::open(view.db(), key, sealed) {
+                    bytes += row.payload.len();
+                    batch.push((table, row.payload.into()));
+                }
+            }
+            Ok(None) => break,
+            Err(_) => match skip_corruption(&mut cursor, table, position) {
+                Some(next) => position = next,
+                None => break,
+            },
+        }
+        if bytes > BATCH_BYTES {
+            load_objects(store, Action::Create, term, &std::mem::take(&mut batch))?;
+            bytes = 0;
+        }
+    }
+    load_objects(store, Action::Create, term, &batch)
+}
+
+/// Returns the first eight bytes of the ID in a row key, as a number that sorts like the key.
+fn id_prefix(key: &[u8]) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|at| {
+        key.get(at + 1).copied().unwrap_or(0)
+    }))
+}
+
+/// Moves `cursor` to the first [`id_prefix`] after `failed` at which it can read again, and returns
+/// that. RocksDB cannot step over a corrupt block, so this gallops past it and then bisects.
+fn skip_corruption(cursor: &mut Rows<'_>, table: Table, mut failed: u64) -> Option<u64> {
+    let key = |prefix: u64| [&[table as u8], &prefix.to_be_bytes()[..]].concat();
+    let mut is_readable = |prefix| {
+        cursor.seek(&key(prefix));
+        cursor.next_row().is_ok()
+    };
+    let mut steps = (0..u64::BITS).map(|bit| failed.saturating_add(1 << bit));
+    let mut readable = steps.find(|prefix| *prefix > failed && is_readable(*prefix))?;
+    while failed + 1 < readable {
+        let middle = failed.midpoint(readable);
+        if is_readable(middle) {
+            readable = middle;
+        } else {
+            failed = middle;
+        }
+    }
+    cursor.seek(&key(readable));
+    Some(readable)
+}
+
+/// Undoes a demotion of the node, which would stop the only manager of the recovered cluster.
+/// Returns false if there is no such node.
+fn keep_manager_role(store: &Store, node_id: &str) -> Result<bool, StoreError> {
+    let Some(stored) = store.view(|view| view.get::<Node>(node_id))? else {
+        return Ok(false);
+    };
+    let mut node = Node::clone(&stored);
+    node.set_role(NodeRole::Manager);
+    let spec = node.spec.get_or_insert_default();
+    spec.set_desired_role(NodeRole::Manager);
+    if node != *stored {
+        let update = [(Table::Node, node.encode_to_vec().into())];
+        load_objects(store, Action::Update, store.db().applied()?.term, &update)?;
+    }
+    Ok(true)
+}
