@@ -16,7 +16,9 @@ use prost_types::Timestamp;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Node, Resources, Service, Task, TaskState, Version, node_status};
+use crate::api::types::{
+    Node, Resources, Service, Task, TaskState, TaskStatus, Version, node_status,
+};
 use crate::api::{defaults, time};
 
 pub const NEW: i32 = TaskState::New as i32;
@@ -110,6 +112,48 @@ pub(crate) fn status_time(task: &Task) -> Option<Timestamp> {
 pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
     let since = status_time(task).unwrap_or_default();
     time::to_std(&time::between(&since, &now)).unwrap_or_default()
+}
+
+/// Time for which a task must stay RUNNING before it replaces another. An Engine reports RUNNING
+/// even for a container that never became healthy, if it then exited with code 0; COMPLETE follows
+/// within milliseconds. Short in unit tests, whose agents take no time.
+pub const SETTLING_TIME: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 500 });
+
+/// The label that holds [`longest_run`].
+const LONGEST_RUN_LABEL: &str = "swarmmanager.longest-run";
+
+/// Returns how long a task that has exited was running, or how long a task that it replaced during
+/// an update was, whichever is longer. Any leader can thus tell whether a slot has outlasted the
+/// update's monitor period.
+pub(crate) fn longest_run(task: &Task) -> Duration {
+    time::duration_label(task.annotations.as_ref(), LONGEST_RUN_LABEL).unwrap_or_default()
+}
+
+/// Raises the task's [`longest_run`] to `run`, rounded down to milliseconds.
+pub(crate) fn record_run(task: &mut Task, run: Duration) {
+    let run = Duration::new(run.as_secs(), run.subsec_millis() * 1_000_000);
+    if run > longest_run(task) {
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        let run = humantime::format_duration(run).to_string();
+        labels.insert(LONGEST_RUN_LABEL.to_owned(), run);
+    }
+}
+
+/// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
+/// first. An exit records the length of the run by the agent's clock, since the report may be late.
+pub(crate) fn with_status(task: &Task, mut status: TaskStatus) -> Task {
+    let (mut task, old) = (task.clone(), task.status());
+    if old.state == RUNNING && status.state == RUNNING {
+        (status.timestamp, status.applied_at) = (old.timestamp, old.applied_at);
+    } else if old.state == RUNNING
+        && task.desired_state == RUNNING
+        && let Some((start, end)) = old.timestamp.zip(status.timestamp)
+    {
+        let run = time::between(&start, &end);
+        record_run(&mut task, time::to_std_or_zero(Some(&run)));
+    }
+    task.status = Some(status);
+    task
 }
 
 /// Returns the creation time as a sort key, in Unix nanoseconds.
@@ -301,6 +345,28 @@ mod tests {
             nanos: 0,
         })));
         assert_eq!(restart_delay(&task), Duration::ZERO);
+    }
+
+    #[test]
+    fn run_is_measured_by_the_agent_from_its_first_report() {
+        let report = |task: &Task, state, seconds| {
+            let status = TaskStatus {
+                state,
+                timestamp: Some(Timestamp { seconds, nanos: 0 }),
+                applied_at: Some(time::now()),
+                ..TaskStatus::default()
+            };
+            with_status(task, status)
+        };
+        let new = Task {
+            desired_state: RUNNING,
+            ..Task::default()
+        };
+        let running = report(&report(&new, RUNNING, 10), RUNNING, 15);
+        assert_eq!(longest_run(&report(&running, FAILED, 17)).as_secs(), 7);
+        // The task never ran, or the agent's clock was set back.
+        assert_eq!(longest_run(&report(&new, FAILED, 17)), Duration::ZERO);
+        assert_eq!(longest_run(&report(&running, FAILED, 3)), Duration::ZERO);
     }
 
     #[test]

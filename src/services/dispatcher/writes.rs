@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use super::counters::SCHEDULING_DELAY;
 use super::error::DispatcherError;
 use super::registry::Registry;
-use crate::api::time;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
+use crate::api::{task, time};
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
 
@@ -183,9 +183,7 @@ pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>
     {
         observe(&SCHEDULING_DELAY, delay);
     }
-    let mut task = task.clone();
-    task.status = Some(status);
-    Some(task)
+    Some(task::with_status(task, status))
 }
 
 /// Returns the task in state `ORPHANED`, or `None` unless it is on the node and between `ASSIGNED`

@@ -1,15 +1,16 @@
 //! Moving a running task to another node on request.
 //!
 //! A move creates a second task for the same replica (slot). The old task is stopped either before
-//! the new one starts (stop-first) or once the new one runs (start-first). Labels on the new task
-//! name the old one, so any leader can finish the move. If the new task fails while the old one
-//! still runs, the move is abandoned and the old task stays.
+//! the new one starts (stop-first) or once the new one has run for the settling time (start-first).
+//! Labels on the new task name the old one, so any leader can finish the move. If the new task
+//! fails while the old one still runs, the move is abandoned and the old task stays.
 
 use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::slots::{MOVED_TASK_LABEL, moved_task_id};
+use super::start::DelayedStart;
 use super::stop::StopReason;
 use super::updater::{has_unfinished_update, is_outdated};
-use crate::api::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN};
+use crate::api::task::{self, PENDING, READY, REMOVE, RUNNING, SETTLING_TIME, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
 
@@ -72,6 +73,13 @@ pub fn can_finish_move(task: &Task) -> bool {
     let state = task::observed_state(task);
     let unschedulable = state == PENDING && !task.status().err.is_empty();
     task::is_runnable(task) && (state >= RUNNING || unschedulable) && moved_task_id(task).is_some()
+}
+
+/// Returns the delay for which [`finish`] must wait if `task` is the running new task of a move.
+/// Like any start delay, it postpones the repair of the task.
+pub(super) fn settling_delay(task: &Task) -> Option<DelayedStart> {
+    let is_running = can_finish_move(task) && task::observed_state(task) == RUNNING;
+    is_running.then(|| DelayedStart::after(&task.id, SETTLING_TIME))
 }
 
 /// Ends a move: stops the old task if `new` is running and may stay on its node, and otherwise

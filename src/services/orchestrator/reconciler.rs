@@ -240,6 +240,9 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
         if M::SUPPORTS_REBALANCE && rebalance::can_finish_move(task) {
             self.pending.tasks.insert(task.id.clone());
+            if let Some(delay) = rebalance::settling_delay(task) {
+                self.delayed_starts.schedule(delay, now.instant);
+            }
             // `task` is the new task of a move. If the old one was restarted meanwhile, the slot has
             // a surplus task.
             self.pending.services.insert(task.service_id.clone());

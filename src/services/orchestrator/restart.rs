@@ -67,14 +67,22 @@ pub fn restart(
         labels.insert(DELAY_LABEL.to_owned(), delay);
     }
     // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
-    if has_exited(task) && !is_outdated(service, task, node.as_deref()) {
+    let has_same_spec = !is_outdated(service, task, node.as_deref());
+    if has_exited(task) && has_same_spec {
         let mut failures = Failures::up_to_and_including(task);
         if lifetime(task) >= STABLE_LIFETIME {
             failures.count = 1;
         }
         failures.record(&mut replacement);
     }
-    updater::begin_on_restart(tx, service, task, context.factory.now)?;
+    if has_same_spec && updater::is_in_progress(service) {
+        task::record_run(&mut replacement, task::longest_run(task));
+        if task::observed_state(task) == RUNNING {
+            let run = task::time_in_state(task, context.factory.now);
+            task::record_run(&mut replacement, run);
+        }
+    }
+    updater::begin_if_outdated(tx, service, task, context.factory.now)?;
     let replacement = tx.create(replacement)?;
 
     let delay = if is_unaccepted || node.as_deref().is_some_and(task::is_drained) {

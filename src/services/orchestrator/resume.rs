@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::history::{RestartHistory, RestartRecord};
 use super::lifecycle::SlotKey;
 use super::mode::{Pending, ServiceMode};
+use super::rebalance;
 use super::start::DelayedStart;
 use super::steady::SteadyCheck;
 use super::updater::slot::{Vacancy, vacancy_reason};
@@ -71,6 +72,8 @@ pub fn find_unfinished_work<M: ServiceMode>(
         if needs_repair(task) {
             unfinished.pending.tasks.insert(task.id.clone());
         }
+        let settling = rebalance::settling_delay(task);
+        unfinished.delayed_starts.extend(settling);
         if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
             let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
             unstarted.push((SlotKey::of(task, service), task.id.clone(), delay));

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::lifecycle::{self, SlotKey};
 use super::rebalance;
-use super::updater::is_start_first;
+use super::updater::{self, is_start_first};
 use crate::api::task::{self, READY, was_evicted};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{defaults, time};
@@ -93,6 +93,7 @@ pub fn create(
     if blocked_until(tx, service, &task, slot, now)?.is_some() {
         task.desired_state = READY;
     }
+    updater::begin_if_tasks_were_pending(tx, service, now)?;
     tx.create(task).map(|_| ())
 }
 

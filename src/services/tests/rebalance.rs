@@ -182,6 +182,27 @@ fn failed_move_keeps_old_task() {
     );
 }
 
+#[test]
+fn move_keeps_old_task_if_the_new_one_exits_at_once() {
+    for changes_leader in [false, true] {
+        let mut world = start_world(None);
+        world.agents = Agents::Silent;
+        assert_eq!(request_rebalance(&world, 1, /* dry_run */ false).started, 1);
+        world.advance(Duration::from_secs(1));
+        let new = world.tasks().into_iter().find(|task| task.node_id == "n3");
+        let new = new.expect("the move created a task on n3");
+        world.report(&new.id, task::RUNNING, "");
+        if changes_leader {
+            world.change_leader();
+        }
+        world.advance(task::SETTLING_TIME / 2);
+        world.report(&new.id, task::COMPLETE, "");
+        world.agents = Agents::Normal;
+        world.advance(Duration::from_secs(30));
+        assert_eq!(running_per_node(&world), [6, 6, 0], "{}", world.trace);
+    }
+}
+
 fn pause(world: &mut World, id: &str) {
     let mut node: Node = world.get(id).unwrap();
     node.spec

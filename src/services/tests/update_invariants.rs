@@ -1,5 +1,6 @@
 //! Property test of the updater's invariants under random operator actions, slow and failing
-//! tasks, node changes and leader changes. Events also occur during reconciliation passes. A
+//! tasks, node changes and leader changes. Agents behave as Engines do: they repeat and skip states,
+//! and report RUNNING just before an exit. Events also occur during reconciliation passes. A
 //! failure prints the event log and the seed; set `SWARM_TEST_SEED` to replay it.
 
 use std::collections::{BTreeMap, HashSet};
@@ -10,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::api::defaults::update_config;
-use crate::api::task::{self, ASSIGNED, FAILED, RUNNING, SHUTDOWN};
+use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING, SETTLING_TIME, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -22,6 +23,7 @@ use crate::api::types::{
 };
 use crate::services::control::service::update::roll_back;
 use crate::services::orchestrator::lifecycle::SlotKey;
+use crate::services::orchestrator::stop::reason_of;
 use crate::services::orchestrator::updater::{is_outdated, is_paused};
 use crate::services::testutil::{Agents, World, objects, scaled};
 
@@ -39,6 +41,8 @@ struct Simulation {
     /// The slot and `force_update` value of each task that has run for the monitor period. That
     /// value identifies the update that created the task.
     passed_monitoring: HashSet<(SlotKey, u64)>,
+    /// IDs of the tasks that were running and runnable at the previous invariant check.
+    serving_tasks: HashSet<String>,
     /// Whether the update or rollback had completed at the previous invariant check.
     was_complete: bool,
     /// Nodes that have changed since the leader services were last idle. The updater may have
@@ -81,6 +85,7 @@ impl Simulation {
             start_first,
             started_tasks: HashSet::new(),
             passed_monitoring: HashSet::new(),
+            serving_tasks: HashSet::new(),
             was_complete: false,
             changed_nodes: HashSet::new(),
         }
@@ -171,6 +176,10 @@ impl Simulation {
     /// Lets a random subset of the tasks start, stop or fail.
     fn report_random_task_states(&mut self) {
         for task in self.world.tasks() {
+            // Time may pass in this loop.
+            let Some(task) = self.world.get::<Task>(&task.id) else {
+                continue;
+            };
             if !self.is_active(&task) || self.rng.random_bool(0.4) {
                 continue;
             }
@@ -180,6 +189,14 @@ impl Simulation {
                 self.world.report(&task.id, FAILED, "unhealthy");
             } else if task::observed_state(&task) < task.desired_state {
                 self.world.report(&task.id, task.desired_state, "");
+                if task.desired_state == RUNNING && self.rng.random_bool(0.2) {
+                    self.run_for(SETTLING_TIME / 2);
+                    if self.world.get::<Task>(&task.id).is_some() {
+                        self.world.report(&task.id, COMPLETE, "");
+                    }
+                }
+            } else {
+                self.world.report(&task.id, task::observed_state(&task), "");
             }
         }
     }
@@ -225,6 +242,7 @@ impl Simulation {
                 .push(task);
         }
         for (key, tasks) in slots {
+            self.check_settling(&tasks);
             let runnable: Vec<_> = tasks
                 .iter()
                 .filter(|task| task::is_runnable(task))
@@ -266,6 +284,31 @@ impl Simulation {
                         "completed before the monitor period",
                     );
                 }
+            }
+        }
+    }
+
+    /// Checks that start-first stops a slot's last serving task only for one that has settled.
+    fn check_settling(&mut self, tasks: &[Arc<Task>]) {
+        let now = self.world.now().wall;
+        let is_serving =
+            |task: &Task| task::is_runnable(task) && task::observed_state(task) == RUNNING;
+        let has_settled =
+            |task: &Arc<Task>| is_serving(task) && task::time_in_state(task, now) >= SETTLING_TIME;
+        for task in tasks {
+            if is_serving(task) {
+                self.serving_tasks.insert(task.id.clone());
+            } else if self.serving_tasks.remove(&task.id)
+                && self.start_first
+                && matches!(reason_of(task), Some(("update" | "rollback", _)))
+            {
+                let is_older = |other: &Arc<Task>| is_serving(other) && other.id < task.id;
+                self.require(
+                    tasks
+                        .iter()
+                        .any(|other| has_settled(other) || is_older(other)),
+                    "stopped a task for one that has not settled",
+                );
             }
         }
     }
@@ -342,5 +385,52 @@ fn invariants_hold_under_random_events() {
             simulation.perform_random_action();
         }
         simulation.check_liveness();
+    }
+}
+
+/// Tasks that have outlasted the monitor period, and their replacements, fail at random while
+/// leaders change. The release is good, so it completes.
+#[test]
+fn late_failures_never_fail_an_update() {
+    for seed in 0..scaled(300) as u64 {
+        let mut simulation = Simulation::new(seed);
+        simulation.world.agents = Agents::Normal;
+        simulation.world.update_service_spec("web", |spec| {
+            spec.update.get_or_insert_default().delay = Some(time::from_std(MONITOR_PERIOD * 2));
+            if let Some(Mode::Replicated(mode)) = &mut spec.mode {
+                mode.replicas = 4;
+            }
+        });
+        simulation.run_for(Duration::from_secs(1));
+        simulation.update();
+        let mut passed_slots = HashSet::new();
+        for _ in 0..30 {
+            let service = simulation.service();
+            let now = simulation.world.now().wall;
+            for task in simulation.world.tasks() {
+                if !simulation.is_active(&task) || is_outdated(&service, &task, None) {
+                    continue;
+                }
+                // The monitor period is raised to one second more than the delay.
+                let slot = SlotKey::of(&task, &service);
+                if task::time_in_state(&task, now) > MONITOR_PERIOD * 2 + Duration::from_secs(1) {
+                    passed_slots.insert(slot.clone());
+                }
+                if passed_slots.contains(&slot) && simulation.rng.random_bool(0.3) {
+                    simulation.world.report(&task.id, FAILED, "killed");
+                }
+            }
+            for _ in 0..simulation.rng.random_range(0..6) {
+                simulation.world.step_all();
+            }
+            if simulation.rng.random_bool(0.1) {
+                simulation.log("new leader");
+                simulation.world.change_leader();
+            }
+            simulation.run_for(Duration::from_secs(3));
+        }
+        simulation.run_for(Duration::from_secs(120));
+        let state = simulation.service().update_status().state();
+        simulation.require(state == UpdateState::Completed, "a good release failed");
     }
 }

@@ -416,15 +416,15 @@ impl World {
     pub fn report(&self, task_id: &str, state: i32, err: &str) {
         let now = self.now().wall;
         self.update(|tx| {
-            let mut task = Task::clone(&*tx.get::<Task>(task_id)?.expect("the task exists"));
-            task.status = Some(TaskStatus {
+            let task = tx.get::<Task>(task_id)?.expect("the task exists");
+            let status = TaskStatus {
                 state,
                 timestamp: Some(now),
                 applied_at: Some(now),
                 err: err.to_owned(),
                 ..TaskStatus::default()
-            });
-            tx.update(task).map(|_| ())
+            };
+            tx.update(task::with_status(&task, status)).map(|_| ())
         });
     }
 

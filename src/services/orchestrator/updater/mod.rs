@@ -15,6 +15,9 @@
 //!
 //! - No more slots are in progress than the policy allows, including those a previous leader began.
 //! - A slot has at most one old task that is still running and one new task that is starting.
+//! - A new task replaces the old one, and frees its slot's share of the parallelism, only once it
+//!   has *settled*: stayed running for [`task::SETTLING_TIME`] on a node that is ready.
+//! - A slot that has outlasted the monitor period no longer fails the update, under any leader.
 //! - An update completes only after its tasks have run for the monitor period, apart from the
 //!   failures that the policy tolerates.
 //! - Each step rereads its slot, so an update can be interrupted anywhere.
@@ -40,8 +43,9 @@ use tracing::warn;
 use super::lifecycle::TaskFactory;
 use crate::api::naming::node_name;
 use crate::api::task::{self, RUNNING};
+use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::{Endpoint, Node, Service, Task};
 use crate::services::leader::reconcile::{Now, read, update_in_batches};
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
@@ -76,7 +80,7 @@ pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreErr
 /// Begins the update if restarting `task` is the first use of a new spec. Otherwise restarts could
 /// replace all outdated tasks before the service is surveyed. The survey would then find nothing to
 /// update, and the new tasks would not be monitored.
-pub(super) fn begin_on_restart(
+pub(super) fn begin_if_outdated(
     tx: &mut Tx,
     service: &Service,
     task: &Task,
@@ -87,6 +91,31 @@ pub(super) fn begin_on_restart(
         write_status(tx, service, &StatusChange::Begin, now)?;
     }
     Ok(())
+}
+
+/// Begins the update if a task is about to be created that the previous spec already called for, as
+/// when a service is updated right after its creation. No task is outdated then, but clients wait
+/// for an update status.
+pub(super) fn begin_if_tasks_were_pending(
+    tx: &mut Tx,
+    service: &Service,
+    now: Timestamp,
+) -> Result<(), StoreError> {
+    let previous = service.previous_spec();
+    let had_no_replicas =
+        matches!(previous.mode, Some(Mode::Replicated(mode)) if mode.replicas == 0);
+    if service.update_status.is_some() || had_no_replicas {
+        return Ok(());
+    }
+    let never_created = Task {
+        spec: previous.task.clone(),
+        endpoint: Some(Endpoint {
+            spec: previous.endpoint.clone(),
+            ..Endpoint::default()
+        }),
+        ..Task::default()
+    };
+    begin_if_outdated(tx, service, &never_created, now)
 }
 
 /// All updates in progress.
@@ -127,7 +156,7 @@ impl Updates {
             if service.is_none_or(|service| !run.targets_spec_of(&service)) {
                 run.supersede();
             }
-            run.requeue_in_flight();
+            run.requeue_in_flight(now.instant);
             for id in run.task_ids() {
                 match view.get::<Task>(&id)? {
                     Some(task) => run.observe(&task, Action::Update, now.instant),
@@ -354,7 +383,11 @@ fn perform(
     let start_first = is_start_first(&planned.service);
     match &planned.step {
         Step::Slot(slot) | Step::Unplaced(slot) => {
-            slot::advance(tx, &service, slot, start_first, factory).map(Outcome::Slot)
+            slot::advance(tx, &service, slot, start_first, None, factory).map(Outcome::Slot)
+        }
+        Step::Settled { slot, task_id } => {
+            let settled = Some(task_id.as_str());
+            slot::advance(tx, &service, slot, start_first, settled, factory).map(Outcome::Slot)
         }
         Step::FollowRestart(slot) => {
             slot::follow_restart(tx, &service, slot, start_first).map(Outcome::Slot)

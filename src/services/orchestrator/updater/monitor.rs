@@ -52,6 +52,13 @@ impl Monitor {
         }
     }
 
+    /// Suspends a monitored task's period until the next [`Monitor::record_running`].
+    pub fn suspend(&mut self, task_id: &str) {
+        if let Some(slot) = self.remove(task_id) {
+            self.add(task_id, slot);
+        }
+    }
+
     /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
     pub fn record_exit(&mut self, task_id: &str) -> bool {
         let slot = self.remove(task_id);
@@ -59,6 +66,9 @@ impl Monitor {
             return false;
         };
         let exits = self.exits_by_slot.entry(slot.clone()).or_default();
+        if exits.iter().any(|id| id == task_id) {
+            return false;
+        }
         exits.push(task_id.to_owned());
         if exits.len() >= self.attempts_max {
             self.decided_slots.insert(slot);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::api::task::SETTLING_TIME;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateConfig};
@@ -46,7 +47,7 @@ impl Policy {
             monitor: if delay >= monitor {
                 delay.saturating_add(Duration::from_secs(1))
             } else {
-                monitor
+                monitor.max(SETTLING_TIME)
             },
             on_failure: config.failure_action(),
             max_failure_ratio: config.max_failure_ratio,

@@ -10,6 +10,7 @@
 //! A *cleanup run* begins if outdated or duplicate tasks are found after the update has ended. It
 //! replaces or stops them without changing the update status.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use super::policy::{self, Policy};
 use super::slot::Progress;
 use super::status::StatusChange;
 use super::survey::Survey;
-use crate::api::task::{self, RUNNING};
+use crate::api::task::{self, RUNNING, SETTLING_TIME};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
@@ -48,6 +49,11 @@ pub enum Step {
     Unplaced(SlotKey),
     /// Rechecks a slot whose new task terminated and may have been restarted.
     FollowRestart(SlotKey),
+    /// Finishes a slot whose new task has been running for the settling time.
+    Settled {
+        slot: SlotKey,
+        task_id: String,
+    },
 }
 
 /// One update in progress.
@@ -83,6 +89,11 @@ pub struct Run {
     uncounted_tasks: HashMap<String, SlotKey>,
     /// New tasks that have terminated and whose restart has not been decided yet.
     exited_tasks: HashMap<String, SlotKey>,
+    /// New tasks that are running but have not settled. They count towards parallelism.
+    settling_tasks: HashMap<String, SettlingTask>,
+    /// The end of the settling time and the ID of each such task, ascending. An entry outlives a
+    /// task that exits.
+    settling_ends: VecDeque<(Instant, String)>,
 
     /// The end of the update delay of each recently finished slot, ascending. A slot counts towards
     /// parallelism until its delay ends.
@@ -97,6 +108,13 @@ pub struct Run {
     /// Counts this run in the metric of stalled updates, from a warning until the next progress.
     stalled_gauge: Option<GaugeGuard>,
     _running_gauge: GaugeGuard,
+}
+
+#[derive(Debug)]
+struct SettlingTask {
+    slot: SlotKey,
+    /// Whether the task started without counting towards parallelism.
+    was_uncounted: bool,
 }
 
 impl Run {
@@ -129,6 +147,8 @@ impl Run {
             counted_tasks: BTreeMap::new(),
             uncounted_tasks: HashMap::new(),
             exited_tasks: HashMap::new(),
+            settling_tasks: HashMap::new(),
+            settling_ends: VecDeque::new(),
             restarts_to_follow: VecDeque::new(),
             delay_ends: VecDeque::new(),
             monitor: Monitor::new(match policy.on_failure {
@@ -153,6 +173,12 @@ impl Run {
             }
         }
         run.monitor_existing(&survey.up_to_date, now);
+        for task in &survey.up_to_date {
+            let is_running = task::observed_state(task) == RUNNING;
+            if is_resumed && is_running && task::time_in_state(task, now.wall) < SETTLING_TIME {
+                run.await_settling(&task.id, SlotKey::of(task, &run.service), now.instant);
+            }
+        }
         Some(run)
     }
 
@@ -172,15 +198,52 @@ impl Run {
             let is_running = task::observed_state(task) == RUNNING;
             let time_running = task::time_in_state(task, now.wall);
             let remaining = self.policy.monitor.saturating_sub(time_running);
-            if is_running && remaining.is_zero() && !self.monitor.is_retrying(&slot) {
+            let has_passed = (is_running && remaining.is_zero()) || self.has_passed(task);
+            if has_passed && !self.monitor.is_retrying(&slot) {
                 continue;
             }
             self.monitor.add(&task.id, slot);
-            if is_running {
+            if is_running && !self.settling_tasks.contains_key(&task.id) {
                 self.monitor
                     .record_running(&task.id, remaining, now.instant);
             }
         }
+    }
+
+    /// Returns true if the stored task shows that its slot has outlasted the monitor period.
+    fn has_passed(&self, task: &Task) -> bool {
+        task::longest_run(task) >= self.policy.monitor
+    }
+
+    /// Starts the settling time of a running task, unless it has begun. Its monitor period cannot
+    /// end before it has settled.
+    fn await_settling(&mut self, task_id: &str, slot: SlotKey, now: Instant) {
+        self.monitor.suspend(task_id);
+        self.counted_tasks.remove(task_id);
+        let was_uncounted = self.uncounted_tasks.remove(task_id).is_some();
+        if let Entry::Vacant(entry) = self.settling_tasks.entry(task_id.to_owned()) {
+            entry.insert(SettlingTask {
+                slot,
+                was_uncounted,
+            });
+            let end = now + SETTLING_TIME;
+            self.settling_ends.push_back((end, task_id.to_owned()));
+        }
+    }
+
+    /// Returns the step for the next task whose settling time has ended.
+    fn take_settled(&mut self, now: Instant) -> Option<Step> {
+        while self.settling_ends.front()?.0 <= now {
+            let (_, task_id) = self.settling_ends.pop_front()?;
+            if let Some(task) = self.settling_tasks.remove(&task_id) {
+                if task.was_uncounted {
+                    self.uncounted_task_started(now);
+                }
+                let slot = task.slot;
+                return Some(Step::Settled { slot, task_id });
+            }
+        }
+        None
     }
 
     /// Records an exit, and fails the run if the failure ratio is exceeded. With failure action
@@ -255,7 +318,8 @@ impl Run {
             Some(self.warned_at + STALL_WARNING_INTERVAL).filter(|_| self.may_stall());
         let monitor_end = self.monitor.finishes_at(now);
         let completion = monitor_end.filter(|_| self.all_slots_done());
-        let times = [delay_expiry, stall_warning, completion];
+        let settling_end = self.settling_ends.front().map(|(end, _)| *end);
+        let times = [delay_expiry, stall_warning, completion, settling_end];
         times.into_iter().flatten().min()
     }
 
@@ -270,7 +334,9 @@ impl Run {
             steps.push(Step::Status(StatusChange::Begin));
         }
         while steps.len() < steps_max {
-            let step = if let Some(slot) = self.slots_to_recheck.pop_front() {
+            let step = if let Some(step) = self.take_settled(now) {
+                step
+            } else if let Some(slot) = self.slots_to_recheck.pop_front() {
                 Step::Slot(slot)
             } else if let Some(slot) = self.unplaced_slots.pop_front() {
                 Step::Unplaced(slot)
@@ -302,6 +368,11 @@ impl Run {
     pub fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
         let (slot, counts_towards_parallelism) = match step {
             Step::Slot(slot) => (slot, true),
+            Step::Settled { slot, task_id } => {
+                let remaining = self.policy.monitor.saturating_sub(SETTLING_TIME);
+                self.monitor.record_running(&task_id, remaining, now);
+                (slot, true)
+            }
             Step::Unplaced(slot) | Step::FollowRestart(slot) => (slot, false),
             Step::Status(_) => return,
         };
@@ -317,6 +388,7 @@ impl Run {
                 }
                 return;
             }
+            Some(Progress::Settling { task_id }) => return self.await_settling(task_id, slot, now),
             Some(Progress::Terminated { task_id }) => {
                 self.follow_restart(task_id, slot, /* is_stopped */ false)
             }
@@ -335,10 +407,11 @@ impl Run {
     }
 
     /// Requeues the steps in flight, for when their results have been lost.
-    pub fn requeue_in_flight(&mut self) {
+    pub fn requeue_in_flight(&mut self, now: Instant) {
         for step in std::mem::take(&mut self.in_flight) {
             match step {
                 Step::Slot(slot) => self.slots_to_recheck.push_back(slot),
+                Step::Settled { slot, task_id } => self.await_settling(&task_id, slot, now),
                 Step::Unplaced(slot) => self.unplaced_slots.push_back(slot),
                 Step::FollowRestart(slot) => self.restarts_to_follow.push_back(slot),
                 Step::Status(_) => {}
@@ -362,7 +435,12 @@ impl Run {
         // orchestrator has decided whether to restart it.
         let is_stopped = deleted || task.desired_state > RUNNING;
         self.monitor.record_successes(now);
-        if action == Action::Create && self.writes_status && !is_outdated(&self.service, task, None)
+        // An exit may be reported so late that the task seemed to have outlasted its period.
+        let is_candidate = action == Action::Create || (exited && !is_stopped);
+        if is_candidate
+            && self.writes_status
+            && !self.has_passed(task)
+            && !is_outdated(&self.service, task, None)
         {
             self.monitor.add(task_id, SlotKey::of(task, &self.service));
         }
@@ -377,39 +455,47 @@ impl Run {
         if self.outcome.is_some() || !(exited || is_running || is_stopped) {
             return;
         }
+        if is_running && !is_stopped {
+            let is_awaited = self.counted_tasks.contains_key(task_id)
+                || self.uncounted_tasks.contains_key(task_id)
+                || self.settling_tasks.contains_key(task_id);
+            if is_awaited {
+                self.await_settling(task_id, SlotKey::of(task, &self.service), now);
+            }
+            return;
+        }
+        let settling = self.settling_tasks.remove(task_id).map(|task| task.slot);
         if is_stopped && let Some(slot) = self.exited_tasks.remove(task_id) {
             self.restarts_to_follow.push_back(slot);
-        } else if let Some(slot) = self.counted_tasks.remove(task_id) {
+        } else if let Some(slot) = self.counted_tasks.remove(task_id).or(settling) {
             if exited {
                 self.follow_restart(task_id, slot, is_stopped);
                 self.finish_slot(now);
-            } else if is_running && !self.policy.start_first {
-                self.finish_slot(now);
             } else {
-                // With start-first, the old task can be stopped now that this one runs. If this
-                // task was stopped instead, the next step finds the task that replaced it.
+                // The next step finds the task that replaced this one.
                 self.slots_to_recheck.push_back(slot);
             }
         } else if let Some(slot) = self.uncounted_tasks.remove(task_id) {
             self.record_progress(now);
             if exited {
                 self.follow_restart(task_id, slot, is_stopped);
-            } else if is_running {
-                self.uncounted_task_started(slot, now);
             } else {
                 self.unplaced_slots.push_back(slot);
             }
         } else if exited {
-            self.follow_restart(task_id, SlotKey::of(task, &self.service), is_stopped);
+            let slot = SlotKey::of(task, &self.service);
+            if !self.writes_status || self.monitor.has_failed(&slot) {
+                self.follow_restart(task_id, slot, is_stopped);
+            }
         }
     }
 
     /// Tracks a slot whose new task terminated, so that the slot's old task is stopped once the
     /// restarted task runs. If the terminated task `is_stopped`, its restart has already been
     /// decided. A slot whose failure is final is left to a cleanup run after the update has ended.
-    /// A cleanup run follows restarts only with start-first.
+    /// A cleanup run, or a slot that has not failed, follows restarts only with start-first.
     fn follow_restart(&mut self, task_id: &str, slot: SlotKey, is_stopped: bool) {
-        let should_follow = if self.writes_status {
+        let should_follow = if self.writes_status && self.monitor.has_failed(&slot) {
             self.monitor.is_retrying(&slot)
         } else {
             self.policy.start_first
@@ -424,7 +510,7 @@ impl Run {
         }
     }
 
-    fn uncounted_task_started(&mut self, slot: SlotKey, now: Instant) {
+    fn uncounted_task_started(&mut self, now: Instant) {
         // The task that started may have taken the resources that a task in `counted_tasks` needs,
         // which would then wait forever. Stop counting one such task, so that the update goes on.
         if !self.slots_not_started.is_empty()
@@ -432,9 +518,6 @@ impl Run {
         {
             self.uncounted_tasks.insert(task_id, slot);
             self.finish_slot(now);
-        }
-        if self.policy.start_first {
-            self.slots_to_recheck.push_back(slot);
         }
     }
 
@@ -473,7 +556,9 @@ impl Run {
     /// Iterates over the IDs and slots of the new tasks whose start or restart the run awaits.
     fn awaited_tasks(&self) -> impl Iterator<Item = (&String, &SlotKey)> {
         let starting = self.counted_tasks.iter().chain(&self.uncounted_tasks);
-        starting.chain(&self.exited_tasks)
+        let settling = self.settling_tasks.iter();
+        let settling = settling.map(|(task_id, task)| (task_id, &task.slot));
+        starting.chain(&self.exited_tasks).chain(settling)
     }
 
     /// Returns true if completion depends on a task that has yet to start.
@@ -485,6 +570,7 @@ impl Run {
         let busy = self.in_flight.len()
             + self.slots_to_recheck.len()
             + self.counted_tasks.len()
+            + self.settling_tasks.len()
             + self.delay_ends.len();
         self.policy.parallelism.saturating_sub(busy)
     }

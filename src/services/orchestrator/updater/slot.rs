@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::outdated::is_outdated;
 use super::policy::is_rolling_back;
 use crate::api::task::{self, ORPHANED, READY, RUNNING, SHUTDOWN};
+use crate::api::types::node_status::State;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::eligibility::is_eligible;
 use crate::services::orchestrator::lifecycle::{self, SlotKey, TaskFactory};
@@ -24,18 +25,24 @@ pub enum Progress {
         /// Whether this step created the task.
         created: bool,
     },
+    /// This task is running, but has not settled.
+    Settling {
+        task_id: String,
+    },
     /// The new task terminated while the old task has not been stopped.
     Terminated {
         task_id: String,
     },
 }
 
-/// Performs the next step of updating a slot.
+/// Performs the next step of updating a slot. `settled_id` names the task, if any, that has been
+/// seen running for the settling time.
 pub fn advance(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
     start_first: bool,
+    settled_id: Option<&str>,
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     let tasks = key.tasks(|by| tx.find::<Task>(by))?;
@@ -51,13 +58,13 @@ pub fn advance(
         };
     }
     match best_up_to_date(tx, service, &runnable)? {
-        Some(task) => keep_and_stop_others(tx, service, task, &runnable, start_first),
+        Some(task) => keep_and_stop_others(tx, service, task, &runnable, start_first, settled_id),
         None => replace(tx, service, key, &runnable, start_first, factory),
     }
 }
 
 /// Like [`advance`], but never creates a task. Used after a new task has terminated, to stop the
-/// slot's old task once the restarted task runs.
+/// slot's old task once the restarted task has settled.
 pub fn follow_restart(
     tx: &mut Tx,
     service: &Service,
@@ -68,7 +75,7 @@ pub fn follow_restart(
     runnable.retain(|task| task::is_runnable(task));
     match best_up_to_date(tx, service, &runnable)? {
         Some(task) if runnable.len() > 1 => {
-            keep_and_stop_others(tx, service, task, &runnable, start_first)
+            keep_and_stop_others(tx, service, task, &runnable, start_first, None)
         }
         _ => Ok(Progress::Done),
     }
@@ -102,16 +109,17 @@ fn is_outdated_on_its_node(tx: &Tx, service: &Service, task: &Task) -> Result<bo
 }
 
 /// Keeps `new_task`, which is up to date, and stops the others. With start-first, one old task
-/// keeps running until `new_task` runs. A terminated `new_task` is left to the restart policy.
+/// keeps running until `new_task` has settled. A terminated `new_task` is left to the restart policy.
 fn keep_and_stop_others(
     tx: &mut Tx,
     service: &Service,
     new_task: &Task,
     runnable: &[Arc<Task>],
     start_first: bool,
+    settled_id: Option<&str>,
 ) -> Result<Progress, StoreError> {
+    let task_id = new_task.id.clone();
     if task::is_terminal(new_task) {
-        let task_id = new_task.id.clone();
         return Ok(match runnable.len() {
             1 => Progress::Done,
             _ => Progress::Terminated { task_id },
@@ -120,13 +128,18 @@ fn keep_and_stop_others(
     let mut others = runnable.to_vec();
     others.retain(|task| task.id != new_task.id);
     let is_running = task::observed_state(new_task) == RUNNING;
-    shut_down(tx, service, &others, start_first && !is_running)?;
-    if is_running {
-        return Ok(Progress::Done);
-    }
-    Ok(Progress::Waiting {
-        task_id: new_task.id.clone(),
-        created: false,
+    // A node without a session, as after a leader change, may be withholding the task's exit.
+    let node = tx.get::<Node>(&new_task.node_id)?;
+    let is_reporting = node.is_some_and(|node| node.status().state() == State::Ready);
+    let has_settled = is_running && is_reporting && settled_id == Some(task_id.as_str());
+    shut_down(tx, service, &others, start_first && !has_settled)?;
+    Ok(if has_settled {
+        Progress::Done
+    } else if is_running {
+        Progress::Settling { task_id }
+    } else {
+        let created = false;
+        Progress::Waiting { task_id, created }
     })
 }
 

@@ -8,7 +8,7 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
 use super::outdated::is_outdated;
-use super::policy;
+use super::policy::{self, Policy};
 use super::slot::{Vacancy, vacancy_reason};
 use crate::api::failures::Failures;
 use crate::api::task::{self, RUNNING};
@@ -32,8 +32,8 @@ pub struct Survey {
     pub starting: Vec<(String, SlotKey)>,
     /// Up-to-date tasks that are unplaced, other than those in `starting`.
     pub up_to_date_unplaced: Vec<(String, SlotKey)>,
-    /// New tasks that have exited since the update began. The store does not record how long they
-    /// ran, so this includes exits after the monitor period.
+    /// New tasks that have exited since the update began, before their slot had outlasted the
+    /// monitor period.
     pub failed: Vec<(String, SlotKey)>,
     /// Tasks that match the spec and have not been told to stop.
     pub up_to_date: Vec<Arc<Task>>,
@@ -152,6 +152,9 @@ impl Survey {
         task: &Arc<Task>,
         key: &SlotKey,
     ) -> Result<(), StoreError> {
+        if task::longest_run(task) >= Policy::of(&self.service, self.slot_count).monitor {
+            return Ok(());
+        }
         let mut failed = Arc::clone(task);
         if !has_exited(task) {
             if Failures::before(task).is_none() {
