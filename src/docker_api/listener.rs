@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
-use super::metrics;
+use super::{escape, metrics};
 use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
 
 /// Maximum open connections. Further clients wait in the listen backlog.
@@ -91,7 +91,7 @@ async fn serve_connection(
         .header_read_timeout(IDLE_TIMEOUT)
         .title_case_headers(true)
         .max_buf_size(MAX_BUFFER_BYTES)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(escape::request_lines(stream)), service);
     if let Err(error) = connection.with_upgrades().await {
         tracing::debug!(%error, "Docker API connection failed");
     }

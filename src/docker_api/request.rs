@@ -23,8 +23,8 @@ pub struct ApiVersion(pub u32, pub u32);
 impl ApiVersion {
     /// The oldest supported version.
     pub(crate) const MIN: ApiVersion = ApiVersion(1, 24);
-    /// The newest supported version, assumed for paths without a version.
-    pub const MAX: ApiVersion = ApiVersion(1, 51);
+    /// The newest known version. Paths without a version, or with a newer one, are served as this.
+    pub const MAX: ApiVersion = ApiVersion(1, 55);
 
     /// Parses a version such as `1.41`.
     pub fn parse(text: &str) -> Option<ApiVersion> {

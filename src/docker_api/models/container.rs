@@ -48,7 +48,7 @@ model!(ContainerSpec {
 });
 
 model!(container_spec::DnsConfig {
-    "Nameservers" => nameservers,
+    "Nameservers" => nameservers: Address,
     "Search" => search,
     "Options" => options,
 });

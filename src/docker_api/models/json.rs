@@ -2,6 +2,7 @@
 //!
 //! On input, keys match case-insensitively, unknown keys are ignored and `null` means absent. On
 //! output, empty values are omitted. Durations are nanoseconds, times RFC 3339, bytes base64.
+//! Only a request for a newer API version than ours must have no unknown keys: see [`read_body`].
 //!
 //! `output!(Type { rows })` defines how a type is written in responses, and `model!` also how it is
 //! read from requests. A row has the form `"Key" => field: CODEC [since N]`. The [`Codec`] defaults
@@ -11,15 +12,18 @@
 //! `write |this, w| { .. }` gets the value and a [`Writer`], and `read |this, input| { .. }` gets
 //! the value decoded so far and its [`Input`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::net::{IpAddr, Ipv6Addr};
 
 use data_encoding::BASE64;
+use ipnet::IpNet;
+use parking_lot::Mutex;
 use prost_types::{Duration, Timestamp};
 use serde_json::Value;
 
 use crate::api::time;
 use crate::docker_api::error::{Error, Result};
-use crate::docker_api::request::ApiVersion;
+use crate::docker_api::request::{ApiVersion, Call};
 
 /// A value that can appear in a response.
 pub trait ToJson {
@@ -91,12 +95,77 @@ impl Writer<'_> {
     }
 }
 
+/// Decodes the body of a request as a `T`; see [`read_body`].
+pub fn decode_body<T: FromJson>(call: &Call) -> Result<T> {
+    read_body(call, |input| input.decode())
+}
+
+/// Decodes the body of a request with `decode`. If the request is for a newer API version than
+/// [`ApiVersion::MAX`], a non-empty member that `decode` did not read is an error: it may be a new
+/// setting, which would be lost silently.
+pub fn read_body<T>(call: &Call, decode: impl FnOnce(Input) -> Result<T>) -> Result<T> {
+    read_value(&call.json()?, call.version, decode)
+}
+
+pub(super) fn read_value<T>(
+    body: &Value,
+    version: ApiVersion,
+    decode: impl FnOnce(Input) -> Result<T>,
+) -> Result<T> {
+    if version <= ApiVersion::MAX {
+        return decode(Input::new(body, version));
+    }
+    let visited = Visited::default();
+    let decoded = decode(Input {
+        visited: Some(&visited),
+        ..Input::new(body, version)
+    })?;
+    match visited.find_unread(body) {
+        None => Ok(decoded),
+        Some(key) => Err(Error::invalid(format!(
+            "invalid JSON: unknown field {key:?} of API {version}; this manager knows API {}, so \
+             remove the field or upgrade swarmd",
+            ApiVersion::MAX
+        ))),
+    }
+}
+
+/// The addresses of the object members that have been read.
+#[derive(Default)]
+struct Visited(Mutex<HashSet<usize>>);
+
+impl Visited {
+    /// Returns the key of a member within `value` that is not empty and has not been read.
+    fn find_unread<'a>(&self, value: &'a Value) -> Option<&'a str> {
+        if let Value::Array(items) = value {
+            return items.iter().find_map(|item| self.find_unread(item));
+        }
+        value.as_object()?.iter().find_map(|(key, member)| {
+            if self.0.lock().contains(&std::ptr::from_ref(member).addr()) {
+                self.find_unread(member)
+            } else {
+                (!is_empty(member)).then_some(key.as_str())
+            }
+        })
+    }
+}
+
+/// Returns true if Go would encode a zero value like this.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Object(members) => members.values().all(is_empty),
+        Value::Array(items) => items.is_empty(),
+        _ => value.is_null() || *value == false || *value == 0 || *value == "",
+    }
+}
+
 /// A JSON value in a request body, with its key and the API version of the request.
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
     value: &'a Value,
     key: &'static str,
     version: ApiVersion,
+    visited: Option<&'a Visited>,
 }
 
 impl<'a> Input<'a> {
@@ -106,6 +175,7 @@ impl<'a> Input<'a> {
             value,
             key: "request body",
             version,
+            visited: None,
         }
     }
 
@@ -115,11 +185,15 @@ impl<'a> Input<'a> {
             let mut members = self.value.as_object()?.iter();
             Some(members.find(|(name, _)| name.eq_ignore_ascii_case(key))?.1)
         });
-        Input {
-            value: value.unwrap_or(&Value::Null),
-            key,
-            ..self
+        Input { key, ..self }.visit(value.unwrap_or(&Value::Null))
+    }
+
+    /// Descends to the member `value`, and records that it has been read.
+    fn visit(self, value: &'a Value) -> Input<'a> {
+        if let Some(visited) = self.visited {
+            visited.0.lock().insert(std::ptr::from_ref(value).addr());
         }
+        Input { value, ..self }
     }
 
     /// Returns `null` instead of this value if the request is older than API `1.minor`.
@@ -310,6 +384,74 @@ impl Codec<Vec<u8>> for Pem {
 
     fn read(&self, parent: Input, key: &'static str) -> Result<Vec<u8>> {
         parent.field(key).decode().map(String::into_bytes)
+    }
+}
+
+/// Text that Go clients parse as a `netip` type. One malformed value would make them fail on a whole
+/// list of objects, so it is rejected in requests and is empty in responses. Empty text is valid.
+#[derive(Clone, Copy)]
+pub enum Ip {
+    Address,
+    Prefix,
+}
+
+pub use Ip::{Address, Prefix};
+
+impl Ip {
+    fn is_valid(self, text: &str) -> bool {
+        match (self, text.split_once(['/', '%'])) {
+            (Address, None) => text.is_empty() || text.parse::<IpAddr>().is_ok(),
+            (Address, Some((address, zone))) => {
+                !text.contains('/') && !zone.is_empty() && address.parse::<Ipv6Addr>().is_ok()
+            }
+            (Prefix, None) => text.is_empty(),
+            // Unlike Go, `IpNet` accepts leading zeros.
+            (Prefix, Some((address, length))) => {
+                let is_canonical = |net: IpNet| net.prefix_len().to_string() == length;
+                address.parse::<IpAddr>().is_ok() && text.parse().is_ok_and(is_canonical)
+            }
+        }
+    }
+
+    /// Returns `text`, or an empty string if it is malformed.
+    pub fn or_empty(self, text: &str) -> String {
+        String::from(if self.is_valid(text) { text } else { "" })
+    }
+
+    /// Returns `text`, or the error of Engine 29 if it is malformed.
+    pub fn check(self, text: String) -> Result<String> {
+        let (parser, expected) = match self {
+            _ if self.is_valid(&text) => return Ok(text),
+            Address => ("ParseAddr", "an IP address"),
+            Prefix => ("netip.ParsePrefix", "a subnet in CIDR notation"),
+        };
+        Err(Error::invalid(format!(
+            "invalid JSON: {parser}({text:?}): must be {expected}"
+        )))
+    }
+}
+
+impl Codec<String> for Ip {
+    fn write(&self, w: &mut Writer, key: &str, value: &String) {
+        w.optional(key, &self.or_empty(value));
+    }
+
+    fn read(&self, parent: Input, key: &'static str) -> Result<String> {
+        self.check(parent.field(key).decode()?)
+    }
+}
+
+impl Codec<Vec<String>> for Ip {
+    fn write(&self, w: &mut Writer, key: &str, values: &Vec<String>) {
+        let values = values.iter().map(|value| self.or_empty(value));
+        w.optional(key, &values.collect::<Vec<_>>());
+    }
+
+    /// Drops empty values, which a client sends back in place of malformed ones.
+    fn read(&self, parent: Input, key: &'static str) -> Result<Vec<String>> {
+        let values: Vec<String> = parent.field(key).decode()?;
+        let values = values.into_iter().filter(|value| !value.is_empty());
+        values.map(|value| self.check(value)).collect()
     }
 }
 
@@ -552,7 +694,7 @@ impl FromJson for BTreeMap<String, String> {
     fn from_json(input: Input) -> Result<Self> {
         let members = input.object()?.value.as_object().into_iter().flatten();
         members
-            .map(|(key, value)| Ok((key.clone(), Input { value, ..input }.decode()?)))
+            .map(|(key, value)| Ok((key.clone(), input.visit(value).decode()?)))
             .collect()
     }
 }

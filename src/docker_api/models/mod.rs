@@ -15,7 +15,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 
-pub use json::{Fields, Input, ToJson, Writer};
+pub use json::{Codec, Fields, Input, Prefix, ToJson, Writer, decode_body, read_body};
 pub use network::{NetworkResource, network_driver};
 pub use node::{AVAILABILITY, MEMBERSHIP, NODE_STATE, REACHABILITY, ROLE};
 pub use service::{ServiceView, UPDATE_STATE, container_of, mode_name, runtime_name};

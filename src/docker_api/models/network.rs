@@ -1,9 +1,13 @@
 //! Docker's two JSON forms of a network. [`NetworkResource`] is the form that `/networks` returns.
 //! The `output!` tables (see [`super::json`]) define the form that is embedded in tasks.
 
+use std::collections::BTreeMap;
+
 use ipnet::IpNet;
+use serde_json::{Value, json};
 
 use super::json::*;
+use crate::api::network::status;
 use crate::api::types::network_spec::ConfigFrom;
 use crate::api::types::*;
 use crate::docker_api::error::Result;
@@ -33,7 +37,12 @@ output!(NetworkSpec {
 });
 
 output!(IpamOptions { "Driver" => driver: OrDefault, "Configs" => configs });
-output!(IpamConfig { "Subnet" => subnet, "Range" => range, "Gateway" => gateway });
+
+output!(IpamConfig {
+    "Subnet" => subnet: Prefix,
+    "Range" => range: Prefix,
+    "Gateway" => gateway: Address,
+});
 
 /// A network as `/networks` returns it in the given API version.
 pub struct NetworkResource(pub Network, pub ApiVersion);
@@ -71,9 +80,18 @@ impl Fields for NetworkResource {
             OrDefault.write(w, "Network", &config_from)
         });
         w.always("ConfigOnly", &false);
-        w.always("Containers", &serde_json::Value::Null);
+        w.always("Containers", &Value::Null);
         w.nullable("Options", &driver.options);
         w.nullable("Labels", &annotations.labels);
+        let subnets = status(network).unwrap_or_default().subnets;
+        if !subnets.is_empty() {
+            let usage = subnets.into_iter().map(|s| {
+                let counts = json!({ "IPsInUse": s.in_use, "DynamicIPsAvailable": s.available });
+                (s.subnet, counts)
+            });
+            let usage: Value = usage.collect();
+            w.always("Status", &json!({ "IPAM": { "Subnets": usage } }));
+        }
     }
 }
 
@@ -92,24 +110,26 @@ struct Pool(IpamConfig);
 
 impl Fields for Pool {
     fn write_fields(&self, w: &mut Writer) {
-        w.optional("Subnet", &self.0.subnet);
-        w.optional("IPRange", &self.0.range);
-        w.optional("Gateway", &self.0.gateway);
-        w.optional("AuxiliaryAddresses", &self.0.reserved);
+        Prefix.write(w, "Subnet", &self.0.subnet);
+        Prefix.write(w, "IPRange", &self.0.range);
+        Address.write(w, "Gateway", &self.0.gateway);
+        let reserved = self.0.reserved.iter();
+        let reserved = reserved.map(|(name, address)| (name.clone(), Address.or_empty(address)));
+        w.optional("AuxiliaryAddresses", &BTreeMap::from_iter(reserved));
     }
 }
 
 impl FromJson for IpamConfig {
     fn from_json(input: Input) -> Result<Self> {
-        // Clears the host bits. Malformed prefixes are passed on for the manager to reject.
+        // Clears the host bits.
         let masked = |text: String| {
             text.parse()
                 .map_or(text, |net: IpNet| net.trunc().to_string())
         };
         Ok(IpamConfig {
-            subnet: masked(input.object()?.field("Subnet").decode()?),
-            range: masked(input.field("IPRange").decode()?),
-            gateway: input.field("Gateway").decode()?,
+            subnet: masked(Prefix.read(input.object()?, "Subnet")?),
+            range: masked(Prefix.read(input, "IPRange")?),
+            gateway: Address.read(input, "Gateway")?,
             reserved: input.field("AuxiliaryAddresses").decode()?,
             ..Default::default()
         })

@@ -72,7 +72,7 @@ output!(Endpoint { "Ports" => ports, "VirtualIPs" => virtual_ips } write |this, 
     w.object("Spec", |w| this.spec.iter().for_each(|spec| spec.write_fields(w)));
 });
 
-output!(endpoint::VirtualIp { "NetworkID" => network_id, "Addr" => addr });
+output!(endpoint::VirtualIp { "NetworkID" => network_id, "Addr" => addr: Prefix });
 
 output!(ServiceStatus {
     "RunningTasks" => running_tasks: Always,
@@ -200,8 +200,12 @@ model!(TaskSpec {
         this.resources = Some(ResourceRequirements {
             limits: resources.field("Limits").decode()?,
             reservations: resources.field("Reservations").decode()?,
-            ..Default::default()
+            swap_bytes: resources.field("SwapBytes").since(52).decode()?,
+            memory_swappiness: resources.field("MemorySwappiness").since(52).decode()?,
         });
+    }
+    if this.resources().swap_bytes.is_some() && this.resources().limits().memory_bytes == 0 {
+        return Err(Error::invalid("memory swap provided, but no memory-limit was set"));
     }
     this.runtime = Some(Runtime::Container(container));
 });
@@ -236,6 +240,8 @@ fn write_resources(task: &TaskSpec, w: &mut Writer) {
             });
         }
         w.optional("Reservations", &resources.reservations);
+        w.optional("SwapBytes", &resources.swap_bytes);
+        w.optional("MemorySwappiness", &resources.memory_swappiness);
     });
 }
 

@@ -28,9 +28,11 @@ output!(Cluster {
     "" => meta: Inline,
     "Spec" => spec: OrDefault,
     "" => root_ca: Inline,
-    "DefaultAddrPool" => default_address_pool: Nullable,
     "SubnetSize" => subnet_size: Always,
     "DataPathPort" => vxlanudp_port: Always,
+} write |this, w| {
+    let pools = this.default_address_pool.iter().map(|pool| Prefix.or_empty(pool));
+    w.nullable("DefaultAddrPool", &pools.collect::<Vec<_>>());
 });
 
 impl Fields for RootCa {

@@ -39,5 +39,5 @@ output!(ContainerStatus {
 });
 
 output!(PortStatus { "Ports" => ports });
-output!(NetworkAttachment { "Network" => network: OrDefault, "Addresses" => addresses });
+output!(NetworkAttachment { "Network" => network: OrDefault, "Addresses" => addresses: Prefix });
 output!(VolumeAttachment { "ID" => id, "Source" => source, "Target" => target });

@@ -6,12 +6,12 @@ use proptest::prelude::*;
 use proptest::strategy::Union;
 use serde_json::{Value, json};
 
-use super::json::FromJson;
+use super::json::{FromJson, read_value};
 use super::*;
 use crate::api::types::*;
 use crate::docker_api::ApiVersion;
 
-/// Every request field of API 1.51, listed independently of the models.
+/// Every request field of API 1.55, listed independently of the models.
 static SCHEMAS: LazyLock<Value> = LazyLock::new(|| {
     serde_json::from_str(include_str!("../../../tests/data/docker-api/schemas.json")).unwrap()
 });
@@ -55,6 +55,8 @@ fn documents(schema: &Value) -> BoxedStrategy<Value> {
     }
 }
 
+const NEXT_VERSION: ApiVersion = ApiVersion(1, ApiVersion::MAX.1 + 1);
+
 fn decode<T: FromJson>(body: &Value) -> T {
     Input::new(body, ApiVersion::MAX).decode().unwrap()
 }
@@ -85,7 +87,9 @@ fn assert_preserved(sent: &Value, returned: &Value, path: &str) {
 fn assert_round_trip<T: FromJson + ToJson + PartialEq + std::fmt::Debug>(sent: &Value) {
     let message: T = decode(sent);
     assert_preserved(sent, &encode(&message), "");
-    assert_eq!(decode::<T>(&encode(&message)), message);
+    // A newer client sends back only fields that are known.
+    let returned = read_value(&encode(&message), NEXT_VERSION, |input| input.decode::<T>());
+    assert_eq!(returned.unwrap(), message);
 }
 
 proptest! {
@@ -138,6 +142,58 @@ fn keys_ignore_case_and_null_means_absent() {
     let lenient = json!({ "image": "a", "ENV": ["b"], "Mounts": null, "Init": null, "Bogus": 1 });
     let exact = json!({ "Image": "a", "Env": ["b"] });
     assert_eq!(decode::<ContainerSpec>(&lenient), decode(&exact));
+}
+
+#[test]
+fn newer_versions_reject_unknown_fields_unless_they_are_empty() {
+    let read = |version, new: Value| {
+        let body = json!({ "Labels": { "a": "b" }, "Mounts": [{ "Target": "/a", "New": new }] });
+        read_value(&body, version, |input| input.decode::<ContainerSpec>())
+    };
+    for empty in [
+        json!(null),
+        json!(0),
+        json!([]),
+        json!({ "A": false, "B": "" }),
+    ] {
+        read(NEXT_VERSION, empty).unwrap();
+    }
+    for set in [json!(true), json!(-1), json!([0]), json!({ "A": "a" })] {
+        read(ApiVersion::MAX, set.clone()).unwrap();
+        let message = read(NEXT_VERSION, set).unwrap_err().message;
+        assert!(message.contains(r#"unknown field "New""#), "{message}");
+    }
+}
+
+#[test]
+fn addresses_that_go_cannot_parse_are_rejected_and_never_returned() {
+    for (text, is_address, is_prefix) in [
+        ("10.0.0.1", true, false),
+        ("fe80::1%eth0", true, false),
+        ("10.0.0.1/24", false, true),
+        ("fd00::/64", false, true),
+        ("resolver.internal", false, false),
+        ("10.0.0.1:53", false, false),
+        ("10.0.0.1%eth0", false, false),
+        ("010.0.0.1/8", false, false),
+        ("10.0.0.0/08", false, false),
+        ("fe80::1%eth0/64", false, false),
+    ] {
+        let or_empty = |is_valid| if is_valid { text } else { "" };
+        let sent = json!({ "Nameservers": [text] });
+        let read = Input::new(&sent, ApiVersion::MAX).decode::<container_spec::DnsConfig>();
+        assert_eq!(read.is_ok(), is_address, "{text}");
+        let dns = container_spec::DnsConfig {
+            nameservers: vec![text.into()],
+            ..Default::default()
+        };
+        assert_eq!(encode(&dns)["Nameservers"][0], or_empty(is_address));
+        let attachment = NetworkAttachment {
+            addresses: vec![text.into()],
+            ..Default::default()
+        };
+        assert_eq!(encode(&attachment)["Addresses"][0], or_empty(is_prefix));
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::api::types::raft_member_status::Reachability;
 use crate::api::types::{ClusterSpec, UpdateClusterRequest};
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::lifecycle::{ClusterOptions, Command, NodeOptions, Outcome, PAIRING_FAILED};
-use crate::docker_api::models::{self, Input};
+use crate::docker_api::models::{self, Codec as _, Input, Prefix, read_body};
 use crate::docker_api::request::{ApiVersion, Call};
 use crate::docker_api::state::NodeState;
 
@@ -33,10 +33,17 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
     };
     let operation = async {
         match verb {
-            "init" => return detached(init(cx.clone(), call.json()?, call.version)).await,
-            "join" => detached(start_node(cx.clone(), decode_join(call)?)).await?,
+            "init" => {
+                let command = read_body(call, decode_init)?;
+                return detached(init(cx.clone(), command, call.json()?, call.version)).await;
+            }
+            "join" => detached(start_node(cx.clone(), read_body(call, decode_join)?)).await?,
             "leave" => leave(cx, call.flag("force")).await?,
-            _ => cx.lifecycle.execute(decode_unlock(call)?).await?,
+            _ => {
+                cx.lifecycle
+                    .execute(read_body(call, decode_unlock)?)
+                    .await?
+            }
         };
         Ok(empty())
     };
@@ -75,8 +82,7 @@ async fn start_node(cx: Context, command: Command) -> Result<Outcome> {
     }
 }
 
-async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response> {
-    let command = decode_init(Input::new(&body, version))?;
+async fn init(cx: Context, command: Command, body: Value, version: ApiVersion) -> Result<Response> {
     let is_new_cluster = matches!(command, Command::Init(..));
     let outcome = start_node(cx.clone(), command).await?;
     for attempt in 1.. {
@@ -177,21 +183,19 @@ fn decode_init(input: Input) -> Result<Command> {
     // Only validates the spec; `apply_spec` stores it once the cluster runs.
     models::merge_cluster_spec(&mut ClusterSpec::default(), input.field("Spec"))?;
     let node = decode_node(&input)?;
-    if input.field("ForceNewCluster").decode()? {
-        return Ok(Command::ForceNewCluster(Some(node)));
-    }
     let cluster = ClusterOptions {
         autolock: input.field("AutoLockManagers").decode()?,
-        address_pools: input.field("DefaultAddrPool").since(39).decode()?,
+        address_pools: Prefix.read(input.since(39), "DefaultAddrPool")?,
         subnet_size: input.field("SubnetSize").since(39).decode()?,
         data_path_port: input.field("DataPathPort").since(40).decode()?,
     };
+    if input.field("ForceNewCluster").decode()? {
+        return Ok(Command::ForceNewCluster(Some(node)));
+    }
     Ok(Command::Init(node, cluster))
 }
 
-fn decode_join(call: &Call) -> Result<Command> {
-    let body = call.json()?;
-    let input = Input::new(&body, call.version);
+fn decode_join(input: Input) -> Result<Command> {
     Ok(Command::Join {
         node: decode_node(&input)?,
         managers: input.field("RemoteAddrs").decode()?,
@@ -214,8 +218,6 @@ fn decode_node(input: &Input) -> Result<NodeOptions> {
     })
 }
 
-fn decode_unlock(call: &Call) -> Result<Command> {
-    let body = call.json()?;
-    let key = Input::new(&body, call.version).field("UnlockKey");
-    key.decode().map(Command::Unlock)
+fn decode_unlock(input: Input) -> Result<Command> {
+    input.field("UnlockKey").decode().map(Command::Unlock)
 }

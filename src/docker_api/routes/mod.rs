@@ -49,12 +49,7 @@ impl Context {
 
 /// Checks the API version and runs the handler for the request's method and path.
 pub async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
-    let (version, min, max) = (call.version, ApiVersion::MIN, ApiVersion::MAX);
-    if version > max {
-        return Err(Error::invalid(format!(
-            "client version {version} is too new. Maximum supported API version is {max}"
-        )));
-    }
+    let (version, min) = (call.version, ApiVersion::MIN);
     if version < min {
         // Clients this old cannot read JSON errors.
         let message = format!(

@@ -11,13 +11,13 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::response::{array, created, json, no_content, retain};
-use crate::api::network::{is_ingress, is_predefined};
+use crate::api::network::{is_ingress, is_predefined, status_request};
 use crate::api::time;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
-use crate::docker_api::models::{Input, NetworkResource, network_driver};
+use crate::docker_api::models::{Input, NetworkResource, network_driver, read_body};
 use crate::docker_api::request::{Call, parse_unix_time};
 
 /// Docker's built-in drivers whose networks do not span nodes.
@@ -92,18 +92,27 @@ fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool + use<> {
 pub async fn inspect(client: Option<Client>, call: &Call, reference: &str) -> Result<Response> {
     call.strict_flag("verbose")?; // Validated, but has no effect.
     let client = client.filter(|_| matches!(call.param("scope"), "" | "swarm"));
-    let network = client
-        .ok_or_else(|| not_found(reference))?
-        .network(reference)
-        .await?;
+    let client = client.ok_or_else(|| not_found(reference))?;
+    let mut network = client.network(reference).await?;
+    if call.version.at_least(52) {
+        let request = GetNetworkRequest {
+            network_id: network.id,
+            appdata: Some(status_request()),
+            ..Default::default()
+        };
+        let response = client.control().get_network(request).await?;
+        network = response.into_inner().network.unwrap_or_default();
+    }
     Ok(json(&NetworkResource(network, call.version)))
 }
 
 pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
-    let body = call.json()?;
-    let input = Input::new(&body, call.version);
-    let spec: NetworkSpec = input.decode()?;
-    let name: String = input.field("Name").decode()?;
+    let (spec, scope_check) = read_body(call, |input| {
+        let spec: NetworkSpec = input.decode()?;
+        let scope_check = check_swarm_scope(&spec, input);
+        Ok((spec, scope_check))
+    })?;
+    let name = spec.annotations().name.clone();
     if let Ok(client) = &client {
         let filters = list_networks_request::Filters {
             names: vec![name.clone()],
@@ -119,7 +128,7 @@ pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
             "operation is not permitted on predefined {name} network "
         )));
     }
-    check_swarm_scope(&spec, input)?;
+    scope_check?;
     let client = client.map_err(|error| Error::forbidden(error.message))?;
     let request = CreateNetworkRequest { spec: Some(spec) };
     let response = client.control().create_network(request).await?;
@@ -133,6 +142,8 @@ pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
 /// the network would be local to the node.
 fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
     let scope: String = input.field("Scope").decode()?;
+    let config_only: bool = input.field("ConfigOnly").decode()?;
+    let enable_ipv4: Option<bool> = input.field("EnableIPv4").since(48).decode()?;
     let driver = spec.driver_config().name.as_str();
     let is_local_driver = LOCAL_DRIVERS.contains(&driver);
     if driver == "overlay" && scope == "local" {
@@ -145,11 +156,9 @@ fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
             "Ingress network can only be global scope network",
         ));
     }
-    let config_only: bool = input.field("ConfigOnly").decode()?;
     if config_only || (driver != "overlay" && scope != "swarm") {
         return Err(Error::needs_engine("creating a node-local network"));
     }
-    let enable_ipv4: Option<bool> = input.field("EnableIPv4").since(48).decode()?;
     if enable_ipv4 == Some(false) {
         return Err(Error::invalid(
             "IPv4 cannot be disabled in a Swarm scoped network",

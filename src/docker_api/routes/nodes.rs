@@ -7,7 +7,7 @@ use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::Result;
 use crate::docker_api::filters::Filters;
-use crate::docker_api::models::{Input, MEMBERSHIP, ROLE};
+use crate::docker_api::models::{MEMBERSHIP, ROLE, decode_body};
 use crate::docker_api::request::Call;
 
 pub async fn list(client: Client, call: &Call) -> Result<Response> {
@@ -32,7 +32,7 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
 
 pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let version = call.object_version("node")?;
-    let mut spec: NodeSpec = Input::new(&call.json()?, call.version).decode()?;
+    let mut spec: NodeSpec = decode_body(call)?;
     let node = client.node(reference).await?;
     // Docker's JSON has no `membership` or `annotations.indices`, so keep the stored values.
     let stored = node.spec.unwrap_or_default();

@@ -11,8 +11,12 @@ use http::header::CONTENT_TYPE;
 use crate::api::list::Pages;
 use crate::docker_api::error::Result;
 use crate::docker_api::models::ToJson;
+use crate::docker_api::request::Call;
 
-pub const JSON: &str = "application/json";
+const JSON: &str = "application/json";
+const JSON_LINES: &str = "application/jsonl";
+/// RFC 7464: each line begins with a record separator.
+const JSON_SEQUENCE: &str = "application/json-seq";
 
 /// Returns status 200 without a body.
 pub fn empty() -> Response {
@@ -70,6 +74,32 @@ pub fn retain<T: 'static>(pages: Pages<T>, keep: impl Fn(&T) -> bool + Send + 's
 pub fn streamed(content_type: &'static str, chunks: BoxStream<'static, Vec<u8>>) -> Response {
     let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
     ([(CONTENT_TYPE, content_type)], body).into_response()
+}
+
+/// Streams lines of JSON in the format that the request's `Accept` header prefers.
+pub fn json_stream(call: &Call, lines: BoxStream<'static, Vec<u8>>) -> Response {
+    let default = if call.version.at_least(52) {
+        JSON_LINES
+    } else {
+        JSON
+    };
+    let mut best = (default, 0.0);
+    for offer in [JSON_LINES, "application/x-ndjson", JSON_SEQUENCE] {
+        for accepted in call.header("accept").replace(' ', "").split(',') {
+            let (media_type, quality) = accepted.split_once(";q=").unwrap_or((accepted, "1"));
+            let quality: f32 = quality.parse().unwrap_or_default();
+            if media_type == offer && quality > best.1 {
+                best = (offer, quality);
+            }
+        }
+    }
+    let separator: &[u8] = if best.0 == JSON_SEQUENCE {
+        b"\x1e"
+    } else {
+        b""
+    };
+    let records = lines.map(move |line| [separator, line.as_slice()].concat());
+    streamed(best.0, records.boxed())
 }
 
 /// Encodes a value as JSON with a trailing newline.

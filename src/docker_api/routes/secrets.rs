@@ -8,7 +8,7 @@ use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
-use crate::docker_api::models::Input;
+use crate::docker_api::models::decode_body;
 use crate::docker_api::request::Call;
 
 pub async fn list_secrets(client: Client, call: &Call) -> Result<Response> {
@@ -24,7 +24,7 @@ pub async fn list_secrets(client: Client, call: &Call) -> Result<Response> {
 }
 
 pub async fn create_secret(client: Client, call: &Call) -> Result<Response> {
-    let spec: SecretSpec = Input::new(&call.json()?, call.version).decode()?;
+    let spec: SecretSpec = decode_body(call)?;
     check_templating_supported(call, "secret", spec.templating.as_ref())?;
     let request = CreateSecretRequest { spec: Some(spec) };
     let response = client.control().create_secret(request).await?;
@@ -35,7 +35,7 @@ pub async fn create_secret(client: Client, call: &Call) -> Result<Response> {
 pub async fn update_secret(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let request = UpdateSecretRequest {
         secret_version: Some(call.object_version("secret")?),
-        spec: Some(Input::new(&call.json()?, call.version).decode()?),
+        spec: Some(decode_body(call)?),
         secret_id: client.secret(reference).await?.id,
     };
     client.control().update_secret(request).await?;
@@ -64,7 +64,7 @@ pub async fn list_configs(client: Client, call: &Call) -> Result<Response> {
 }
 
 pub async fn create_config(client: Client, call: &Call) -> Result<Response> {
-    let spec: ConfigSpec = Input::new(&call.json()?, call.version).decode()?;
+    let spec: ConfigSpec = decode_body(call)?;
     check_templating_supported(call, "config", spec.templating.as_ref())?;
     let request = CreateConfigRequest { spec: Some(spec) };
     let response = client.control().create_config(request).await?;
@@ -75,7 +75,7 @@ pub async fn create_config(client: Client, call: &Call) -> Result<Response> {
 pub async fn update_config(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let request = UpdateConfigRequest {
         config_version: Some(call.object_version("config")?),
-        spec: Some(Input::new(&call.json()?, call.version).decode()?),
+        spec: Some(decode_body(call)?),
         config_id: client.config(reference).await?.id,
     };
     client.control().update_config(request).await?;

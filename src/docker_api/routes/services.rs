@@ -13,9 +13,9 @@ use crate::api::{defaults, ids};
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
-use crate::docker_api::models::{Input, ServiceView, ToJson, mode_name, runtime_name};
+use crate::docker_api::models::{ServiceView, ToJson, decode_body, mode_name, runtime_name};
 use crate::docker_api::registry;
-use crate::docker_api::request::Call;
+use crate::docker_api::request::{ApiVersion, Call};
 
 pub async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
@@ -91,7 +91,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let service = client.service(reference).await?;
     let auth = registry_auth(call, &service)?;
     let current = service.spec.unwrap_or_default();
-    keep_grpc_only_fields(&mut spec, &current);
+    keep_inexpressible_fields(&mut spec, &current, call.version);
     set_name_if_empty(&mut spec, current.annotations.unwrap_or_default().name);
     // The JSON form loses some protobuf details, such as whether an empty message is present. If
     // the client sent the task template back unchanged, keep the stored one. Otherwise merely
@@ -121,7 +121,7 @@ pub async fn remove(client: Client, reference: &str) -> Result<Response> {
 
 /// Decodes the request's spec and replaces network names with IDs.
 async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
-    let mut spec: ServiceSpec = Input::new(&call.json()?, call.version).decode()?;
+    let mut spec: ServiceSpec = decode_body(call)?;
     let task_networks = &mut spec.task.get_or_insert_default().networks;
     for attachment in task_networks.iter_mut().chain(&mut spec.networks) {
         attachment.target = match client.network(&attachment.target).await {
@@ -134,8 +134,8 @@ async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
     Ok(spec)
 }
 
-/// Copies the fields that have no JSON representation from the stored spec.
-fn keep_grpc_only_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
+/// Copies the fields that the request's API version lacks from the stored spec.
+fn keep_inexpressible_fields(spec: &mut ServiceSpec, stored: &ServiceSpec, version: ApiVersion) {
     if let (Some(new), Some(old)) = (&mut spec.annotations, &stored.annotations) {
         new.indices.clone_from(&old.indices);
     }
@@ -144,7 +144,9 @@ fn keep_grpc_only_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
     };
     task.resource_references
         .clone_from(&stored.resource_references);
-    if let (Some(new), Some(old)) = (&mut task.resources, &stored.resources) {
+    if let (Some(new), Some(old)) = (&mut task.resources, &stored.resources)
+        && !version.at_least(52)
+    {
         // A swap limit is valid only together with a memory limit.
         new.swap_bytes = old.swap_bytes.filter(|_| new.limits().memory_bytes > 0);
         new.memory_swappiness = old.memory_swappiness;

@@ -8,7 +8,7 @@ use crate::api::types::ca_client::CaClient;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::Result;
-use crate::docker_api::models::{Input, Swarm, merge_cluster_spec};
+use crate::docker_api::models::{Swarm, merge_cluster_spec, read_body};
 use crate::docker_api::request::Call;
 use crate::identity::UnlockKey;
 
@@ -25,7 +25,7 @@ pub async fn update(client: Client, call: &Call) -> Result<Response> {
     };
     let cluster = client.cluster().await?;
     let mut spec = cluster.spec.unwrap_or_default();
-    merge_cluster_spec(&mut spec, Input::new(&call.json()?, call.version))?;
+    read_body(call, |input| merge_cluster_spec(&mut spec, input))?;
     let request = UpdateClusterRequest {
         cluster_id: cluster.id,
         cluster_version: Some(version),

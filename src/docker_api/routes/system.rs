@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::response::{JSON, json, line, streamed};
+use super::response::{json, json_stream, line};
 use super::{Context, with_deadline};
 use crate::agent::host;
 use crate::api::time;
@@ -194,5 +194,5 @@ pub fn events(cx: &Context, call: &Call) -> Result<Response> {
     let lines = stream::iter(past)
         .chain(live.take_until(tokio::time::sleep(remaining)))
         .filter_map(move |event| ready(event.matches(&filters).then(|| line(&*event))));
-    Ok(streamed(JSON, lines.boxed()))
+    Ok(json_stream(call, lines.boxed()))
 }

@@ -100,6 +100,16 @@ impl Launch {
         if managers.is_empty() {
             return Err(Error::invalid("at least 1 RemoteAddr is required to join"));
         }
+        for manager in managers {
+            let addr = addresses::with_default_port(manager);
+            if manager.is_empty() || addr.parse::<http::uri::Authority>().is_err() {
+                return Err(Error::invalid(format!("invalid remoteAddr {manager:?}")));
+            }
+        }
+        if token.is_empty() {
+            let reason = "A valid join token is necessary to join this cluster";
+            return Err(tonic::Status::invalid_argument(reason).into());
+        }
         JoinToken::parse(&token).map_err(|error| Error::internal(error.to_string()))?;
         self.check_monitoring_ports()?;
         self.config.join_token = Some(token);
@@ -215,9 +225,6 @@ pub(super) async fn find_manager(managers: &[String]) -> Result<Option<(String, 
     let (mut failures, mut is_any_silent) = (Vec::new(), false);
     for manager in managers.iter().take(MAX_JOIN_ADDRS) {
         let addr = addresses::with_default_port(manager);
-        if manager.is_empty() || addr.parse::<http::uri::Authority>().is_err() {
-            return Err(Error::invalid(format!("invalid remoteAddr {manager:?}")));
-        }
         let connect = async {
             tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&addr))
                 .await??

@@ -41,6 +41,8 @@ use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Upstream};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
 use crate::identity::UnlockKey;
+use crate::identity::enroll::join::JoinError;
+use crate::identity::enroll::start::StartError;
 use crate::node::preflight::open_state_dir;
 use crate::raft::RecoveryRequest;
 use crate::runtime::blocking;
@@ -470,7 +472,7 @@ impl Daemon {
         };
         tracing::error!(%error, "cannot start node");
         if let Some(reply) = reply {
-            send_error(reply, Error::internal(error.to_string()));
+            send_error(reply, start_error(&error));
         }
         Ok(next)
     }
@@ -789,6 +791,18 @@ fn is_same_file(a: &Path, b: &Path) -> bool {
 async fn stop(node: Node) -> anyhow::Result<()> {
     let stopped = tokio::time::timeout(STOP_TIMEOUT, node.stop()).await;
     Ok(stopped.with_context(|| format!("the node did not stop within {STOP_TIMEOUT:?}"))??)
+}
+
+/// Returns the error of a failed start with the status and the first words that Docker has.
+fn start_error(error: &anyhow::Error) -> Error {
+    match error.downcast_ref() {
+        Some(NodeError::Listen(cause)) => Error::internal(format!("manager stopped: {cause}")),
+        Some(NodeError::Identity(StartError::Join { source, .. })) => match source {
+            JoinError::Call { status, .. } => tonic::Status::clone(status).into(),
+            _ => Error::internal(source.to_string()),
+        },
+        _ => Error::internal(error.to_string()),
+    }
 }
 
 fn unavailable(error: impl std::fmt::Display) -> Error {

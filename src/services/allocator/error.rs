@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 /// The reason why a network, service, task or node cannot be allocated. Networks and services are
-/// identified by name, except in `NetworkNotFound`, which holds an ID.
+/// identified by name, except in `NetworkNotFound` and `DuplicateIngress`, which hold an ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AllocError {
     #[error("{0}")]
@@ -26,7 +26,7 @@ pub enum AllocError {
     SubnetsExhausted { prefix_len: u32, pools: String },
     #[error("VXLAN ID {id} is in use by network {owner}")]
     VxlanIdInUse { id: u32, owner: String },
-    #[error("ingress network {0} already exists")]
+    #[error("ingress network ({0}) is already present")]
     DuplicateIngress(String),
     #[error("ingress network is missing")]
     IngressMissing,

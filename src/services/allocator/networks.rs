@@ -75,7 +75,7 @@ pub struct AddressSpace {
     /// The subnets and VXLAN IDs of recently removed or still unallocated networks. They may be
     /// requested, but automatic allocation avoids them.
     avoided: Usage,
-    /// Name of the ingress network.
+    /// ID of the ingress network.
     ingress: Option<String>,
 }
 
@@ -105,7 +105,7 @@ impl AddressSpace {
     pub fn insert(&mut self, network: &Network) {
         self.taken.insert(network);
         if network::is_ingress(network) {
-            self.ingress = Some(network::name(network).to_owned());
+            self.ingress = Some(network.id.clone());
         }
     }
 

@@ -39,7 +39,10 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// An error binding a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("missing or invalid listen address {address}: {source}")]
+    #[error(
+        "failed to listen on remote API address: listen tcp {address}: bind: {}",
+        .source.to_string().to_lowercase()
+    )]
     Bind {
         address: SocketAddr,
         source: io::Error,

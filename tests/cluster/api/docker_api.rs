@@ -223,7 +223,7 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
 }
 
 #[test]
-fn update_keeps_fields_that_exist_only_in_grpc() {
+fn update_keeps_fields_that_its_api_version_lacks() {
     let manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
     let spec = |image: &str| types::ServiceSpec {
@@ -267,7 +267,7 @@ fn update_keeps_fields_that_exist_only_in_grpc() {
         .to_string()
         .replace("a:1", "a:2");
     client.send_ok(&format!(
-        "POST /services/web/update?version=$VERSION {edited}"
+        "POST /v1.51/services/web/update?version=$VERSION {edited}"
     ));
     let list = client
         .runtime

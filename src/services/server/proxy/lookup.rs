@@ -235,7 +235,8 @@ async fn track_leadership(shared: Weak<Shared>, mut leadership: watch::Receiver<
 }
 
 /// Prefix of the no-leader error, which Docker tools match on.
-pub const NO_LEADER: &str = "The swarm does not have a leader.";
+pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers \
+    are online. Make sure more than half of the managers are online.";
 
 /// Formats the no-leader error with the missing managers, the quorum and the remedy.
 pub fn no_leader_message(
@@ -263,17 +264,11 @@ pub fn no_leader_message(
          manager"
             .to_owned()
     } else {
-        "Make sure that more than half of the managers are online; if they are lost for good, stop \
-         this manager and start it with --force-new-cluster"
+        "If they are lost for good, stop this manager and start it with --force-new-cluster"
             .to_owned()
     };
-    let cause = if reachable < needed {
-        "Too few managers may be online: "
-    } else {
-        ""
-    };
     format!(
-        "{NO_LEADER} {cause}{reachable} of {} managers reachable, {needed} needed{missing}. \
+        "{NO_LEADER} {reachable} of {} managers reachable, {needed} needed{missing}. \
          {advice}",
         voters.len()
     )
