@@ -10,12 +10,12 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, interval_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::subscription::Subscription;
+use super::subscription::{PAUSED_CLIENTS_MAX, Subscription};
 use crate::api::ids;
 use crate::api::types::{
     LogSelector, PublishLogsMessage, SubscribeLogsMessage, SubscribeLogsRequest,
@@ -32,8 +32,8 @@ const LISTENERS_MAX: usize = 8;
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 /// Interval between checks for nodes that will not deliver their logs.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A subscription without `follow` stops waiting for nodes if no batch reaches its client for this
-/// long.
+/// A subscription without `follow` stops waiting for nodes if its client has had nothing to read
+/// for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum reasons listed in the final status, which has to fit into an HTTP/2 trailer.
 const REASONS_MAX: usize = 20;
@@ -52,6 +52,7 @@ pub struct Broker {
     store: Store,
     cancel: CancellationToken,
     started_at: Instant,
+    pauses: Arc<Semaphore>,
     subscriptions: Mutex<HashMap<String, Arc<Subscription>>>,
     /// Keyed by node ID. To hold both locks, take this one before `subscriptions`.
     listeners: Mutex<HashMap<String, Listeners>>,
@@ -72,6 +73,7 @@ impl Broker {
             store,
             cancel,
             started_at: Instant::now(),
+            pauses: Arc::new(Semaphore::new(PAUSED_CLIENTS_MAX)),
             subscriptions: Mutex::default(),
             listeners: Mutex::default(),
         })
@@ -89,13 +91,14 @@ impl Broker {
             return Err(Status::invalid_argument("log selector must not be empty"));
         }
         let id = ids::new_id();
-        let (subscription, stream) = Subscription::new(SubscriptionMessage {
+        let message = SubscriptionMessage {
             id: id.clone(),
             selector: Some(selector.clone()),
             // Engines crash on absent options.
             options: Some(request.options.unwrap_or_default()),
             close: false,
-        });
+        };
+        let (subscription, stream) = Subscription::new(message, self.pauses.clone());
         let mut subscriptions = self.subscriptions.lock();
         if subscriptions.len() >= SUBSCRIPTIONS_MAX {
             return Err(Status::resource_exhausted(format!(

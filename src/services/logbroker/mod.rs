@@ -5,8 +5,8 @@
 //!        ◀── 1 MiB buffer ───        ◀────── PublishLogs ──────
 //! ```
 //!
-//! Nothing is stored. A full buffer slows the publishing nodes through HTTP/2 flow control, and a
-//! client that stops reading is disconnected with `RESOURCE_EXHAUSTED`. Without `follow`, the
+//! Nothing is stored. A full buffer slows the publishing nodes through HTTP/2 flow control, so the
+//! client sets the pace. Only the number of clients that pause at once is limited. Without `follow`, the
 //! client's stream ends after the available logs. If some logs could not be retrieved, it ends with
 //! `UNKNOWN` and a list of the reasons. All streams end with `UNAVAILABLE` when leadership changes;
 //! [`LogReader`] then subscribes again.

@@ -19,8 +19,11 @@ use crate::api::types::{LogMessage, SubscribeLogsMessage, SubscriptionMessage};
 
 /// Bytes buffered per subscription. Publishers wait while the buffer is full.
 pub const BUFFER_BYTES: usize = 1 << 20;
-/// Time after which a client that does not read from a full buffer is disconnected.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which a client that does not read from a full buffer counts as *paused*.
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(10);
+/// Maximum number of paused clients; further ones are disconnected. The streams of each hold part
+/// of the HTTP/2 windows of connections that also carry heartbeats and other clients' calls.
+pub const PAUSED_CLIENTS_MAX: usize = 32;
 
 /// A batch with its share of the buffer, or the end of the stream.
 enum Item {
@@ -34,6 +37,23 @@ enum Progress {
     Open,
     Done,
     Failed(String),
+}
+
+/// The client's reading progress.
+struct Reading {
+    /// Time at which the client last read a batch.
+    read_at: Instant,
+    /// The client's place among the paused ones.
+    pause: Option<OwnedSemaphorePermit>,
+}
+
+impl Reading {
+    fn now() -> Reading {
+        Reading {
+            read_at: Instant::now(),
+            pause: None,
+        }
+    }
 }
 
 /// The state shared by the nodes' `PublishLogs` calls and the task that ends the subscription
@@ -52,20 +72,22 @@ pub struct Subscription {
     queue: mpsc::UnboundedSender<Item>,
     /// One permit per free byte of [`BUFFER_BYTES`].
     buffer: Arc<Semaphore>,
-    /// Time at which the client last read a batch.
-    read_at: Arc<Mutex<Instant>>,
+    reading: Arc<Mutex<Reading>>,
+    /// One permit per client that may still pause, shared by all subscriptions.
+    pauses: Arc<Semaphore>,
 }
 
 impl Subscription {
     /// Returns a subscription without nodes, and the client's stream.
     pub fn new(
         message: SubscriptionMessage,
+        pauses: Arc<Semaphore>,
     ) -> (
         Arc<Subscription>,
         BoxStream<'static, Result<SubscribeLogsMessage, Status>>,
     ) {
         let (queue, items) = mpsc::unbounded_channel();
-        let read_at = Arc::new(Mutex::new(Instant::now()));
+        let reading = Arc::new(Mutex::new(Reading::now()));
         let subscription = Subscription {
             message,
             ended: CancellationToken::new(),
@@ -74,10 +96,11 @@ impl Subscription {
             nodes: Mutex::default(),
             queue,
             buffer: Arc::new(Semaphore::new(BUFFER_BYTES)),
-            read_at: read_at.clone(),
+            reading: reading.clone(),
+            pauses,
         };
-        let stream = UnboundedReceiverStream::new(items).scan(read_at, |read_at, item| {
-            *read_at.lock() = Instant::now();
+        let stream = UnboundedReceiverStream::new(items).scan(reading, |reading, item| {
+            *reading.lock() = Reading::now();
             std::future::ready(match item {
                 Item::Batch(batch, _permit) => Some(Ok(batch)),
                 Item::End(result) => result.err().map(Err),
@@ -133,12 +156,26 @@ impl Subscription {
         Some(failures)
     }
 
-    /// Returns the time since the client last read a batch.
+    /// Returns how long the client has been waiting for a batch.
     pub(crate) fn idle_time(&self) -> Duration {
-        self.read_at.lock().elapsed()
+        if self.buffer.available_permits() < BUFFER_BYTES {
+            return Duration::ZERO;
+        }
+        self.reading.lock().read_at.elapsed()
     }
 
-    /// Queues a batch once the buffer has space. Ends the subscription if the client has stalled.
+    /// Returns true if the client is reading, or has a place among the paused clients.
+    fn may_wait_for_client(&self) -> bool {
+        let mut reading = self.reading.lock();
+        if reading.read_at.elapsed() < PAUSE_THRESHOLD {
+            return true;
+        }
+        let place = || self.pauses.clone().try_acquire_owned().ok();
+        reading.pause = reading.pause.take().or_else(place);
+        reading.pause.is_some()
+    }
+
+    /// Queues a batch once the buffer has space, however long the client pauses.
     pub async fn publish(&self, messages: Vec<LogMessage>) {
         let batch = SubscribeLogsMessage { messages };
         let bytes = size_of::<Item>()
@@ -150,17 +187,18 @@ impl Subscription {
             .acquire_many_owned(bytes.min(BUFFER_BYTES) as u32);
         tokio::pin!(permit);
         loop {
-            match tokio::time::timeout(STALL_TIMEOUT, &mut permit).await {
+            match tokio::time::timeout(PAUSE_THRESHOLD, &mut permit).await {
                 Ok(Ok(permit)) => {
                     // Fails if the client has disconnected, which `Broker::supervise` handles.
                     let _ = self.queue.send(Item::Batch(batch, permit));
                     return;
                 }
                 Ok(Err(_closed)) => return,
-                Err(_) if self.idle_time() < STALL_TIMEOUT => {}
+                Err(_) if self.may_wait_for_client() => {}
                 Err(_) => {
                     return self.end(Err(Status::resource_exhausted(format!(
-                        "log stream closed: the client read nothing for {STALL_TIMEOUT:?}"
+                        "log stream closed: the client read nothing for {PAUSE_THRESHOLD:?}, and \
+                         {PAUSED_CLIENTS_MAX} other clients are paused already"
                     ))));
                 }
             }

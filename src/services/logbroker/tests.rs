@@ -6,7 +6,7 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::subscription::BUFFER_BYTES;
+use super::subscription::{BUFFER_BYTES, PAUSED_CLIENTS_MAX};
 use super::*;
 use crate::api::types::{
     LogContext, LogMessage, LogSelector, LogSubscriptionOptions, Task, TaskState, TaskStatus,
@@ -292,32 +292,40 @@ async fn invalid_batches_are_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_client_is_served_and_stalled_client_is_disconnected() {
+async fn paused_client_gets_every_line_and_delays_no_other() {
     let fixture = Fixture::new(&["n1"]).await;
-    let (mut listener, mut client) = (
-        fixture.listen("n1"),
-        fixture.subscribe(web_selector(), /* follow */ true),
-    );
-    let batch = line(
-        &next_request(&mut listener).await.id,
-        "n1",
-        &"x".repeat(BUFFER_BYTES / 4),
-    );
-    // The client reads 20 of the 40 batches, each within the stall timeout, and then stops.
+    let mut listener = fixture.listen("n1");
+    let paused = fixture.subscribe(web_selector(), /* follow */ false);
+    let id = next_request(&mut listener).await.id;
+    let batches = vec![line(&id, "n1", &"x".repeat(BUFFER_BYTES / 4)); 40];
     let reading = async {
-        for _ in 0..20 {
-            tokio::time::sleep(Duration::from_secs(5)).await;
-            client.next().await.unwrap().unwrap();
-        }
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        let other = fixture.subscribe(web_selector(), /* follow */ false);
+        let batch = line(&next_request(&mut listener).await.id, "n1", "other");
+        fixture.publish("n1", vec![batch]).await.unwrap();
+        assert_eq!(read_to_end(other).await, ["other"]);
+        paused.map(Result::unwrap).count().await
     };
-    let (published, ()) = tokio::join!(fixture.publish("n1", vec![batch; 40]), reading);
+    let (published, count) = tokio::join!(fixture.publish("n1", batches), reading);
     published.unwrap();
+    assert_eq!(count, 40);
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_pauses_beyond_the_limit_is_disconnected() {
+    let fixture = Fixture::new(&["n1"]).await;
+    let mut listener = fixture.listen("n1");
+    let (mut clients, mut publishers) = (Vec::new(), stream::FuturesUnordered::new());
+    for _ in 0..=PAUSED_CLIENTS_MAX {
+        clients.push(fixture.subscribe(web_selector(), /* follow */ true));
+        let id = next_request(&mut listener).await.id;
+        let batches = vec![line(&id, "n1", &"x".repeat(BUFFER_BYTES / 2)); 2];
+        publishers.push(fixture.publish("n1", batches));
+    }
+    publishers.next().await.unwrap().unwrap();
     assert!(next_request(&mut listener).await.close);
-    // Three batches are still buffered. With their overhead, a fourth did not fit.
-    assert_eq!(
-        read_to_end(client).await[3..],
-        ["ResourceExhausted: the client read nothing for 10s"]
-    );
+    let second = tokio::time::timeout(Duration::from_secs(600), publishers.next());
+    assert!(second.await.is_err(), "only one client is disconnected");
 }
 
 #[tokio::test(start_paused = true)]

@@ -59,9 +59,9 @@ const STREAMS_MAX: u32 = 65_536;
 /// A connection is closed if more requests than this are cancelled before the server accepts them.
 /// Many agents behind one follower may time out together.
 const PENDING_RESETS_MAX: usize = 1024;
-/// HTTP/2 flow control windows.
+/// HTTP/2 flow control windows. The log streams of paused clients may fill half of a connection's.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Maximum metadata size of a request, far above what forwarding adds.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
