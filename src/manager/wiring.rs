@@ -23,7 +23,7 @@ use crate::services::admin::backups::{BackupParts, Backups};
 use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
-use crate::services::allocator::Allocator;
+use crate::services::allocator::{Allocator, NetworkRemover};
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::root_rotation;
 use crate::services::control::{
@@ -236,6 +236,7 @@ impl Services {
             Arc::new(self.ca.clone()),
             self.root_rotation.clone(),
             self.allocator.leader_service(),
+            control_loop(|_| NetworkRemover::default()),
             control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             Arc::new(OrphanSweep),
             Arc::new(NodeGc(Arc::new(RaftMembers(self.member.clone())))),

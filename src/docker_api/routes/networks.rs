@@ -118,8 +118,11 @@ pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
             names: vec![name.clone()],
             ..Default::default()
         };
-        if !client.list_networks(filters).await?.is_empty() {
-            let message = format!("network with name {name} already exists");
+        if let Some(existing) = client.list_networks(filters).await?.pop() {
+            let mut message = format!("network with name {name} already exists");
+            if existing.pending_delete {
+                message += ": it is being removed; retry once its tasks have stopped";
+            }
             return Err(Error::new(StatusCode::CONFLICT, message));
         }
     }
@@ -189,6 +192,7 @@ pub async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
             let created = network.meta().created_at.unwrap_or_default();
             let keep = is_ingress(&network)
                 || is_predefined(&network)
+                || network.pending_delete
                 || time::timestamp_nanos(&created) > until
                 || !filters.labels_match("label", &labels)
                 || (!filters.get("label!").is_empty() && filters.labels_match("label!", &labels));

@@ -22,6 +22,7 @@ mod planner;
 mod pool;
 mod ports;
 mod queue;
+mod removal;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ pub(crate) use self::error::AllocError;
 pub use self::error::remedy;
 pub(crate) use self::ipam::parse_address;
 pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
+pub(crate) use self::removal::{NetworkRemover, remove_network};
 use self::state::State;
 use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;

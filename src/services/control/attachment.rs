@@ -70,6 +70,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
         by_id => by_id,
     };
     let network = network.ok_or_else(|| ControlError::not_found("network", target))?;
+    super::network::check_not_being_removed(&network)?;
     if !network.spec().attachable {
         return Err(ControlError::PermissionDenied(format!(
             "network {target} not manually attachable"

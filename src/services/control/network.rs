@@ -10,7 +10,9 @@ use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlError, ControlResult, ControlService, fetch, present, required};
+use super::{
+    ControlError, ControlResult, ControlService, fetch, fetch_for_update, present, required,
+};
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{
     self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
@@ -18,7 +20,7 @@ use crate::api::network::{
 use crate::api::task::{self, COMPLETE};
 use crate::api::types::*;
 use crate::api::{ids, validate};
-use crate::services::allocator::{AddressSpace, Allocator, validate_ipam_config};
+use crate::services::allocator::{AddressSpace, Allocator, remove_network, validate_ipam_config};
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
@@ -63,8 +65,13 @@ impl ControlService {
         &self,
         request: RemoveNetworkRequest,
     ) -> ControlResult<Response<RemoveNetworkResponse>> {
-        let check = |tx: &mut Tx, network: &Network| check_removable(tx, network);
-        self.remove_object(request.network_id, check).await?;
+        required(&request.network_id)?;
+        let remove = move |tx: &mut Tx| -> ControlResult<()> {
+            let network = fetch_for_update::<Network>(tx, &request.network_id)?;
+            check_removable(tx, &network)?;
+            Ok(remove_network(tx, &network)?)
+        };
+        self.update(remove).await?;
         Ok(Response::new(RemoveNetworkResponse {}))
     }
 }
@@ -100,6 +107,18 @@ pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
         Ok(networks.iter().any(|network| network::is_ingress(network)))
     };
     Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
+}
+
+/// Rejects the use of a network that has been removed but still has tasks that are stopping.
+pub(super) fn check_not_being_removed(network: &Network) -> ControlResult<()> {
+    if network.pending_delete {
+        return Err(ControlError::precondition(format!(
+            "network {} is being removed: its tasks are still stopping; retry once `docker \
+             network ls` no longer lists it",
+            network::name(network)
+        )));
+    }
+    Ok(())
 }
 
 fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
@@ -140,7 +159,8 @@ fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
 /// allocation and discards the result. The client thus learns of any conflict at once.
 fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     let name = network::name(&network);
-    if tx.count::<Network>(By::Name(name.to_owned()))? > 0 {
+    if let Some(existing) = tx.find::<Network>(By::Name(name.to_owned()))?.pop() {
+        check_not_being_removed(&existing)?;
         return Err(ControlError::AlreadyExists(format!(
             "{}: network {name} already exists",
             StoreError::NameConflict

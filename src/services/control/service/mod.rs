@@ -11,7 +11,7 @@ use tonic::{Request, Response};
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
-use super::network::has_ingress;
+use super::network::{check_not_being_removed, has_ingress};
 use super::validate::{limits, service};
 use super::{ControlService, fetch, present, required};
 use crate::api::naming::runtime_name;
@@ -128,7 +128,7 @@ pub(super) async fn claim_ports(
 fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     let spec = service.spec();
     limits::check(tx, spec, None)?;
-    check_no_ingress_attachment(tx, spec)?;
+    check_networks(tx, spec)?;
     ports.check(tx)?;
     check_ingress_available(tx, spec)?;
     check_secrets_and_configs(tx, spec)?;
@@ -142,11 +142,14 @@ fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc
     }
 }
 
-pub(super) fn check_no_ingress_attachment(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+/// Rejects attachments to the ingress network and to networks that are being removed.
+pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     for attachment in spec.task().networks.iter().chain(&spec.networks) {
-        if let Some(network) = tx.get::<Network>(&attachment.target)?
-            && is_ingress(&network)
-        {
+        let Some(network) = tx.get::<Network>(&attachment.target)? else {
+            continue;
+        };
+        check_not_being_removed(&network)?;
+        if is_ingress(&network) {
             return Err(ControlError::invalid(
                 "Service cannot be explicitly attached to the ingress network",
             ));

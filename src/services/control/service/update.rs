@@ -9,9 +9,7 @@ use std::sync::Arc;
 use tonic::Response;
 
 use super::ports::PortClaim;
-use super::{
-    check_ingress_available, check_no_ingress_attachment, check_secrets_and_configs, claim_ports,
-};
+use super::{check_ingress_available, check_networks, check_secrets_and_configs, claim_ports};
 use crate::api::time;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
@@ -67,7 +65,7 @@ impl ControlService {
 }
 
 fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResult<Arc<Service>> {
-    check_no_ingress_attachment(tx, &change.spec)?;
+    check_networks(tx, &change.spec)?;
     let mut service = fetch_for_update::<Service>(tx, &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
     let new = if change.rollback {
@@ -86,6 +84,7 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
         roll_back(&mut service)?;
         // Objects that the previous spec references may have been removed.
         check_secrets_and_configs(tx, service.spec())?;
+        check_networks(tx, service.spec())?;
         for network in &service.spec().task().networks {
             if tx.get::<Network>(&network.target)?.is_none() {
                 return Err(ControlError::invalid(format!(

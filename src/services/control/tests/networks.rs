@@ -4,6 +4,9 @@ use super::*;
 use crate::api::network::PREDEFINED_LABEL;
 use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::identity::Caller;
+use crate::services::allocator::NetworkRemover;
+use crate::services::leader::reconcile::{Now, Reconciler as _};
+use crate::storage::Store;
 
 fn spec(name: &str) -> NetworkSpec {
     NetworkSpec {
@@ -171,6 +174,48 @@ async fn remove_rejects_predefined_networks_and_those_in_use() {
         .unwrap();
     assert_eq!(remove(&env, &id).await, "OK");
     assert!(remove(&env, &id).await.starts_with("NotFound"));
+}
+
+#[tokio::test]
+async fn removed_network_stays_while_a_node_that_is_up_has_a_task_on_it() {
+    let env = Fixture::new();
+    let id = ok(create(&env, spec("app")).await).network.unwrap().id;
+    let mut web = replicated_spec("web");
+    task_mut(&mut web).networks.push(NetworkAttachmentConfig {
+        target: id.clone(),
+        ..Default::default()
+    });
+    env.put([
+        node("up", NodeRole::Worker, node_status::State::Ready),
+        node("down", NodeRole::Worker, node_status::State::Down),
+    ])
+    .await;
+    env.put(["up", "down"].map(|node| Task {
+        spec: web.task.clone(),
+        ..task(node, "removed", node, TaskState::Running)
+    }))
+    .await;
+    for _ in 0..2 {
+        assert_eq!(remove(&env, &id).await, "OK");
+    }
+    let recreated = status_text(&create(&env, spec("app")).await);
+    for result in [env.try_create(web).await, recreated] {
+        assert!(result.contains("network app is being removed"), "{result}");
+    }
+
+    // Each pass is that of a new leader.
+    let run_pass = async || {
+        let (mut remover, now) = (NetworkRemover::default(), Now::system());
+        env.store.view(|view| remover.load(view, now)).unwrap();
+        let work = remover.plan(now).unwrap();
+        let store = Store::clone(&env.store);
+        NetworkRemover::perform(store, work).await.unwrap();
+        env.all::<Network>().len()
+    };
+    assert_eq!(run_pass().await, 1);
+    let stopped = env.store.update(|tx| tx.delete::<Task>("up"));
+    stopped.await.unwrap();
+    assert_eq!(run_pass().await, 0);
 }
 
 #[tokio::test]

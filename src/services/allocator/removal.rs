@@ -1,0 +1,97 @@
+//! Deferred removal of networks.
+//!
+//! An Engine keeps a network until its last container there has stopped, and meanwhile rejects the
+//! tasks of any network with the same name or subnet. A removed network is therefore only marked
+//! with `pending_delete` while nodes that are up have tasks on it. It stays listed, keeps its name
+//! and subnets, and accepts no new users.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::api::task;
+use crate::api::types::{Network, Node, Task};
+use crate::services::leader::reconcile::{Now, Reconciler, update_in_batches};
+use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
+
+/// Interval between checks of the marked networks. Watching tasks and nodes instead would cost
+/// time even while no network is marked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Deletes a network, or marks it if a node that is up has not stopped all of its tasks.
+pub(crate) fn remove_network(tx: &mut Tx, network: &Network) -> Result<(), StoreError> {
+    for task in tx.find::<Task>(By::ReferencedNetwork(network.id.clone()))? {
+        if !task::is_inactive(&task)
+            && let Some(node) = tx.get::<Node>(&task.node_id)?
+            && !task::is_down(&node)
+        {
+            if !network.pending_delete {
+                tx.update(Network {
+                    pending_delete: true,
+                    ..network.clone()
+                })?;
+            }
+            return Ok(());
+        }
+    }
+    tx.delete::<Network>(&network.id)
+}
+
+/// The control loop that deletes marked networks once their tasks have stopped.
+#[derive(Debug, Default)]
+pub(crate) struct NetworkRemover {
+    marked_ids: BTreeSet<String>,
+    checked_at: Option<Instant>,
+}
+
+impl Reconciler for NetworkRemover {
+    type Work = Vec<String>;
+    type Outcome = ();
+    const NAME: &'static str = "network-remover";
+
+    fn interests(&self) -> Vec<Interest> {
+        vec![Interest::Table(Table::Network)]
+    }
+
+    fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        let networks = view.find::<Network>(By::All)?.into_iter();
+        let marked = networks.filter(|network| network.pending_delete);
+        self.marked_ids = marked.map(|network| network.id.clone()).collect();
+        self.checked_at = Some(now.instant);
+        Ok(())
+    }
+
+    fn observe(&mut self, batch: &EventBatch, _: Now) {
+        for change in &batch.changes {
+            let Some(network) = change.get::<Network>() else {
+                continue;
+            };
+            if network.pending_delete && change.action != Action::Remove {
+                self.marked_ids.insert(network.id.clone());
+            } else {
+                self.marked_ids.remove(&network.id);
+            }
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        let checked_at = self.checked_at.filter(|_| !self.marked_ids.is_empty());
+        checked_at.map(|at| at + CHECK_INTERVAL)
+    }
+
+    fn plan(&mut self, now: Now) -> Option<Vec<String>> {
+        self.checked_at = Some(now.instant);
+        Some(self.marked_ids.iter().cloned().collect())
+    }
+
+    async fn perform(store: Store, ids: Vec<String>) -> Result<(), StoreError> {
+        let removals = update_in_batches(&store, ids, "remove a network", |tx, id| {
+            let network = tx.get::<Network>(id)?;
+            network.map_or(Ok(()), |network| remove_network(tx, &network))
+        });
+        removals.await.map(drop)
+    }
+
+    fn settle(&mut self, (): (), _: Now) {}
+}
