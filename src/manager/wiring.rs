@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
+use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -14,6 +15,7 @@ use super::recovery::monitor::has_leader;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
 use crate::api::types::{Node, Peer, WeightedPeer};
 use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::connect_manager;
 use crate::raft::membership::Members;
 use crate::raft::transport::handshake::{self, Capabilities, PeerDirectory};
 use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
@@ -23,7 +25,7 @@ use crate::services::admin::backups::{BackupParts, Backups};
 use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
-use crate::services::allocator::{Allocator, NetworkRemover};
+use crate::services::allocator::{Allocator, NetworkRemover, local_subnets};
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::root_rotation;
 use crate::services::control::{
@@ -72,6 +74,7 @@ pub struct Services {
     migration: MigrationService,
     node_id: String,
     member: Handle,
+    members: Arc<RaftMembers>,
     root_rotation: Arc<dyn LeaderService>,
     root_key: RootKeyService,
     scheduler: SchedulerView,
@@ -151,7 +154,7 @@ impl Services {
         incoming: Arc<Incoming>,
     ) -> Services {
         let credentials = config.security.current();
-        let members = Arc::new(RaftMembers(member.clone()));
+        let members = Arc::new(RaftMembers(member.clone(), config.security.clone()));
         let root_key = RootKeyService::new(store.clone(), config.security.clone());
         let scheduler = SchedulerView::default();
         let allocator = Allocator::default();
@@ -190,7 +193,7 @@ impl Services {
             control: ControlService::new(
                 store.clone(),
                 config.security.clone(),
-                members,
+                members.clone(),
                 ControlOptions {
                     allow_engine_managers: config.allow_engine_managers,
                     ..ControlOptions::default()
@@ -219,6 +222,7 @@ impl Services {
             .with_node_check(node_exists(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
+            members,
             root_rotation: root_rotation(config.security.clock().clone()),
             root_key,
             explainer: Explainer::new(store.clone(), scheduler.clone()),
@@ -239,13 +243,13 @@ impl Services {
             control_loop(|_| NetworkRemover::default()),
             control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             Arc::new(OrphanSweep),
-            Arc::new(NodeGc(Arc::new(RaftMembers(self.member.clone())))),
+            Arc::new(NodeGc(self.members.clone())),
             control_loop(|term| Enforcer::new(&term.node_id)),
             control_loop(|_| Reaper::default()),
             control_loop(|_| ReplicatedOrchestrator::default()),
             control_loop(|_| JobOrchestrator::default()),
             control_loop(|_| GlobalOrchestrator::default()),
-            role_manager(Arc::new(RaftMembers(self.member.clone()))),
+            role_manager(self.members.clone()),
             Arc::new(self.consistency.clone()),
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
@@ -278,6 +282,7 @@ impl Services {
                     .filter(|_| has_leader(&status))
                     .unwrap_or_default(),
                 last_term: status.last_term,
+                host_subnets: local_subnets().iter().map(IpNet::to_string).collect(),
                 ..own
             }
         };
@@ -333,7 +338,7 @@ pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store)
 }
 
 /// The raft group as the Control API, the node GC and the role manager see it.
-struct RaftMembers(Handle);
+struct RaftMembers(Handle, Arc<SecurityConfig>);
 
 impl MembershipView for RaftMembers {
     fn members(&self) -> Option<Vec<control::Member>> {
@@ -347,6 +352,29 @@ impl MembershipView for RaftMembers {
                 Err(ProposeError::LostLeadership) => Ok(ReadFrom::Local),
                 Err(error) => Err(error),
             }
+        })
+    }
+
+    fn host_subnets(&self) -> BoxFuture<'_, Vec<IpNet>> {
+        const TIMEOUT: Duration = Duration::from_secs(1);
+        let mut peers = Group::members(&self.0).unwrap_or_default();
+        peers.retain(|peer| peer.reachable && peer.raft_id != self.0.raft_id());
+        let requests = peers.into_iter().map(move |peer| {
+            tokio::time::timeout(TIMEOUT, async move {
+                let channel = connect_manager(&self.1, &peer.addr).await.ok()?;
+                Some(
+                    handshake::fetch_capabilities(channel)
+                        .await
+                        .ok()??
+                        .host_subnets,
+                )
+            })
+        });
+        Box::pin(async move {
+            let answers = join_all(requests).await.into_iter();
+            let subnets = answers.flat_map(|answer| answer.ok().flatten().unwrap_or_default());
+            let subnets = subnets.filter_map(|subnet| subnet.parse().ok());
+            subnets.chain(local_subnets()).collect()
         })
     }
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use ipnet::IpNet;
 
 use crate::api::naming::is_docker_engine;
 use crate::api::types::raft_member_status::Reachability;
@@ -62,6 +63,11 @@ pub trait MembershipView: Send + Sync + 'static {
     /// Returns the source of the next read. A leader with peers first confirms its leadership, in
     /// a heartbeat round that concurrent readers share.
     fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>>;
+
+    /// Returns the current subnets of the hosts of all managers that answer promptly.
+    fn host_subnets(&self) -> BoxFuture<'_, Vec<IpNet>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
 
     /// Sets whether a node's demotion skips the quorum check and the verification of the remaining
     /// managers' data.

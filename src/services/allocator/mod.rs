@@ -31,6 +31,7 @@ mod update;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::error;
@@ -38,7 +39,7 @@ use tracing::error;
 pub(crate) use self::error::AllocError;
 pub use self::error::remedy;
 pub(crate) use self::ipam::parse_address;
-pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
+pub(crate) use self::networks::{AddressSpace, local_subnets, validate_ipam_config};
 pub(crate) use self::removal::{NetworkRemover, remove_network};
 use self::state::State;
 use self::update::{ApplyOutcome, Update};
@@ -59,6 +60,7 @@ const AUDIT_BACKLOG_MAX: usize = 20_000;
 pub struct Allocator {
     /// The state of the current leadership term, if this manager leads.
     state: Arc<Mutex<Weak<Mutex<State>>>>,
+    host_subnets: Arc<Mutex<Vec<IpNet>>>,
 }
 
 impl Allocator {
@@ -68,11 +70,21 @@ impl Allocator {
         Some(state.lock().network_status(id))
     }
 
+    /// Sets the subnets of the managers' hosts, which automatic subnets avoid if possible.
+    pub(crate) fn set_host_subnets(&self, subnets: Vec<IpNet>) {
+        *self.host_subnets.lock() = subnets;
+    }
+
     pub(crate) fn leader_service(&self) -> Arc<dyn LeaderService> {
-        let state = self.state.clone();
+        let allocator = self.clone();
         control_loop(move |_| {
-            let reconciler = AllocatorLoop::default();
-            *state.lock() = Arc::downgrade(&reconciler.state);
+            // The first leader allocates the ingress network, which no request has created.
+            allocator.set_host_subnets(local_subnets());
+            let reconciler = AllocatorLoop {
+                host_subnets: allocator.host_subnets.clone(),
+                ..AllocatorLoop::default()
+            };
+            *allocator.state.lock() = Arc::downgrade(&reconciler.state);
             reconciler
         })
     }
@@ -82,6 +94,7 @@ impl Allocator {
 #[derive(Debug, Default)]
 pub struct AllocatorLoop {
     state: Arc<Mutex<State>>,
+    host_subnets: Arc<Mutex<Vec<IpNet>>>,
     /// When to allocate next, or `None` if there is nothing to do.
     work_due: Option<Instant>,
     /// Set from `plan` until `settle`. It stays set if the pass fails.
@@ -223,6 +236,7 @@ impl AllocatorLoop {
             return Some(Work::Barrier);
         }
         let mut state = self.state.lock();
+        state.host_subnets.clone_from(&self.host_subnets.lock());
         if self.audit_due.take_if(|due| *due <= now.instant).is_some() {
             self.audited_revision = state.revision();
             self.audit_backlog = Some(Vec::new());

@@ -30,6 +30,16 @@ pub fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError> {
     }
 }
 
+/// Returns the subnets of this host's network interfaces.
+pub(crate) fn local_subnets() -> Vec<IpNet> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
+    let subnets = interfaces.filter_map(|interface| match interface.addr {
+        if_addrs::IfAddr::V4(addr) => IpNet::new(addr.ip.into(), addr.prefixlen).ok(),
+        if_addrs::IfAddr::V6(_) => None,
+    });
+    subnets.map(|subnet| subnet.trunc()).collect()
+}
+
 /// A subnet that belongs to a network.
 #[derive(Debug)]
 struct Block {
@@ -75,6 +85,9 @@ pub struct AddressSpace {
     /// The subnets and VXLAN IDs of recently removed or still unallocated networks. They may be
     /// requested, but automatic allocation avoids them.
     avoided: Usage,
+    /// The subnets of the managers' hosts. An Engine rejects an overlay that overlaps a local
+    /// network, and containers could not reach a LAN that it overlaps.
+    pub(super) host_subnets: Vec<IpNet>,
     /// ID of the ingress network.
     ingress: Option<String>,
 }
@@ -97,6 +110,7 @@ impl AddressSpace {
             },
             taken: Usage::default(),
             avoided: Usage::default(),
+            host_subnets: Vec::new(),
             ingress: None,
         }
     }
@@ -201,17 +215,19 @@ impl AddressSpace {
     /// network being allocated.
     fn choose_subnet(&self, prefix_len: u32, own_blocks: &[Block]) -> Result<Ipv4Net, AllocError> {
         let pools = self.config.pools();
-        let choose = |avoided: &[Block]| {
+        let choose = |avoided: &[Block], host_subnets: &[IpNet]| {
             let blocks = self.taken.blocks.iter().chain(own_blocks).chain(avoided);
             let mut used: Vec<IpNet> = blocks.map(|block| block.subnet).collect();
+            used.extend(host_subnets);
             used.retain(|subnet| subnet.addr().is_ipv4());
             used.sort_unstable();
             pools
                 .iter()
                 .find_map(|pool| lowest_free(*pool, prefix_len, &used))
         };
-        choose(&self.avoided.blocks)
-            .or_else(|| choose(&[]))
+        choose(&self.avoided.blocks, &self.host_subnets)
+            .or_else(|| choose(&self.avoided.blocks, &[]))
+            .or_else(|| choose(&[], &[]))
             .ok_or_else(|| AllocError::SubnetsExhausted {
                 prefix_len,
                 pools: comma_separated(pools),

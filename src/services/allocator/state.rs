@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -46,6 +47,8 @@ pub(super) struct State {
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
     cluster: Option<Arc<Cluster>>,
+    /// The subnets of the managers' hosts, which automatic subnets avoid.
+    pub host_subnets: Vec<IpNet>,
     unallocated: BTreeMap<String, UnallocatedNetwork>,
     /// The stored attachments of each node.
     nodes: HashMap<String, Vec<AttachmentKey>>,
@@ -316,6 +319,7 @@ impl State {
     /// Returns the subnets and VXLAN IDs that are taken or should be avoided.
     fn address_space(&mut self, now: Instant) -> AddressSpace {
         let mut space = AddressSpace::new(self.cluster.as_deref());
+        space.host_subnets.clone_from(&self.host_subnets);
         self.ledger
             .networks()
             .for_each(|network| space.insert(network));

@@ -36,6 +36,8 @@ impl ControlService {
     ) -> ControlResult<Response<CreateNetworkResponse>> {
         let spec = present(request.spec)?;
         validate_spec(&spec)?;
+        let host_subnets = self.members.host_subnets().await;
+        self.allocator.set_host_subnets(host_subnets);
         let network = Network {
             id: ids::new_id(),
             spec: Some(spec),
