@@ -25,7 +25,7 @@ use super::updater::{self, is_start_first};
 use crate::api::task::{self, READY, was_evicted};
 use crate::api::types::{Node, Service, Task};
 use crate::api::{defaults, time};
-use crate::storage::{StoreError, Tx};
+use crate::storage::{By, StoreError, Tx};
 
 /// Upper bound of a delay, which keeps deadlines within the range of the clock.
 const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -105,6 +105,17 @@ fn blocked_until(
     slot: &[Arc<Task>],
     now: Timestamp,
 ) -> Result<Option<StartCondition>, StoreError> {
+    if updater::changes_resolution_mode(service) && updater::is_in_progress(service) {
+        for other in tx.find::<Task>(By::ServiceId(service.id.clone()))? {
+            // A task that has not been told to stop by now is one that the update skips.
+            if other.endpoint().spec().mode != task.endpoint().spec().mode
+                && !task::is_runnable(&other)
+                && task::may_be_running(&other, tx.get::<Node>(&other.node_id)?.as_deref())
+            {
+                return Ok(Some(StartCondition::Changed(vec![other])));
+            }
+        }
+    }
     let mut running = Vec::new();
     let mut eviction_grace = Duration::ZERO;
     for other in slot {

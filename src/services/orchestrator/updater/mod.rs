@@ -54,6 +54,7 @@ use status::StatusChange;
 use survey::Survey;
 
 pub use outdated::is_outdated;
+pub(super) use policy::changes_resolution_mode;
 pub use policy::is_paused;
 pub(crate) use policy::{has_unfinished_update, is_in_progress, is_rolling_back, is_start_first};
 

@@ -62,7 +62,22 @@ fn config(service: &Service) -> UpdateConfig {
         Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused) => service.spec().rollback,
         _ => service.spec().update,
     };
-    config.unwrap_or_else(defaults::update_config)
+    let mut config = config.unwrap_or_else(defaults::update_config);
+    if changes_resolution_mode(service) {
+        config.parallelism = 0;
+        config.set_order(UpdateOrder::StopFirst);
+    }
+    config
+}
+
+/// Returns true if an update in progress switches between a virtual IP and DNS round robin. An
+/// Engine keeps the mode of a service's first task in a network until the last one has left, and
+/// the name would not resolve. All old tasks must therefore stop before a new one starts.
+pub fn changes_resolution_mode(service: &Service) -> bool {
+    let previous = service.previous_spec();
+    previous.endpoint().mode != service.spec().endpoint().mode
+        && !(previous.task().networks.is_empty() && previous.networks.is_empty())
+        && (state(service).is_none() || is_in_progress(service))
 }
 
 /// Returns true if a new task may start before the old one is stopped.
