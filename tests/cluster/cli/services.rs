@@ -354,3 +354,23 @@ fn task_prune_removes_only_replaced_tasks() {
     assert_eq!(run_ok(&node, "task prune --node self"), replaced_db);
     assert_eq!(run_ok(&node, "task prune"), "");
 }
+
+#[test]
+fn rollback_skips_a_version_that_never_worked() {
+    let node = Swarmd::start(&["--executor", "sim"]);
+    let data = node.dir.path().join("data");
+    std::fs::write(&data, "x").unwrap();
+    run_ok(&node, &format!("secret create pw {}", data.display()));
+    run_ok(
+        &node,
+        "service create --name a --secret pw --update-monitor 1ms app",
+    );
+    // With the only node paused, no version can work.
+    run_ok(&node, "node pause self");
+    let rotate = format!("secret rotate pw {} --wait-timeout 0s", data.display());
+    assert_stderr(&node, &rotate, 1, "stopped at service a");
+    run_ok(&node, "service update -d --label-add unrelated=1 a");
+    assert_stderr(&node, &rotate, 1, "stopped at service a");
+    run_ok(&node, "node activate self");
+    assert_eq!(run_ok(&node, "secret rotate --rollback pw"), "pw");
+}

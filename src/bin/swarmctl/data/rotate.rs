@@ -13,10 +13,9 @@ use super::kind::{Entry, Kind, read_input};
 use crate::context::Context;
 use crate::errors::error_line;
 use crate::resolve::{self, service_name};
-use crate::service::convergence::update_state;
 use crate::service::{self, flags::container_mut, wait::WaitOptions};
-use swarm_manager::api::task::is_job;
-use swarm_manager::api::types::update_status::UpdateState;
+use swarm_manager::api::admin::ListUpdatesRequest;
+use swarm_manager::api::task::{is_global, is_job, replicas};
 use swarm_manager::api::types::{Service, ServiceSpec};
 use swarm_manager::cli::output::print_line;
 
@@ -62,14 +61,12 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
         let current = oldest_in_use.unwrap_or(newest);
         // A rollback of `next` returns to the version in its `REPLACES_LABEL`, normally `current`.
-        // But if services are still switching to `newest`, that version is not known to work.
+        // But if a service has never completed its switch to `newest`, that is not known to work.
         // `next` then keeps the label that it copied from `newest`, so that a rollback skips
         // `newest`.
         let is_newest_unproven = current.id == newest.id
             && versions.iter().any(|old| replaces(newest, old))
-            && services
-                .iter()
-                .any(|service| is_switching(kind, service, newest));
+            && is_unproven(context, &services, newest).await;
         if !is_newest_unproven {
             next.labels
                 .insert(REPLACES_LABEL.into(), current.id.clone());
@@ -190,18 +187,28 @@ fn references(kind: Kind, spec: &mut ServiceSpec) -> Vec<(&mut String, &mut Stri
     }
 }
 
-/// Returns true if the update that gave the service this version is in progress or paused.
-fn is_switching(kind: Kind, service: &Service, version: &Entry) -> bool {
-    let mut previous = service.previous_spec.clone().unwrap_or_default();
-    let is_new_to_service = references(kind, &mut previous)
-        .iter()
-        .all(|(id, _)| **id != version.id);
-    // Resuming a paused update resends the same spec, which overwrites `previous_spec`.
-    let was_resumed = service.previous_spec == service.spec;
-    matches!(
-        update_state(service),
-        UpdateState::Updating | UpdateState::Paused
-    ) && (is_new_to_service || was_resumed)
+/// Returns true if a service that is older than `version` has completed no update since the
+/// version was created. The update status cannot tell, because any change clears it.
+async fn is_unproven(context: &mut Context, services: &[Service], version: &Entry) -> bool {
+    let created: prost_types::Timestamp = version.created.parse().unwrap_or_default();
+    for service in services {
+        let request = ListUpdatesRequest {
+            service_id: service.id.clone(),
+        };
+        // A Docker Engine that leads keeps no history.
+        let Ok(history) = context.orchestration.list_updates(request).await else {
+            return false;
+        };
+        let mut updates = history.into_inner().updates;
+        updates.retain(|update| update.started_unix_seconds >= created.seconds);
+        let is_older = service.meta().created_at.unwrap_or_default().seconds <= created.seconds;
+        let has_tasks = is_global(service) || replicas(service) > 0;
+        let has_completed = updates.iter().any(|update| update.outcome == "completed");
+        if is_older && has_tasks && !has_completed {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the name of the next version, skipping names that unrelated objects have.
