@@ -2,7 +2,8 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use http::Method;
+use http::{HeaderValue, Method};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::upstream::{self, Upstream};
@@ -12,6 +13,8 @@ use crate::docker_api::{Api, Result};
 pub struct Backends {
     pub api: Api,
     pub engine: Upstream,
+    /// The `Api-Version` header of the Engine's last ping.
+    pub engine_version: Mutex<Option<HeaderValue>>,
 }
 
 impl Backends {

@@ -1,6 +1,5 @@
 //! `/events` as one stream of cluster events and Engine events.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::io;
 use std::time::Duration;
@@ -19,6 +18,7 @@ use tokio_util::io::StreamReader;
 use super::backends::Backends;
 use crate::docker_api::Result;
 use crate::docker_api::request::Call;
+use crate::docker_api::routes::response::json_stream;
 
 const MAX_EVENT_BYTES: usize = 1 << 20;
 /// The swarm API and the Engine both send their past events first, but neither marks where those
@@ -42,8 +42,7 @@ pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     if !engine.status().is_success() {
         return Ok(engine);
     }
-    let (head, cluster) = cluster.into_parts();
-    let (cluster, engine) = (lines(cluster), lines(engine.into_body()));
+    let (cluster, engine) = (lines(cluster.into_body()), lines(engine.into_body()));
     // Past events are sent only with `since` or `until`. With `until`, both streams end normally,
     // and each must be read to its end.
     let events = match (call.param("since"), call.param("until")) {
@@ -51,8 +50,8 @@ pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
         (_, "") => sort_replay(until_either_ends(cluster, engine)),
         _ => sort_replay(stream::select(cluster, engine).boxed()),
     };
-    let body = Body::from_stream(events.map(|line| Ok::<_, Infallible>(line + "\n")));
-    Ok(Response::from_parts(head, body))
+    let lines = events.map(|line| (line + "\n").into_bytes());
+    Ok(json_stream(&call, lines.boxed()))
 }
 
 /// Splits a body into lines, up to the first error.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 
 pub use upstream::Upstream;
 
@@ -27,7 +27,11 @@ use table::Route;
 
 /// Returns a router that presents `api` and `engine` as one Docker Engine.
 pub fn router(api: Api, engine: Upstream) -> Router {
-    let backends = Arc::new(Backends { api, engine });
+    let backends = Arc::new(Backends {
+        api,
+        engine,
+        engine_version: Default::default(),
+    });
     into_router(move |request| {
         let backends = backends.clone();
         async move { route(&backends, request).await }
@@ -38,11 +42,7 @@ fn into_router<F>(route: impl Fn(Request) -> F + Clone + Send + Sync + 'static) 
 where
     F: Future<Output = Result<Response>> + Send + 'static,
 {
-    Router::new().fallback(move |request: Request| async move {
-        let mut response = route(request).await.into_response();
-        system::clamp_version_header(response.headers_mut());
-        response
-    })
+    Router::new().fallback(move |request: Request| async move { route(request).await })
 }
 
 async fn route(backends: &Backends, request: Request) -> Result<Response> {

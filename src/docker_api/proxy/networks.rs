@@ -14,7 +14,7 @@ use super::backends::{Backends, array_elements};
 use super::upstream::decode;
 use crate::docker_api::models::Input;
 use crate::docker_api::request::Call;
-use crate::docker_api::routes::response::json;
+use crate::docker_api::routes::response::{created, json};
 use crate::docker_api::{Error, Result};
 
 /// The length of a network ID that the Engine has generated. Swarm IDs are shorter.
@@ -99,7 +99,13 @@ async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -
         return engine;
     }
     match (backends.swarm_get(uri).await, engine) {
-        (Ok(cluster), Ok(engine)) if cluster["Id"] == engine["Id"] => Ok(engine),
+        (Ok(cluster), Ok(mut engine)) if cluster["Id"] == engine["Id"] => {
+            // Only the leader knows the address usage of the whole cluster.
+            if let (Some(status), Some(engine)) = (cluster.get("Status"), engine.as_object_mut()) {
+                engine.insert("Status".into(), status.clone());
+            }
+            Ok(engine)
+        }
         (Ok(cluster), _) => Ok(cluster),
         (Err(error), Ok(engine)) if is_local(&engine) || error.status.is_server_error() => {
             Ok(engine)
@@ -138,9 +144,17 @@ async fn create(backends: &Backends, request: Request) -> Result<Response> {
 
     let request = super::upstream::request(Method::POST, &uri, body.to_string().into())?;
     if is_swarm {
-        Ok(backends.api.handle(request).await)
-    } else {
-        backends.engine.forward(request).await
+        return Ok(backends.api.handle(request).await);
+    }
+    match decode(backends.engine.forward(request).await?).await {
+        Ok(network) => Ok(created(&network)),
+        // The Engine is a worker, and says so if the driver turns out to have global scope.
+        Err(error) if error.message.contains("from a worker node") => Err(Error::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "cannot create a multi-host network with a plugin: swarmd allocates only overlay \
+             networks; use --driver overlay",
+        )),
+        Err(error) => Err(error),
     }
 }
 

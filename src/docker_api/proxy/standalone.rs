@@ -68,7 +68,6 @@ impl Proxy {
         let uri = request.uri().to_string();
         match route {
             Route::Swarm | Route::ServiceWrite => Err(error),
-            Route::Version => Ok(system::clamp_versions(self.engine.get(&uri).await?)),
             Route::Info => {
                 let info = self.engine.get(&uri).await?;
                 Ok(system::with_warnings(info, [system::warning(&error)]))
@@ -82,7 +81,9 @@ impl Proxy {
                         .map(|body| Body::from_stream(body.into_data_stream().take_until(back))),
                 )
             }
-            Route::Engine | Route::Ping | Route::Networks(_) => self.engine.forward(request).await,
+            Route::Engine | Route::Ping | Route::Version | Route::Networks(_) => {
+                self.engine.forward(request).await
+            }
         }
     }
 

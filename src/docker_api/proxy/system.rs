@@ -1,19 +1,19 @@
 //! `/_ping`, `/version` and `/info`. The Engine answers them, and `swarmd` adds this node's swarm
 //! state to `/_ping` and `/info`. While the Engine is down, `swarmd` answers alone.
 //!
-//! A client uses one API version for all routes, so the responses announce only the versions that
-//! both `swarmd` and the Engine support.
+//! A client uses one API version for all routes, so the responses announce the Engine's. `swarmd`
+//! serves any newer version than its own as well as it can, and thus never holds the Engine back.
 
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::Response;
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderValue, StatusCode};
 use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
 use crate::docker_api::routes::response::json;
-use crate::docker_api::{ApiVersion, Error, Result};
+use crate::docker_api::{Error, Result};
 
 /// Every CLI command starts with a ping, so a hung Engine must not block it for long.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,8 +22,14 @@ pub async fn ping(backends: &Backends, request: Request) -> Result<Response> {
     let method = request.method().clone();
     let forwarded = tokio::time::timeout(PING_TIMEOUT, backends.engine.forward(request));
     let Ok(Ok(mut response)) = forwarded.await else {
-        return backends.swarm_request(method, "/_ping").await;
+        // A client keeps the version that it negotiates, so the Engine must accept it later.
+        let mut response = backends.swarm_request(method, "/_ping").await?;
+        if let Some(version) = backends.engine_version.lock().clone() {
+            response.headers_mut().insert("api-version", version);
+        }
+        return Ok(response);
     };
+    *backends.engine_version.lock() = response.headers().get("api-version").cloned();
     let state = HeaderValue::from_static(backends.api.state().swarm_header());
     response.headers_mut().insert("swarm", state);
     Ok(response)
@@ -36,22 +42,7 @@ pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
         }
         result => result?,
     };
-    Ok(clamp_versions(version))
-}
-
-/// Returns a `/version` response with only the API versions that `swarmd` supports.
-pub fn clamp_versions(mut version: Value) -> Response {
-    // The versions appear at the top level, and again in the first component, which is the Engine.
-    for parent in ["", "/Components/0/Details"] {
-        for key in ["ApiVersion", "MinAPIVersion"] {
-            if let Some(Value::String(text)) = version.pointer_mut(&format!("{parent}/{key}"))
-                && let Some(supported) = clamp_version(text)
-            {
-                *text = supported;
-            }
-        }
-    }
-    json(&version)
+    Ok(json(&version))
 }
 
 pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
@@ -83,19 +74,4 @@ pub fn with_warnings(mut info: Value, extra: impl IntoIterator<Item = Value>) ->
 
 pub fn warning(error: &Error) -> Value {
     format!("WARNING: {error}").into()
-}
-
-/// Clamps the Engine's `Api-Version` header to the range that `swarmd` supports.
-pub fn clamp_version_header(headers: &mut HeaderMap) {
-    if let Some(header) = headers.get_mut("api-version")
-        && let Some(supported) = header.to_str().ok().and_then(clamp_version)
-        && let Ok(supported) = HeaderValue::try_from(supported)
-    {
-        *header = supported;
-    }
-}
-
-fn clamp_version(version: &str) -> Option<String> {
-    let version = ApiVersion::parse(version)?;
-    Some(version.clamp(ApiVersion::MIN, ApiVersion::MAX).to_string())
 }
