@@ -7,6 +7,7 @@ mod harness;
 mod attachments;
 mod compare;
 mod docker_cli;
+mod everyday;
 mod failover;
 mod hosts;
 mod import;

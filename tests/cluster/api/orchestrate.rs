@@ -6,6 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use swarm_manager::api::task::SETTLING_TIME;
 
 fn bench() -> Command {
     Command::new(env!("CARGO_BIN_EXE_swarm-bench"))
@@ -46,6 +47,17 @@ fn services_converge_on_simulated_nodes() {
             "config ls with 2 MB of configs"
         ]
     );
+}
+
+#[test]
+fn serial_update_step_adds_little_to_the_settling_time() {
+    let scale = short_or_full("0.06", "1");
+    let report = run_benchmark(&format!(
+        "orchestrate --scale {scale} --nodes 3 --work step"
+    ));
+    let step = Duration::from_secs_f64(report["rows"][0]["seconds"].as_f64().unwrap());
+    assert!(SETTLING_TIME <= Duration::from_secs(1));
+    assert_within(step, SETTLING_TIME + Duration::from_millis(30));
 }
 
 #[test]
