@@ -15,6 +15,19 @@ use std::path::{Path, PathBuf};
 const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
 const README: &str = include_str!("../../../README.md");
 
+/// A stand-in for systemd. The tests stop a node themselves, and a start waits for `$READY`.
+const SYSTEMCTL: &str = r#"systemctl() {
+    [ "$1" = start ] || return 0
+    NOTIFY_SOCKET=@unused swarmd -d "$STATE" $FLAGS &
+    until swarmctl ${READY:-node ls} >/dev/null 2>&1; do sleep 0.2; done
+}
+"#;
+
+/// Returns the variable for a recipe that starts a restored directory, which serves only one call.
+fn ready_to_recover() -> (&'static str, String) {
+    ("READY", "cluster recover --dry-run".to_owned())
+}
+
 fn recipe_commands(name: &str) -> String {
     let recipes: BTreeMap<String, String> = recipe::recipes(OPERATIONS_GUIDE).into_iter().collect();
     recipes
@@ -46,7 +59,8 @@ pub fn run_recipe(name: &str, node: &Swarmd, extra_variables: &[(&str, String)])
     let env = node.env.iter();
     variables.extend(env.map(|(name, value)| (name.as_str(), value.clone())));
     variables.extend_from_slice(extra_variables);
-    recipe::run(&recipe_commands(name), node.dir.path(), &variables)
+    let commands = SYSTEMCTL.to_owned() + &recipe_commands(name);
+    recipe::run(&commands, node.dir.path(), &variables)
 }
 
 /// Kills the process that a recipe started, and restarts the node in the harness.
@@ -81,12 +95,12 @@ fn every_recipe_is_tested() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recover_from_a_lost_majority() {
+async fn recover_from_a_lost_quorum() {
     let mut nodes = start_managers(3);
     create_config(&nodes[0], "kept").await;
     wait_applied(&nodes);
     let [mut lost, mut returning] = [nodes.remove(0), nodes.remove(0)];
-    let mut survivor = nodes.remove(0);
+    let survivor = nodes.remove(0);
     lost.kill();
     returning.kill();
     wait_for("the loss of quorum is reported", TIMEOUT, || {
@@ -97,8 +111,7 @@ async fn recover_from_a_lost_majority() {
             Err(jobs.output.clone())
         }
     });
-    survivor.stop();
-    let jobs = run_recipe("lost-majority", &survivor, &[]);
+    let jobs = run_recipe("lost-quorum", &survivor, &[]);
     assert!(
         jobs.output.contains("Managers to remove: 2"),
         "{}",
@@ -115,19 +128,31 @@ async fn recover_from_a_lost_majority() {
         ("TOKEN", survivor.token("manager")),
     ];
     let new_manager_jobs = run_recipe("new-manager", &new_manager, &join);
-    returning.spawn();
+    let returning_jobs = run_recipe("split-brain", &returning, &join);
     let all = [survivor, new_manager, returning];
     wait_converged(&all);
     for node in &all {
         assert_eq!(config_count(node).await, 2);
     }
-    let [mut survivor, mut new_manager, returning] = all;
+    let [survivor, mut new_manager, mut returning] = all;
     // Later starts need no extra flags.
-    survivor.flags = vec!["--executor".to_owned(), "none".to_owned()];
-    new_manager.flags = survivor.flags.clone();
-    restart_in_harness(&mut survivor, jobs);
+    new_manager.flags = vec!["--executor".to_owned(), "none".to_owned()];
+    returning.flags = new_manager.flags.clone();
     restart_in_harness(&mut new_manager, new_manager_jobs);
+    restart_in_harness(&mut returning, returning_jobs);
     wait_converged(&[survivor, new_manager, returning]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn salvage_the_last_manager() {
+    let mut node = start_managers(1).remove(0);
+    for index in 0..20 {
+        create_config(&node, &format!("c{index}")).await;
+    }
+    node.kill();
+    std::fs::remove_dir_all(node.state_dir().join("raft/log")).expect("remove the log");
+    let _jobs = run_recipe("salvage", &node, &[ready_to_recover()]);
+    create_config(&node, "after").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,14 +230,14 @@ async fn change_addresses() {
         node.port = free_port();
     }
     let mut survivor = nodes.remove(0);
-    let jobs = run_recipe("lost-majority", &survivor, &[]);
+    survivor.start_and_wait_for_socket();
+    run_recipe("lost-quorum", &survivor, &[]);
     let manager = [("MANAGER", survivor.remote())];
     let mut rejoin_jobs = Vec::new();
     for node in &nodes {
         // This recipe makes a manager rejoin through `$MANAGER`.
         rejoin_jobs.push(run_recipe("split-brain", node, &manager));
     }
-    restart_in_harness(&mut survivor, jobs);
     nodes.push(survivor);
     wait_converged(&nodes);
     wait_addresses(&nodes);
@@ -249,7 +274,7 @@ async fn restore_a_backup_at_a_new_address() {
     kill_together(&mut nodes);
     let restored = Swarmd::prepare(&[]);
     let backup = only_backup(&backups);
-    let variables = [("BACKUP", backup.display().to_string())];
+    let variables = [("BACKUP", backup.display().to_string()), ready_to_recover()];
     let _restore_jobs = run_recipe("restore", &restored, &variables);
     assert_eq!(config_count(&restored).await, 1);
     let status = status(&restored);
