@@ -57,7 +57,11 @@ fn migration_and_revert_restart_no_container() {
     manager.wait_output(NODES, "host1:Ready host2:Ready");
     manager.sh("echo kept | docker config create migrated -");
 
-    manager.sh(&format!("swarmctl migrate revert {BACKUPS}"));
+    let socket = manager.engine.control_socket();
+    manager.sh(&format!(
+        "swarmctl migrate revert {BACKUPS} --engine-control-socket {}",
+        socket.display()
+    ));
     let on_engine = |script: &str| format!("export DOCKER_HOST=$ENGINE; {script}");
     manager.wait_output(
         &on_engine("docker config ls --format {{.Name}}"),
