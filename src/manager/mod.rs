@@ -181,6 +181,10 @@ impl Manager {
         Arc::downgrade(&self.reader)
     }
 
+    pub(crate) fn member(&self) -> &Handle {
+        &self.member
+    }
+
     /// Waits until a component fails, and returns the reason.
     pub async fn ended(&self) -> ManagerError {
         let mut failure_rx = self.failure_rx.clone();
