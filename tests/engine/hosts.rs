@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::{assert_contains, engine_available, pair};
+use crate::harness::{assert_contains, engine_available, pair, recipe};
 
 const NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
 const NODE_STATE: &str = "docker info -f {{.Swarm.LocalNodeState}}";
@@ -243,9 +243,12 @@ fn swarmctl_treats_a_host_as_one_node() {
 
     let lost = third.sh(NODE_ID);
     third.power_off();
-    first.sh(&format!(
-        "swarmctl node demote --wait {lost}; swarmctl node rm --force {lost}"
-    ));
+    let recipes = recipe::recipes(include_str!("../../docs/operations.md"));
+    let (_, commands) = recipes
+        .iter()
+        .find(|(name, _)| name == "lost-disk")
+        .unwrap();
+    first.sh(&format!("NODE={lost}\n{commands}"));
     assert_eq!(first.sh(voters), "2 of 2 reachable");
     first.sh("swarmctl node demote --wait host2");
     assert_eq!(first.sh(voters), "1 of 1 reachable");

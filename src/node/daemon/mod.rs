@@ -446,12 +446,17 @@ impl Daemon {
     fn after_failed_start(
         &self,
         launch: Launch,
-        reply: Option<Reply>,
+        mut reply: Option<Reply>,
         on_failure: OnFailure,
         error: anyhow::Error,
     ) -> anyhow::Result<Phase> {
         let failure = StartFailure::new(&error, &self.state_dir);
         let can_wait = self.wait_for_init || failure.is_disk_full || failure.awaits_recovery;
+        // Unlocking a restored backup has succeeded; its recovery is the next command.
+        let is_unlocked = failure.awaits_recovery && matches!(on_failure, OnFailure::Keep);
+        if let Some(reply) = reply.take_if(|_| is_unlocked) {
+            let _ = reply.send(Ok(Outcome::default()));
+        }
         let next = match on_failure {
             OnFailure::Keep if reply.is_none() && !can_wait => {
                 return Err(error);
