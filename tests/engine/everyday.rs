@@ -3,13 +3,15 @@
 //! `docs/compatibility.md` lists those that it fails.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::{assert_contains, engine_available, short_or_full};
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{TIMEOUT, assert_contains, engine_available, pair, short_or_full, wait_for};
 
 const CREATE: &str = "docker service create -d --no-resolve-image";
 /// A command that exits with code 0 when it is told to stop.
@@ -46,8 +48,8 @@ fn wait_update(machine: &Machine, service: &str, state: &str) {
 }
 
 /// Sends `METHOD TARGET` as it is, and returns the whole response.
-fn request(machine: &Machine, line: &str, headers: &str, body: &str) -> String {
-    let mut stream = UnixStream::connect(machine.socket()).unwrap();
+fn request(socket: &Path, line: &str, headers: &str, body: &str) -> String {
+    let mut stream = UnixStream::connect(socket).unwrap();
     let request = format!(
         "{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\
          Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -123,7 +125,7 @@ fn restarted_manager_completes_a_good_release() {
         machine.engine.restart();
     } else {
         machine.swarmd().kill();
-        crate::harness::pair::spawn(machine.swarmd());
+        pair::spawn(machine.swarmd());
         wait_update(&machine, "web", "updating");
         machine.sh(&format!("docker kill {second}"));
     }
@@ -242,7 +244,7 @@ fn paused_log_reader_gets_every_line() {
 /// Checks the status of a request, and a part of its response.
 #[track_caller]
 fn check(machine: &Machine, line: &str, body: &str, status: u16, text: &str) {
-    let response = request(machine, line, "", body);
+    let response = request(&machine.socket(), line, "", body);
     assert_contains(&response, &format!("HTTP/1.1 {status} "));
     assert_contains(&response, text);
 }
@@ -267,12 +269,12 @@ fn hand_written_requests_are_answered_as_by_docker() {
             )
         };
         check(&machine, "POST /services/create", &spec("a"), 201, "");
-        crate::harness::wait_for("the update", crate::harness::TIMEOUT, || {
-            let service = request(&machine, &format!("GET /services/s{n}"), "", "");
+        wait_for("the update", TIMEOUT, || {
+            let service = request(&machine.socket(), &format!("GET /services/s{n}"), "", "");
             let (_, version) = service.split_once(r#""Index":"#).unwrap();
             let (version, _) = version.split_once('}').unwrap();
             let update = format!("POST /services/s{n}/update?version={version}");
-            let response = request(&machine, &update, "", &spec("b"));
+            let response = request(&machine.socket(), &update, "", &spec("b"));
             response.contains(" 200 ").then_some(()).ok_or(response)
         });
         wait_update(&machine, &format!("s{n}"), "updating");
@@ -281,7 +283,12 @@ fn hand_written_requests_are_answered_as_by_docker() {
     // The rest needs Engine 29, or a pair.
     let until = machine.sh("date +%s.%N");
     let events = format!("GET /events?since=1&until={until}");
-    let response = request(&machine, &events, "Accept: application/json-seq\r\n", "");
+    let response = request(
+        &machine.socket(),
+        &events,
+        "Accept: application/json-seq\r\n",
+        "",
+    );
     assert_contains(&response, "Content-Type: application/json-seq");
     assert_contains(&response, "\x1e{");
     let dns =
@@ -330,4 +337,53 @@ fn membership_errors_begin_with_the_words_of_docker() {
          too few managers are online. Make sure more than half of the managers are online.\"",
         "1",
     );
+}
+
+/// Answers every request at `socket` with the JSON `body`, as a server of API 1.99.
+fn serve_constant(socket: &Path, body: &'static str) -> tokio::runtime::Runtime {
+    let listener = UnixListener::bind(socket).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let answer = move || async move { ([("api-version", "1.99")], body) };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.spawn(async move {
+        let listener = tokio::net::UnixListener::from_std(listener).unwrap();
+        axum::serve(listener, axum::Router::new().fallback(answer)).await
+    });
+    runtime
+}
+
+/// No Engine with a newer API than ours exists, so this one is a stand-in.
+#[test]
+fn pair_announces_the_version_of_its_engine() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine_socket = dir.path().join("engine.sock");
+    let engine = serve_constant(&engine_socket, r#"{"ApiVersion":"1.99"}"#);
+    let mut swarmd = Swarmd::prepare(&["--pair-engine", &engine_socket.to_string_lossy()]);
+    pair::configure_wait_for_init(&mut swarmd);
+    pair::spawn(&mut swarmd);
+    let send = |line| request(&pair::api_socket(&swarmd), line, "", "");
+    assert_contains(&send("GET /_ping"), "Api-Version: 1.99");
+    for line in [
+        "GET /version",
+        "GET /v1.99/info",
+        "POST /v1.99/containers/a/update",
+    ] {
+        assert_contains(&send(line), r#""ApiVersion":"1.99""#);
+    }
+    assert_contains(&send("GET /v1.99/services"), "not a swarm manager");
+    drop(engine);
+    assert_contains(&send("GET /_ping"), "Api-Version: 1.99");
+}
+
+#[test]
+#[ignore = "make test-compat"]
+fn network_of_a_global_plugin_is_refused_with_the_reason() {
+    let Some(machine) = manager() else { return };
+    std::fs::create_dir_all("/run/docker/plugins").unwrap();
+    let dir = tempfile::TempDir::with_prefix_in("global", "/run/docker/plugins").unwrap();
+    let name = dir.path().file_name().unwrap().to_string_lossy();
+    let capabilities = r#"{"Implements":["NetworkDriver"],"Scope":"global"}"#;
+    let _plugin = serve_constant(&dir.path().join(format!("{name}.sock")), capabilities);
+    let create = format!("docker network create -d {name} app");
+    machine.assert_fails(&create, "swarmd allocates only overlay networks");
 }
