@@ -120,8 +120,10 @@ fn init_and_join_accept_the_addresses_that_docker_accepts() {
             machine.sh(&format!("ip addr add fd00:12::{n}/64 dev eth0 nodad"));
         }
         let [first, second] = &machines;
+        // Docker rejects the name of an interface that has a link-local and a global IPv6 address.
+        first.sh("ip link add other type bridge; ip addr add 10.9.0.1/24 dev other");
         for flags in [
-            "--advertise-addr eth0:2400 --listen-addr 0.0.0.0:2400",
+            "--advertise-addr other:2400 --listen-addr 0.0.0.0:2400",
             // The address of a NAT gateway, which this host cannot reach.
             "--advertise-addr 198.51.100.7",
             "--advertise-addr 198.51.100.7:12377 --listen-addr 192.0.2.1",
