@@ -101,14 +101,26 @@ impl Group for Diagnostics {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let split_peers = self.peers.split_brain().into_iter();
-        let other_side: Vec<_> = split_peers.map(|peer| peer.addr).collect();
-        if let Some(other) = other_side.first() {
+        let split_peers = self.peers.split_brain();
+        let other_side: Vec<_> = split_peers.iter().map(|peer| peer.addr.clone()).collect();
+        if let Some(other) = split_peers.iter().find(|peer| !peer.left_behind) {
+            let addr = &other.addr;
+            let rejoin = Remedy::Rejoin(Some(addr)).advice(&self.state_dir);
+            warnings.push(if self.member.is_fenced() {
+                format!(
+                    "{SPLIT_BRAIN_PREFIX}: this manager is fenced, because the cluster was \
+                     recovered at {addr}; {rejoin}"
+                )
+            } else {
+                format!(
+                    "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster \
+                     at {addr}. To discard this side, on each of its managers: {rejoin}"
+                )
+            });
+        } else if let Some(addr) = other_side.first() {
             warnings.push(format!(
-                "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at \
-                 {}. To discard this side, on each of its managers: {}",
-                other_side.join(", "),
-                Remedy::Rejoin(Some(other)).advice(&self.state_dir)
+                "{SPLIT_BRAIN_PREFIX}: a forced recovery left the manager at {addr} behind; \
+                 `swarmctl cluster status` there shows how to rejoin"
             ));
         }
         let status = self.member.status();

@@ -587,15 +587,15 @@ mod tests {
             "1 of 3 reachable, 2 needed",
             "1 more must come back",
             "n2 at 10.0.0.2:2377, n3 at 10.0.0.3:2377",
-            "--force-new-cluster",
+            "cluster recover",
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
         let electing = status_text(&status(&[true, true, true], None));
-        assert!(!electing.contains("--force-new-cluster"), "{electing}");
+        assert!(!electing.contains("cluster recover"), "{electing}");
         let one_unreachable = status_text(&status(&[true, true, false], None));
         assert!(
-            !one_unreachable.contains("--force-new-cluster"),
+            !one_unreachable.contains("cluster recover"),
             "{one_unreachable}"
         );
     }

@@ -54,7 +54,7 @@ pub fn no_leader_text(status: &StatusResponse) -> String {
     format!(
         "\nThe managers have no quorum: {shortfall} more must come back. Missing: {}.\nUntil then, \
          tasks keep running but the cluster cannot be changed. If the missing managers are \
-         permanently lost, stop this one and start it with:\n  swarmd --force-new-cluster (and its usual flags)\n",
+         permanently lost, run `swarmctl cluster recover`.\n",
         missing.join(", ")
     )
 }
