@@ -1,10 +1,8 @@
-//! The services of a manager: their construction, start order and listeners, and the adapters
-//! through which they see the store and the raft group.
+//! The services of a manager: their construction, start order and listeners.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use futures::future::{BoxFuture, join_all};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -14,23 +12,19 @@ use super::config::ManagerConfig;
 use super::recovery::monitor::has_leader;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
 use crate::api::types::{Node, Peer, WeightedPeer};
-use crate::identity::SecurityConfig;
-use crate::identity::tls::connect::connect_manager;
+use crate::raft::Handle;
 use crate::raft::membership::Members;
 use crate::raft::transport::handshake::{self, Capabilities, PeerDirectory};
 use crate::raft::transport::server::{PeerService, RaftRpc, SecureDialBack};
-use crate::raft::{Handle, RaftError};
 use crate::runtime::TaskSet;
 use crate::services::admin::backups::{BackupParts, Backups};
-use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
+use crate::services::admin::consistency::ConsistencyCheck;
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::{Allocator, NetworkRemover, local_subnets};
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::root_rotation;
-use crate::services::control::{
-    self, ControlOptions, ControlService, MembershipView, NodeGc, OrphanSweep, ReadFrom,
-};
+use crate::services::control::{ControlOptions, ControlService, NodeGc, OrphanSweep};
 use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
@@ -41,7 +35,7 @@ use crate::services::keys::network::KeyManager;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
 use crate::services::leader::reconcile::control_loop;
-use crate::services::leader::role_manager::{GroupControl, role_manager};
+use crate::services::leader::role_manager::role_manager;
 use crate::services::logbroker::LogServices;
 use crate::services::migration::MigrationService;
 use crate::services::monitor::{Collector, FactSources};
@@ -53,11 +47,11 @@ use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
-use crate::services::server::proxy::{Group, LeaderLookup};
+use crate::services::server::proxy::{LeaderLookup, no_leader_message};
 use crate::services::watch::WatchService;
+use crate::storage::Store;
 use crate::storage::inspect::state_hash::StateHashes;
 use crate::storage::snapshot::Incoming;
-use crate::storage::{ProposeError, Store};
 
 /// The services of one manager.
 pub struct Services {
@@ -74,7 +68,6 @@ pub struct Services {
     migration: MigrationService,
     node_id: String,
     member: Handle,
-    members: Arc<RaftMembers>,
     root_rotation: Arc<dyn LeaderService>,
     root_key: RootKeyService,
     scheduler: SchedulerView,
@@ -131,11 +124,16 @@ impl LocalServices {
             backups: Backups::start(backup_parts, tasks),
             state_hashes: StateHashes::start(store, tasks),
             liveness: Liveness::start(member.clone(), store.clone(), tasks),
-            lookup: LeaderLookup::new(
-                Arc::new(diagnostics.clone()),
-                config.raft_tick,
-                node_formatter(store),
-            ),
+            lookup: LeaderLookup::new(Arc::new(member.clone()), config.raft_tick, {
+                let (diagnostics, name_of) = (diagnostics.clone(), node_formatter(store));
+                move || {
+                    no_leader_message(
+                        &diagnostics.member.status().members,
+                        &diagnostics.warnings(),
+                        &name_of,
+                    )
+                }
+            }),
             diagnostics,
         }
     }
@@ -154,15 +152,15 @@ impl Services {
         incoming: Arc<Incoming>,
     ) -> Services {
         let credentials = config.security.current();
-        let members = Arc::new(RaftMembers(member.clone(), config.security.clone()));
+        let group = Arc::new(member.clone());
         let root_key = RootKeyService::new(store.clone(), config.security.clone());
         let scheduler = SchedulerView::default();
         let allocator = Allocator::default();
-        let peers = RaftPeers {
-            member: member.clone(),
-            security: config.security.clone(),
-        };
-        let consistency = ConsistencyCheck::new(Arc::new(peers), local.state_hashes.clone());
+        let consistency = ConsistencyCheck::new(
+            group.clone(),
+            config.security.clone(),
+            local.state_hashes.clone(),
+        );
         let admin = AdminService::new(AdminParts {
             node_id: credentials.node_id().to_owned(),
             cluster_id: credentials.cluster_id().to_owned(),
@@ -193,7 +191,7 @@ impl Services {
             control: ControlService::new(
                 store.clone(),
                 config.security.clone(),
-                members.clone(),
+                group,
                 ControlOptions {
                     allow_engine_managers: config.allow_engine_managers,
                     ..ControlOptions::default()
@@ -222,7 +220,6 @@ impl Services {
             .with_node_check(node_exists(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
-            members,
             root_rotation: root_rotation(config.security.clock().clone()),
             root_key,
             explainer: Explainer::new(store.clone(), scheduler.clone()),
@@ -243,13 +240,13 @@ impl Services {
             control_loop(|_| NetworkRemover::default()),
             control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             Arc::new(OrphanSweep),
-            Arc::new(NodeGc(self.members.clone())),
+            Arc::new(NodeGc(Arc::new(self.member.clone()))),
             control_loop(|term| Enforcer::new(&term.node_id)),
             control_loop(|_| Reaper::default()),
             control_loop(|_| ReplicatedOrchestrator::default()),
             control_loop(|_| JobOrchestrator::default()),
             control_loop(|_| GlobalOrchestrator::default()),
-            role_manager(self.members.clone()),
+            role_manager(Arc::new(self.member.clone())),
             Arc::new(self.consistency.clone()),
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
@@ -337,108 +334,6 @@ pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store)
     }
 }
 
-/// The raft group as the Control API, the node GC and the role manager see it.
-struct RaftMembers(Handle, Arc<SecurityConfig>);
-
-impl MembershipView for RaftMembers {
-    fn members(&self) -> Option<Vec<control::Member>> {
-        Group::members(&self.0)
-    }
-
-    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
-        Box::pin(async {
-            match self.0.confirm_leader().await {
-                Ok(_) => Ok(ReadFrom::Leader),
-                Err(ProposeError::LostLeadership) => Ok(ReadFrom::Local),
-                Err(error) => Err(error),
-            }
-        })
-    }
-
-    fn host_subnets(&self) -> BoxFuture<'_, Vec<IpNet>> {
-        const TIMEOUT: Duration = Duration::from_secs(1);
-        let mut peers = Group::members(&self.0).unwrap_or_default();
-        peers.retain(|peer| peer.reachable && peer.raft_id != self.0.raft_id());
-        let requests = peers.into_iter().map(move |peer| {
-            tokio::time::timeout(TIMEOUT, async move {
-                let channel = connect_manager(&self.1, &peer.addr).await.ok()?;
-                Some(
-                    handshake::fetch_capabilities(channel)
-                        .await
-                        .ok()??
-                        .host_subnets,
-                )
-            })
-        });
-        Box::pin(async move {
-            let answers = join_all(requests).await.into_iter();
-            let subnets = answers.flat_map(|answer| answer.ok().flatten().unwrap_or_default());
-            let subnets = subnets.filter_map(|subnet| subnet.parse().ok());
-            subnets.chain(local_subnets()).collect()
-        })
-    }
-
-    fn set_force_demotion(&self, node_id: &str, force: bool) {
-        self.0.set_force_demotion(node_id, force);
-    }
-}
-
-/// The raft group as the consistency check sees it.
-struct RaftPeers {
-    member: Handle,
-    security: Arc<SecurityConfig>,
-}
-
-impl Peers for RaftPeers {
-    fn raft_id(&self) -> u64 {
-        self.member.raft_id()
-    }
-
-    fn members(&self) -> Option<Vec<control::Member>> {
-        Group::members(&self.member)
-    }
-
-    fn request_hash(
-        &self,
-        member: &control::Member,
-        index: u64,
-    ) -> BoxFuture<'static, consistency::MemberState> {
-        let (security, addr) = (self.security.clone(), member.addr.clone());
-        Box::pin(consistency::request_hash(security, addr, index))
-    }
-
-    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
-        let member = self.member.clone();
-        Box::pin(async move { member.transfer_leadership().await })
-    }
-}
-
-impl GroupControl for RaftMembers {
-    fn members(&self) -> Option<Vec<control::Member>> {
-        Group::members(&self.0)
-    }
-
-    fn is_demotion_forced(&self, node_id: &str) -> bool {
-        self.0.is_demotion_forced(node_id)
-    }
-
-    fn clear_force(&self, node_id: &str) {
-        self.0.set_force_demotion(node_id, false);
-    }
-
-    fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(self.0.verify())
-    }
-
-    fn remove_member(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(self.0.remove_member(raft_id))
-    }
-}
-
-const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The poll interval while the manager list is empty. The first agent session waits for that list.
-const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
 /// Returns a predicate that tests whether a node exists. It returns true on a read error.
 pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
@@ -482,27 +377,15 @@ pub(super) fn watch_managers(
         });
         peers.collect()
     };
-    let mut last_members = member.configuration();
-    let list = watch::Sender::new(to_peers(&last_members));
-    let receiver = list.subscribe();
-    let member = member.clone();
+    let mut configuration = member.watch_configuration();
+    let (list, receiver) = watch::channel(to_peers(&configuration.borrow_and_update()));
     tokio::spawn(async move {
         loop {
-            let interval = if last_members.is_empty() {
-                INITIAL_POLL_INTERVAL
-            } else {
-                MEMBERSHIP_POLL_INTERVAL
-            };
             tokio::select! {
                 () = list.closed() => return,
-                _ = member.ended() => return,
-                () = tokio::time::sleep(interval) => {}
+                Ok(()) = configuration.changed() => {}
             }
-            let members = member.configuration();
-            if !Arc::ptr_eq(&last_members, &members) {
-                list.send_replace(to_peers(&members));
-                last_members = members;
-            }
+            list.send_replace(to_peers(&configuration.borrow_and_update()));
         }
     });
     receiver

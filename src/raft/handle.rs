@@ -16,7 +16,6 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::dek_rotation::{LogKeys, RotationError};
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
-use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
@@ -136,7 +135,7 @@ pub(super) struct Shared {
     /// See [`Handle::set_fenced`].
     pub is_fenced: AtomicBool,
     pub status: Mutex<Status>,
-    pub members: ArcSwap<Members>,
+    pub members: watch::Sender<Arc<Members>>,
     /// Node IDs; see [`Handle::set_force_demotion`].
     pub forced_demotions: Mutex<BTreeSet<String>>,
     pub stall_detector: Mutex<StallDetector>,
@@ -159,7 +158,7 @@ impl Shared {
             last: AtomicU64::new(0),
             is_fenced: AtomicBool::new(config.is_fenced),
             status: Mutex::default(),
-            members: ArcSwap::from_pointee(members),
+            members: watch::Sender::new(Arc::new(members)),
             forced_demotions: Mutex::default(),
             stall_detector: Mutex::default(),
             ended: watch::Sender::new(None),
@@ -196,7 +195,7 @@ impl Shared {
 
     /// Returns whether the member's node is being demoted by force.
     pub fn is_removal_forced(&self, raft_id: u64) -> bool {
-        let members = self.members.load();
+        let members = self.members.borrow();
         let member = members.member(raft_id);
         member.is_some_and(|member| self.forced_demotions.lock().contains(&member.node_id))
     }
@@ -251,7 +250,12 @@ impl Handle {
 
     /// Returns the latest committed configuration.
     pub(crate) fn configuration(&self) -> Arc<Members> {
-        self.shared.members.load_full()
+        self.shared.members.borrow().clone()
+    }
+
+    /// Subscribes to the committed configuration.
+    pub(crate) fn watch_configuration(&self) -> watch::Receiver<Arc<Members>> {
+        self.shared.members.subscribe()
     }
 
     /// Returns whether a peer was reachable at the last tick.
@@ -291,7 +295,7 @@ impl Handle {
 
     /// Returns whether no other member could become leader.
     pub(crate) fn is_sole_voter(&self) -> bool {
-        self.shared.members.load().is_sole_voter(self.raft_id())
+        self.shared.members.borrow().is_sole_voter(self.raft_id())
     }
 
     /// Changes a member's address, and returns once the change is committed.

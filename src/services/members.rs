@@ -1,41 +1,32 @@
-//! The services' view of Raft membership.
+//! The services' view of the raft group.
 //!
-//! Nothing here changes the group. Promotion and demotion only set a node's desired role, which the
-//! role manager then applies.
+//! Promotion and demotion only set a node's desired role, which the role manager then applies.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::join_all;
 use ipnet::IpNet;
+use tokio::sync::watch;
 
 use crate::api::naming::is_docker_engine;
 use crate::api::types::raft_member_status::Reachability;
 use crate::api::types::{ManagerStatus, Node};
-use crate::raft::{self, QuorumShortage, Voter};
+use crate::identity::SecurityConfig;
+use crate::identity::tls::connect::connect_manager;
+use crate::raft::transport::handshake::fetch_capabilities;
+use crate::raft::{self, Handle, Leadership, MemberView, QuorumShortage, RaftError, Voter};
+use crate::services::allocator::local_subnets;
 use crate::storage::ProposeError;
+
+/// The longest that an unresponsive manager delays [`Group::host_subnets`].
+const SUBNETS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Response metadata of reads: `leader` or `local`, see [`ReadFrom`].
 pub const METADATA_READ: &str = "swarm-read";
 /// Response metadata of a write that a follower rejected before starting it. It is safe to retry on
 /// the leader.
 pub const METADATA_RETRY_SAFE: &str = "swarm-retry-safe";
-
-/// A Raft member as seen by this manager.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    pub raft_id: u64,
-    pub node_id: String,
-    /// The member's Raft address, `host:port`.
-    pub addr: String,
-    /// Whether this manager considers the member the leader.
-    pub leader: bool,
-    /// True for this manager itself and for members it has contact with.
-    pub reachable: bool,
-    /// The member reports a full disk, or corrupt or rolled-back data.
-    pub faulty: bool,
-    /// Whether the member is still catching up and so does not count towards the quorum.
-    pub learner: bool,
-}
 
 /// The source of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,27 +46,109 @@ impl ReadFrom {
     }
 }
 
-/// The raft group as the Control API sees it.
-pub trait MembershipView: Send + Sync + 'static {
-    /// Returns all members, or `None` if this node is not a member.
-    fn members(&self) -> Option<Vec<Member>>;
+/// The raft group as this manager sees it. Methods without a description are those of [`Handle`].
+#[tonic::async_trait]
+pub trait Group: Send + Sync + 'static {
+    fn raft_id(&self) -> u64;
+
+    fn leadership(&self) -> watch::Receiver<Leadership>;
+
+    /// Returns all voters and learners, or `None` if this node is not a member.
+    fn members(&self) -> Option<Vec<MemberView>>;
 
     /// Returns the source of the next read. A leader with peers first confirms its leadership, in
     /// a heartbeat round that concurrent readers share.
-    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>>;
+    async fn prepare_read(&self) -> Result<ReadFrom, ProposeError>;
 
     /// Returns the current subnets of the hosts of all managers that answer promptly.
-    fn host_subnets(&self) -> BoxFuture<'_, Vec<IpNet>> {
-        Box::pin(std::future::ready(Vec::new()))
+    async fn host_subnets(&self, security: &Arc<SecurityConfig>) -> Vec<IpNet>;
+
+    fn set_force_demotion(&self, node_id: &str, force: bool);
+
+    fn is_demotion_forced(&self, node_id: &str) -> bool;
+
+    async fn verify(&self) -> Result<(), RaftError>;
+
+    async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError>;
+
+    async fn transfer_leadership(&self) -> Result<(), RaftError>;
+}
+
+#[tonic::async_trait]
+impl Group for Handle {
+    fn raft_id(&self) -> u64 {
+        Handle::raft_id(self)
     }
 
-    /// Sets whether a node's demotion skips the quorum check and the verification of the remaining
-    /// managers' data.
-    fn set_force_demotion(&self, node_id: &str, force: bool);
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        Handle::leadership(self)
+    }
+
+    fn members(&self) -> Option<Vec<MemberView>> {
+        let status = self.status();
+        // The configuration may be newer than the status, which is published once per tick.
+        let configuration = self.configuration();
+        let members = configuration.members().map(|member| {
+            let mut views = status.members.iter();
+            let view = views.find(|view| view.raft_id == member.raft_id);
+            MemberView {
+                raft_id: member.raft_id,
+                node_id: member.node_id.clone(),
+                addr: member.addr.clone(),
+                leader: status.leader == Some(member.raft_id),
+                learner: configuration.is_learner(member.raft_id),
+                ..view.cloned().unwrap_or_default()
+            }
+        });
+        self.is_running().then(|| members.collect())
+    }
+
+    async fn prepare_read(&self) -> Result<ReadFrom, ProposeError> {
+        match self.confirm_leader().await {
+            Ok(_) => Ok(ReadFrom::Leader),
+            Err(ProposeError::LostLeadership) => Ok(ReadFrom::Local),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn host_subnets(&self, security: &Arc<SecurityConfig>) -> Vec<IpNet> {
+        let mut peers = self.status().members;
+        peers.retain(|peer| peer.reachable && peer.raft_id != self.raft_id());
+        let requests = join_all(peers.into_iter().map(move |peer| {
+            tokio::time::timeout(SUBNETS_TIMEOUT, async move {
+                let channel = connect_manager(security, &peer.addr).await.ok()?;
+                Some(fetch_capabilities(channel).await.ok()??.host_subnets)
+            })
+        }));
+        let answers = requests.await.into_iter();
+        let subnets = answers.flat_map(|answer| answer.ok().flatten().unwrap_or_default());
+        let subnets = subnets.filter_map(|subnet| subnet.parse().ok());
+        subnets.chain(local_subnets()).collect()
+    }
+
+    fn set_force_demotion(&self, node_id: &str, force: bool) {
+        Handle::set_force_demotion(self, node_id, force);
+    }
+
+    fn is_demotion_forced(&self, node_id: &str) -> bool {
+        Handle::is_demotion_forced(self, node_id)
+    }
+
+    async fn verify(&self) -> Result<(), RaftError> {
+        Handle::verify(self).await
+    }
+
+    async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError> {
+        Handle::remove_member(self, raft_id).await
+    }
+
+    async fn transfer_leadership(&self) -> Result<(), RaftError> {
+        Handle::transfer_leadership(self).await
+    }
 }
 
 /// Checks that a quorum would remain after removing the member.
-pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), QuorumShortage> {
+pub fn check_removal(members: &[MemberView], raft_id: u64) -> Result<(), QuorumShortage> {
     let voters = members
         .iter()
         .filter(|member| !member.learner)
@@ -95,12 +168,12 @@ pub(super) fn find_engine_manager(managers: &[Arc<Node>]) -> Option<String> {
 }
 
 /// Returns the member that runs on a node.
-pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Member> {
+pub(super) fn of_node<'a>(members: &'a [MemberView], node_id: &str) -> Option<&'a MemberView> {
     members.iter().find(|member| member.node_id == node_id)
 }
 
 /// Fills in a node's manager status if it is a member.
-pub(super) fn fill_manager_status(members: &[Member], node: &mut Node) {
+pub(super) fn fill_manager_status(members: &[MemberView], node: &mut Node) {
     if let Some(member) = of_node(members, &node.id) {
         // Tools count reachable managers to assess the quorum, so a learner must not count.
         let reachability = if member.learner {
@@ -122,25 +195,12 @@ pub(super) fn fill_manager_status(members: &[Member], node: &mut Node) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Returns one member per flag: `node1` (the leader), `node2` and so on.
-    fn members(reachable: &[bool]) -> Vec<Member> {
-        let member = |(index, reachable): (usize, &bool)| Member {
-            raft_id: index as u64 + 1,
-            node_id: format!("node{}", index + 1),
-            addr: String::new(),
-            leader: index == 0,
-            faulty: false,
-            learner: false,
-            reachable: *reachable,
-        };
-        reachable.iter().enumerate().map(member).collect()
-    }
+    use crate::services::testutil::group::members;
 
     #[test]
     fn manager_status_is_filled_in_for_members_only() {
         let mut node = Node {
-            id: "node2".into(),
+            id: "n2".into(),
             ..Default::default()
         };
         fill_manager_status(&members(&[true, false]), &mut node);

@@ -20,7 +20,7 @@ pub(crate) mod gossip;
 pub(crate) mod keys;
 pub mod leader;
 pub mod logbroker;
-mod members;
+pub(crate) mod members;
 pub(crate) mod migration;
 pub(crate) mod monitor;
 pub mod orchestrator;

@@ -790,7 +790,9 @@ impl<L: LogStore> Node<L> {
     }
 
     fn members_changed(&mut self) {
-        self.shared.members.store(self.members.clone().into());
+        self.shared
+            .members
+            .send_replace(self.members.clone().into());
         self.outbox.set_members(&self.members);
         self.removed |= self.members.is_removed(self.raw.raft.id);
         self.limit_inflight();

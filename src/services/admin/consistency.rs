@@ -22,9 +22,9 @@ use crate::api::admin::{ConsistencyReport, MemberStateHash, StateHashRequest, St
 use crate::api::time;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
-use crate::raft::{RaftError, quorum};
-use crate::services::control::Member;
+use crate::raft::{MemberView, quorum};
 use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::members::Group;
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::{StateHash, StateHashes};
 
@@ -37,16 +37,8 @@ const LOCAL_HASH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for another member, which hashes concurrently and may be busier.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The raft operations that the consistency check needs.
-pub trait Peers: Send + Sync + 'static {
-    fn raft_id(&self) -> u64;
-    /// Returns the raft members, or `None` if this node is not a member.
-    fn members(&self) -> Option<Vec<Member>>;
-    /// Requests a member's state hash at `index`.
-    fn request_hash(&self, member: &Member, index: u64) -> BoxFuture<'static, MemberState>;
-    /// Transfers leadership. Completes when another leader is known.
-    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>>;
-}
+/// A function that requests a member's state hash at a log index.
+type RequestHash = dyn Fn(&MemberView, u64) -> BoxFuture<'static, MemberState> + Send + Sync;
 
 /// The state reported by one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,15 +106,23 @@ impl Comparison {
 /// The leader service that runs the check, and the gRPC service that it calls. Cheap to clone.
 #[derive(Clone)]
 pub struct ConsistencyCheck {
-    peers: Arc<dyn Peers>,
+    group: Arc<dyn Group>,
+    request_hash: Arc<RequestHash>,
     local_hashes: StateHashes,
     report: Arc<Mutex<Option<ConsistencyReport>>>,
 }
 
 impl ConsistencyCheck {
-    pub fn new(peers: Arc<dyn Peers>, local_hashes: StateHashes) -> ConsistencyCheck {
+    pub fn new(
+        group: Arc<dyn Group>,
+        security: Arc<SecurityConfig>,
+        local_hashes: StateHashes,
+    ) -> ConsistencyCheck {
         ConsistencyCheck {
-            peers,
+            group,
+            request_hash: Arc::new(move |member, index| {
+                Box::pin(request_hash(security.clone(), member.addr.clone(), index))
+            }),
             local_hashes,
             report: Arc::default(),
         }
@@ -139,7 +139,7 @@ impl ConsistencyCheck {
 
     /// Runs one check. Returns the delay until the next one.
     async fn compare(&self, store: &Store) -> Result<Duration, String> {
-        let members = self.peers.members().unwrap_or_default();
+        let members = self.group.members().unwrap_or_default();
         if members.len() < 2 {
             return Ok(INTERVAL);
         }
@@ -154,8 +154,8 @@ impl ConsistencyCheck {
         let local = local.ok_or("timed out hashing the local state")?;
         let local = &local;
         let requests = members.iter().map(|member| async move {
-            if member.raft_id != self.peers.raft_id() {
-                return self.peers.request_hash(member, local.index).await;
+            if member.raft_id != self.group.raft_id() {
+                return (self.request_hash)(member, local.index).await;
             }
             match &local.hash {
                 Ok(hash) => MemberState::Hash(*hash),
@@ -169,13 +169,13 @@ impl ConsistencyCheck {
         log_report(comparison, &report);
         *self.report.lock() = Some(report);
         let has_diverged = by_member.iter().any(|(member, state)| {
-            member.raft_id == self.peers.raft_id() && comparison.contradicts(state)
+            member.raft_id == self.group.raft_id() && comparison.contradicts(state)
         });
         if !has_diverged {
             return Ok(INTERVAL);
         }
         tracing::error!("leader state differs from the majority; transferring leadership");
-        match self.peers.transfer_leadership().await {
+        match self.group.transfer_leadership().await {
             Ok(()) => Ok(INITIAL_DELAY),
             Err(error) => Err(format!("cannot transfer leadership: {error}")),
         }
@@ -212,7 +212,7 @@ impl LeaderService for ConsistencyCheck {
 fn report(
     index: u64,
     comparison: Comparison,
-    by_member: &[(&Member, &MemberState)],
+    by_member: &[(&MemberView, &MemberState)],
 ) -> ConsistencyReport {
     let members = by_member.iter().map(|(member, state)| {
         let (fingerprint, error) = match state {
@@ -288,7 +288,7 @@ impl Consistency for ConsistencyCheck {
 }
 
 /// Requests the state hash at `index` from the manager at `addr`.
-pub async fn request_hash(security: Arc<SecurityConfig>, addr: String, index: u64) -> MemberState {
+async fn request_hash(security: Arc<SecurityConfig>, addr: String, index: u64) -> MemberState {
     let request = async {
         let channel = connect_manager(&security, &addr).await;
         let channel = channel.map_err(|error| error.to_string())?;
@@ -327,6 +327,7 @@ mod tests {
     use crate::identity::testutil::TestCluster;
     use crate::runtime::TaskSet;
     use crate::services::server::{bind_remote, serve};
+    use crate::services::testutil::group::FakeGroup;
     use crate::storage::inspect::state_hash::tests::rename_service_in_db;
     use crate::storage::testutil::TestStore;
     use crate::storage::{CommittedEntry, Payload, StoreError};
@@ -383,18 +384,18 @@ mod tests {
     }
 
     /// Three replicas. The first leads, and the others apply its log when queried.
-    struct Group {
+    struct Replicas {
         replicas: Vec<Replica>,
-        transfers: Mutex<u32>,
+        raft: Arc<FakeGroup>,
     }
 
-    impl Group {
-        async fn new() -> Arc<Group> {
+    impl Replicas {
+        async fn new() -> Arc<Replicas> {
             let others = (0..2).map(|_| TestStore::without_proposer());
             let stores = std::iter::once(TestStore::new()).chain(others);
-            let group = Group {
+            let group = Replicas {
                 replicas: stores.map(Replica::new).collect(),
-                transfers: Mutex::new(0),
+                raft: FakeGroup::of(&[true; 3]),
             };
             for id in ["a", "b"] {
                 let service = Service {
@@ -430,66 +431,38 @@ mod tests {
             }
         }
 
+        /// Returns a replica's check, which calls the other replicas' gRPC handlers directly.
+        fn check(self: &Arc<Replicas>, replica: usize) -> ConsistencyCheck {
+            let replicas = self.clone();
+            ConsistencyCheck {
+                group: self.raft.clone(),
+                request_hash: Arc::new(move |member, index| {
+                    replicas.replicate();
+                    let server = replicas.check(member.raft_id as usize - 1);
+                    Box::pin(async move {
+                        let request = Request::new(StateHashRequest { index });
+                        let result = server.fingerprint(request).await.map(Response::into_inner);
+                        member_state(result.map_err(|status| status.to_string()))
+                    })
+                }),
+                local_hashes: self.replicas[replica].local_hashes.clone(),
+                report: Arc::default(),
+            }
+        }
+
         /// Runs one check. Returns whether the first replica kept its leadership, and the report.
-        async fn compare(self: &Arc<Group>) -> (bool, ConsistencyReport) {
-            let check = ConsistencyCheck::new(
-                Arc::new(FakePeers(self.clone())),
-                self.replicas[0].local_hashes.clone(),
-            );
+        async fn compare(self: &Arc<Replicas>) -> (bool, ConsistencyReport) {
+            let check = self.check(0);
             let delay = check.compare(&self.replicas[0].store).await.unwrap();
             // Only a leadership transfer shortens the delay.
             let still_leader = delay == INTERVAL;
             (still_leader, check.report().unwrap())
         }
 
-        async fn stop(self: Arc<Group>) {
+        async fn stop(self: Arc<Replicas>) {
             for replica in Arc::into_inner(self).unwrap().replicas {
                 replica.tasks.shutdown().await;
             }
-        }
-    }
-
-    struct FakePeers(Arc<Group>);
-
-    impl Peers for FakePeers {
-        fn raft_id(&self) -> u64 {
-            1
-        }
-
-        fn members(&self) -> Option<Vec<Member>> {
-            let members = (1..=3).map(|id| Member {
-                raft_id: id,
-                node_id: format!("n{id}"),
-                addr: String::new(),
-                leader: id == 1,
-                faulty: false,
-                learner: false,
-                reachable: true,
-            });
-            Some(members.collect())
-        }
-
-        /// Calls the gRPC handler directly.
-        fn request_hash(&self, member: &Member, index: u64) -> BoxFuture<'static, MemberState> {
-            self.0.replicate();
-            let local_hashes = self.0.replicas[member.raft_id as usize - 1]
-                .local_hashes
-                .clone();
-            let server = ConsistencyCheck::new(Arc::new(FakePeers(self.0.clone())), local_hashes);
-            Box::pin(async move {
-                let request = Request::new(StateHashRequest { index });
-                let result = server.fingerprint(request).await;
-                member_state(
-                    result
-                        .map(Response::into_inner)
-                        .map_err(|status| status.to_string()),
-                )
-            })
-        }
-
-        fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
-            *self.0.transfers.lock() += 1;
-            Box::pin(std::future::ready(Ok(())))
         }
     }
 
@@ -500,7 +473,7 @@ mod tests {
 
     #[tokio::test]
     async fn diverged_leader_steps_down() {
-        let group = Group::new().await;
+        let group = Replicas::new().await;
         let (still_leader, report) = group.compare().await;
         assert_eq!((still_leader, report.outcome.as_str()), (true, "same"));
         assert!(report.members.iter().all(|member| member.error.is_empty()));
@@ -512,7 +485,7 @@ mod tests {
             (false, "different")
         );
         assert_eq!(diverged(&report), ["n1"]);
-        assert_eq!(*group.transfers.lock(), 1);
+        assert_eq!(group.raft.operations(), ["transfer"]);
 
         // A second, different divergence leaves no majority.
         rename_service_in_db(&group.replicas[1].store, "b", "altered otherwise");
@@ -528,7 +501,7 @@ mod tests {
 
     #[tokio::test]
     async fn diverged_follower_is_reported() {
-        let group = Group::new().await;
+        let group = Replicas::new().await;
         rename_service_in_db(&group.replicas[2].store, "a", "altered");
         let (still_leader, report) = group.compare().await;
         assert_eq!((still_leader, report.outcome.as_str()), (true, "different"));
@@ -538,11 +511,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_managers_can_request_hash() {
-        let group = Group::new().await;
-        let check = ConsistencyCheck::new(
-            Arc::new(FakePeers(group.clone())),
-            group.replicas[0].local_hashes.clone(),
-        );
+        let group = Replicas::new().await;
+        let check = group.check(0);
         check.compare(&group.replicas[0].store).await.unwrap();
         let index = check.report().unwrap().index;
         let local_hash = check.local_hashes.newest().unwrap().hash.unwrap();

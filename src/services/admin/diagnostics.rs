@@ -3,17 +3,15 @@
 use std::sync::Arc;
 
 use prost_types::Timestamp;
-use tokio::sync::watch;
 
 use crate::api::time;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::transport::handshake::PeerDirectory;
-use crate::raft::{Handle, Leadership};
+use crate::raft::{Handle, MemberView};
 use crate::services::bootstrap::default_cluster;
 use crate::services::keys::kek_rotation::autolock_enabled;
-use crate::services::members::{Member, check_removal};
-use crate::services::server::proxy::Group;
+use crate::services::members::{Group, check_removal};
 use crate::storage::Store;
 use crate::storage::dir::remedy::Remedy;
 
@@ -57,12 +55,12 @@ impl Diagnostics {
 }
 
 /// Describes the demotions that wait because the remaining managers would have no quorum.
-fn deferred_demotions(store: &Store, members: &[Member], now: Timestamp) -> Vec<String> {
+fn deferred_demotions(store: &Store, members: &[MemberView], now: Timestamp) -> Vec<String> {
     // Without a leader, the lost quorum is the problem to report.
     if !members.iter().any(|member| member.leader) {
         return Vec::new();
     }
-    let describe = |member: &Member| {
+    let describe = |member: &MemberView| {
         let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
         if node.spec().desired_role() != NodeRole::Worker {
             return None;
@@ -86,20 +84,9 @@ fn deferred_demotions(store: &Store, members: &[Member], now: Timestamp) -> Vec<
     members.iter().filter_map(describe).collect()
 }
 
-impl Group for Diagnostics {
-    fn raft_id(&self) -> u64 {
-        self.member.raft_id()
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.member.leadership()
-    }
-
-    fn members(&self) -> Option<Vec<Member>> {
-        Group::members(&self.member)
-    }
-
-    fn warnings(&self) -> Vec<String> {
+impl Diagnostics {
+    /// Returns the members' known faults, each with its remedy.
+    pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let split_peers = self.peers.split_brain();
         let other_side: Vec<_> = split_peers.iter().map(|peer| peer.addr.clone()).collect();
@@ -156,7 +143,7 @@ impl Group for Diagnostics {
                 warnings.push(format!("manager at {addr}: {UNTRUSTED_SUFFIX}"));
             }
         }
-        let members = self.members().unwrap_or_default();
+        let members = self.member.members().unwrap_or_default();
         warnings.extend(deferred_demotions(&self.store, &members, time::now()));
         warnings
     }
@@ -180,14 +167,14 @@ mod tests {
             node.spec.get_or_insert_default().set_desired_role(role);
             store.update(|tx: &mut Tx| tx.create(node)).await.unwrap();
         }
-        let mut members = [1, 2, 3].map(|raft_id| Member {
+        let mut members = [1, 2, 3].map(|raft_id| MemberView {
             raft_id,
             node_id: format!("m{raft_id}"),
             addr: String::new(),
             leader: raft_id == 1,
             reachable: true,
             faulty: false,
-            learner: false,
+            ..MemberView::default()
         });
         assert!(deferred_demotions(&store, &members, now).is_empty());
 

@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use super::keys::dek_rotation::DekRotator;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
-use super::server::proxy::{Group, LeaderLookup};
+use super::server::proxy::LeaderLookup;
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::create_backup_response::Event;
 use crate::api::admin::{
@@ -321,7 +321,7 @@ impl AdminParts {
             leaderless_seconds: self.leader_lookup.leaderless_for().as_secs(),
             epoch: self.diagnostics.peers.epoch().id,
             split_brain: self.diagnostics.peers.split_brain(),
-            warnings: Group::warnings(&self.diagnostics),
+            warnings: self.diagnostics.warnings(),
             data_dir_bytes: 0,
             feature_level: feature_level(&members),
             members,

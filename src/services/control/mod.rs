@@ -49,8 +49,8 @@ use crate::identity::SecurityConfig;
 use crate::services::allocator::Allocator;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
-pub use super::members::{METADATA_READ, Member};
-pub(crate) use super::members::{MembershipView, ReadFrom};
+pub use super::members::METADATA_READ;
+use super::members::{Group, ReadFrom};
 pub(crate) use direct::DirectReader;
 pub(crate) use error::{ControlError, ControlResult};
 pub(crate) use list::Scan;
@@ -103,7 +103,7 @@ pub struct ControlService {
     store: Store,
     /// This manager's credentials, which also authenticate it to external CAs.
     security: Arc<SecurityConfig>,
-    members: Arc<dyn MembershipView>,
+    members: Arc<dyn Group>,
     options: ControlOptions,
     /// Held while a List request reads the store.
     scan_permits: Arc<Semaphore>,
@@ -117,7 +117,7 @@ impl ControlService {
     pub fn new(
         store: Store,
         security: Arc<SecurityConfig>,
-        members: Arc<dyn MembershipView>,
+        members: Arc<dyn Group>,
         options: ControlOptions,
     ) -> ControlService {
         ControlService {

@@ -36,7 +36,7 @@ impl ControlService {
     ) -> ControlResult<Response<CreateNetworkResponse>> {
         let spec = present(request.spec)?;
         validate_spec(&spec)?;
-        let host_subnets = self.members.host_subnets().await;
+        let host_subnets = self.members.host_subnets(&self.security).await;
         self.allocator.set_host_subnets(host_subnets);
         let network = Network {
             id: ids::new_id(),

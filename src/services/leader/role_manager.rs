@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -25,7 +24,7 @@ use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
 use crate::runtime::Backoff;
-use crate::services::members::{self, Member};
+use crate::services::members::{self, Group};
 use crate::storage::{
     Action, By, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Table, Tx,
 };
@@ -38,22 +37,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 /// Maximum nodes per pass, so that new changes are picked up promptly.
 const NODES_PER_PASS_MAX: usize = 64;
 
-/// The raft operations that the role manager needs.
-pub trait GroupControl: Send + Sync + 'static {
-    /// Returns the members, or `None` if this node is not a member.
-    fn members(&self) -> Option<Vec<Member>>;
-    /// Returns whether an operator has forced the node's demotion, which skips all checks.
-    fn is_demotion_forced(&self, node_id: &str) -> bool;
-    /// Forgets that the node's demotion was forced.
-    fn clear_force(&self, node_id: &str);
-    /// Checks that this manager's copy of the state is intact.
-    fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>>;
-    /// See [`crate::raft::Handle::remove_member`].
-    fn remove_member(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>>;
-}
-
 /// Returns the leader service that promotes and demotes nodes.
-pub(crate) fn role_manager(group: Arc<dyn GroupControl>) -> Arc<dyn LeaderService> {
+pub(crate) fn role_manager(group: Arc<dyn Group>) -> Arc<dyn LeaderService> {
     control_loop(move |_| RoleReconciler {
         group: group.clone(),
         queue: BTreeMap::new(),
@@ -63,7 +48,7 @@ pub(crate) fn role_manager(group: Arc<dyn GroupControl>) -> Arc<dyn LeaderServic
 
 /// The role reconciler. Its memory is proportional to the number of nodes and members.
 struct RoleReconciler {
-    group: Arc<dyn GroupControl>,
+    group: Arc<dyn Group>,
     /// Time of the next attempt, by node ID.
     queue: BTreeMap<String, Instant>,
     /// Retry backoff of blocked nodes.
@@ -72,7 +57,7 @@ struct RoleReconciler {
 
 /// The IDs of the nodes to reconcile in one pass.
 struct Pass {
-    group: Arc<dyn GroupControl>,
+    group: Arc<dyn Group>,
     nodes: Vec<String>,
 }
 
@@ -156,7 +141,7 @@ impl Reconciler for RoleReconciler {
             if node.is_some() {
                 set_role(&store, &id, role).await?;
             }
-            pass.group.clear_force(&id);
+            pass.group.set_force_demotion(&id, false);
         }
         Ok(retry)
     }
@@ -215,7 +200,7 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), St
 /// data. After a disk loss, a node may be a member under both an old and a new raft ID.
 async fn prepare_demotion(
     store: &Store,
-    group: &dyn GroupControl,
+    group: &dyn Group,
     node_id: &str,
     node: Option<&Node>,
 ) -> bool {
@@ -282,81 +267,16 @@ async fn wait_for_cancellation(store: &Store, node_id: &str) {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
-    use parking_lot::Mutex;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::api::types::NodeSpec;
     use crate::services::leader::{Ready, Term};
+    use crate::services::testutil::group::FakeGroup;
     use crate::storage::testutil::TestStore;
 
     const MANAGER: i32 = NodeRole::Manager as i32;
     const WORKER: i32 = NodeRole::Worker as i32;
-
-    /// A raft group that records the operations on it.
-    #[derive(Default)]
-    struct FakeGroup {
-        members: Mutex<Vec<Member>>,
-        operations: Mutex<Vec<String>>,
-        is_corrupt: bool,
-        is_forced: Mutex<bool>,
-        /// `remove_member` waits for this lock.
-        verification: tokio::sync::Mutex<()>,
-    }
-
-    impl FakeGroup {
-        /// Creates one member per `reachable` flag: nodes `n1`, `n2`, … with raft IDs 1, 2, …; `n1`
-        /// leads.
-        fn new(reachable: &[bool]) -> FakeGroup {
-            let members = reachable.iter().zip(1..).map(|(reachable, id)| Member {
-                raft_id: id,
-                node_id: format!("n{id}"),
-                addr: String::new(),
-                leader: id == 1,
-                faulty: false,
-                learner: false,
-                reachable: *reachable,
-            });
-            FakeGroup {
-                members: Mutex::new(members.collect()),
-                ..FakeGroup::default()
-            }
-        }
-
-        fn operations(&self) -> Vec<String> {
-            self.operations.lock().clone()
-        }
-    }
-
-    impl GroupControl for FakeGroup {
-        fn members(&self) -> Option<Vec<Member>> {
-            Some(self.members.lock().clone())
-        }
-
-        fn is_demotion_forced(&self, _node_id: &str) -> bool {
-            *self.is_forced.lock()
-        }
-
-        fn clear_force(&self, _node_id: &str) {
-            *self.is_forced.lock() = false;
-        }
-
-        fn verify(&self) -> BoxFuture<'_, Result<(), RaftError>> {
-            let error = self.is_corrupt.then(|| RaftError::Unverified("bad".into()));
-            std::future::ready(error.map_or(Ok(()), Err)).boxed()
-        }
-
-        fn remove_member(&self, raft_id: u64) -> BoxFuture<'_, Result<(), RaftError>> {
-            Box::pin(async move {
-                let _verification = self.verification.lock().await;
-                self.operations.lock().push(format!("remove {raft_id}"));
-                let mut members = self.members.lock();
-                members.retain(|member| member.raft_id != raft_id);
-                Ok(())
-            })
-        }
-    }
 
     fn node(id: &str, desired: i32, role: i32) -> Node {
         Node {
@@ -378,7 +298,7 @@ mod tests {
 
     impl Fixture {
         /// Starts a role manager. Each node is given as its ID, desired role and observed role.
-        async fn new(group: FakeGroup, nodes: &[(&str, i32, i32)]) -> Fixture {
+        async fn new(group: Arc<FakeGroup>, nodes: &[(&str, i32, i32)]) -> Fixture {
             let store = TestStore::new();
             for (id, desired, role) in nodes {
                 let node = node(id, *desired, *role);
@@ -394,7 +314,6 @@ mod tests {
                 cancel: cancel.clone(),
             };
             let (ready, loaded) = tokio::sync::oneshot::channel();
-            let group = Arc::new(group);
             let manager = role_manager(group.clone());
             tokio::spawn(manager.run(term, Ready(ready)));
             loaded.await.unwrap();
@@ -438,7 +357,7 @@ mod tests {
 
     #[tokio::test]
     async fn observed_role_follows_desired_role() {
-        let group = FakeGroup::new(&[true, true, true]);
+        let group = FakeGroup::of(&[true, true, true]);
         let nodes = [
             ("n1", MANAGER, MANAGER),
             ("n2", MANAGER, MANAGER),
@@ -472,11 +391,11 @@ mod tests {
             ("n3", MANAGER, MANAGER),
         ];
         // `n3` is unreachable, so removing `n2` would leave only one of two members reachable.
-        let fixture = Fixture::new(FakeGroup::new(&[true, true, false]), &nodes).await;
+        let fixture = Fixture::new(FakeGroup::of(&[true, true, false]), &nodes).await;
         tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
         assert_eq!(fixture.role("n2"), MANAGER);
         assert!(fixture.group.operations().is_empty());
-        fixture.group.members.lock()[2].reachable = true;
+        fixture.group.put_member(3, "", true);
         let start = Instant::now();
         fixture.wait_for_role("n2", WORKER).await;
         assert!(start.elapsed() <= RETRY_DELAY_MAX + Duration::from_secs(1));
@@ -485,25 +404,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn corrupt_leader_demotes_a_former_member_only_by_force() {
-        let group = FakeGroup {
-            is_corrupt: true,
-            ..FakeGroup::new(&[true])
-        };
+        let group = FakeGroup::of(&[true]);
+        *group.verification.lock().await = Err(RaftError::Unverified("bad".into()));
         let nodes = [("n1", MANAGER, MANAGER), ("n2", WORKER, MANAGER)];
         let fixture = Fixture::new(group, &nodes).await;
         tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
         assert_eq!(fixture.role("n2"), MANAGER);
 
-        *fixture.group.is_forced.lock() = true;
+        fixture.group.set_force_demotion("n2", true);
         tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
         assert_eq!(fixture.role("n2"), WORKER);
-        assert!(!*fixture.group.is_forced.lock());
+        assert!(!fixture.group.is_demotion_forced("n2"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn demotion_can_be_cancelled_during_the_verification() {
         let nodes = [("n1", MANAGER, MANAGER), ("n2", MANAGER, MANAGER)];
-        let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
+        let fixture = Fixture::new(FakeGroup::of(&[true, true]), &nodes).await;
         let verification = fixture.group.verification.lock().await;
         fixture.set_desired_role("n2", WORKER).await;
         tokio::time::sleep(RETRY_DELAY_MAX).await;
@@ -516,7 +433,7 @@ mod tests {
 
     #[tokio::test]
     async fn last_manager_is_not_demoted() {
-        let fixture = Fixture::new(FakeGroup::new(&[true]), &[("n1", WORKER, MANAGER)]).await;
+        let fixture = Fixture::new(FakeGroup::of(&[true]), &[("n1", WORKER, MANAGER)]).await;
         // These writes only give the reconciler time to act on the demotion.
         fixture.set_desired_role("n1", MANAGER).await;
         fixture.set_desired_role("n1", WORKER).await;
@@ -527,7 +444,7 @@ mod tests {
     #[tokio::test]
     async fn members_without_node_are_removed() {
         let nodes = [("n1", MANAGER, MANAGER), ("n2", MANAGER, MANAGER)];
-        let fixture = Fixture::new(FakeGroup::new(&[true, true, true]), &nodes).await;
+        let fixture = Fixture::new(FakeGroup::of(&[true, true, true]), &nodes).await;
         fixture.wait_for_operations(&["remove 3"]).await;
         let delete = |tx: &mut Tx| tx.delete::<Node>("n2");
         fixture
@@ -549,20 +466,11 @@ mod tests {
             ("n2", WORKER, WORKER),
             ("n3", WORKER, WORKER),
         ];
-        let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
+        let fixture = Fixture::new(FakeGroup::of(&[true, true]), &nodes).await;
         fixture.wait_for_operations(&["remove 2"]).await;
         // The same while the role manager runs. The no-op update of `n3` stands for the node's
         // registration, which follows its join.
-        let joined = Member {
-            raft_id: 3,
-            node_id: "n3".into(),
-            addr: String::new(),
-            leader: false,
-            faulty: false,
-            learner: false,
-            reachable: true,
-        };
-        fixture.group.members.lock().push(joined);
+        fixture.group.put_member(3, "", true);
         fixture.set_desired_role("n3", WORKER).await;
         fixture.wait_for_operations(&["remove 2", "remove 3"]).await;
         assert_eq!(fixture.role("n3"), WORKER);

@@ -20,9 +20,8 @@ use tonic::service::Routes;
 use crate::api::pair::{self, ENGINE_PORT};
 use crate::api::types::{Node, NodeRole};
 use crate::identity::Caller;
-use crate::raft::Handle;
-use crate::services::members::Member;
-use crate::services::server::proxy::Group;
+use crate::raft::{Handle, MemberView};
+use crate::services::members::Group;
 use crate::storage::Store;
 
 /// The call that delivers a certificate. Engines repeat it until it succeeds.
@@ -74,13 +73,13 @@ pub(super) fn delay_certificates(routes: Routes, store: Store, raft: Handle) -> 
 /// reachable member of the raft group.
 async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
     let get_node = |id: &str| store.view(|tx| tx.get::<Node>(id)).ok().flatten();
-    let has_other_engine = |member: &Member| {
+    let has_other_engine = |member: &MemberView| {
         get_node(&member.node_id)
             .is_some_and(|swarmd| pair::engine_id(&swarmd).is_some_and(|id| id != node_id))
     };
     if let Some(node) = get_node(node_id)
         && node.role() == NodeRole::Manager
-        && let Some(members) = Group::members(raft)
+        && let Some(members) = raft.members()
         && members.iter().all(|member| member.node_id != node_id)
         && let Some(join_addr) = pair::join_addr(&node)
         && let Ok(mut resolved) = tokio::net::lookup_host(join_addr).await
@@ -92,9 +91,12 @@ async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
 
 /// Returns the members on the host of `addr` if an Engine manager may yet start at `addr`. That is
 /// the case if `addr` has the Engines' port and no reachable member listens there.
-fn hosts_awaiting_engine(addr: SocketAddr, members: &[Member]) -> impl Iterator<Item = &Member> {
-    let addr_of = |member: &Member| member.addr.parse::<SocketAddr>().ok();
-    let responds = |member: &Member| member.reachable && addr_of(member) == Some(addr);
+fn hosts_awaiting_engine(
+    addr: SocketAddr,
+    members: &[MemberView],
+) -> impl Iterator<Item = &MemberView> {
+    let addr_of = |member: &MemberView| member.addr.parse::<SocketAddr>().ok();
+    let responds = |member: &MemberView| member.reachable && addr_of(member) == Some(addr);
     let is_pending = addr.port() == ENGINE_PORT && !members.iter().any(responds);
     members.iter().filter(move |member| {
         is_pending && addr_of(member).is_some_and(|other| other.ip() == addr.ip())

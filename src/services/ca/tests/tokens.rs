@@ -10,27 +10,11 @@ use crate::api::admin::*;
 use crate::api::types::control_server::Control;
 use crate::api::types::{KeyRotation, Resource, RootRotation, UpdateClusterRequest};
 use crate::services::ca::tokens::{KIND, read};
-use crate::services::control::{
-    ControlOptions, ControlService, Member as RaftMember, MembershipView, ReadFrom,
-};
+use crate::services::control::{ControlOptions, ControlService};
 use crate::services::records;
 use crate::services::records::payload;
-use crate::storage::{By, ProposeError};
-
-/// A membership view in which the local manager is the leader.
-struct AlwaysLeader;
-
-impl MembershipView for AlwaysLeader {
-    fn members(&self) -> Option<Vec<RaftMember>> {
-        Some(Vec::new())
-    }
-
-    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
-        Box::pin(async { Ok(ReadFrom::Leader) })
-    }
-
-    fn set_force_demotion(&self, _node_id: &str, _force: bool) {}
-}
+use crate::services::testutil::group::FakeGroup;
+use crate::storage::By;
 
 struct Fixture {
     ca: CaFixture,
@@ -42,7 +26,7 @@ pub(super) fn control(ca: &CaFixture) -> ControlService {
     ControlService::new(
         ca.store.store(),
         ca.manager.security.clone(),
-        Arc::new(AlwaysLeader),
+        FakeGroup::new(1),
         ControlOptions::default(),
     )
 }

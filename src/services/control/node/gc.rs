@@ -26,7 +26,7 @@ use crate::api::{pair, time};
 use crate::services::bootstrap::default_cluster;
 use crate::services::control::error::ControlResult;
 use crate::services::leader::{LeaderService, Ready, Term};
-use crate::services::members::{self, MembershipView};
+use crate::services::members::{self, Group};
 use crate::storage::{By, Store, Tx};
 
 /// Time allowed for registration. It normally takes seconds, but a first boot can be slow.
@@ -37,7 +37,7 @@ pub const DOWN_NODE_RETENTION_LABEL: &str = "swarmmanager.down-node-retention";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The leader service that removes stale nodes.
-pub struct NodeGc(pub Arc<dyn MembershipView>);
+pub struct NodeGc(pub Arc<dyn Group>);
 
 impl LeaderService for NodeGc {
     fn name(&self) -> &'static str {
@@ -67,7 +67,7 @@ impl LeaderService for NodeGc {
 /// among those that are stored outside the cluster object.
 pub(crate) async fn sweep(
     store: &Store,
-    membership: &dyn MembershipView,
+    membership: &dyn Group,
     now: Timestamp,
 ) -> ControlResult<()> {
     let Some(members) = membership.members() else {

@@ -29,8 +29,9 @@ use crate::api::types::*;
 use crate::api::{pair, validate};
 use crate::identity::Caller;
 use crate::identity::keys::ca_key;
+use crate::raft::MemberView;
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
-use crate::services::members::{self, Member};
+use crate::services::members;
 use crate::storage::{By, ReadTx, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
@@ -250,7 +251,7 @@ pub(in crate::services) fn check_engine_promotion(
 fn check_demotion(
     tx: &Tx,
     node: &Node,
-    members: Option<&[Member]>,
+    members: Option<&[MemberView]>,
     force: bool,
 ) -> ControlResult<()> {
     let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
@@ -280,7 +281,7 @@ fn check_demotion(
 pub(super) fn remove(
     tx: &mut Tx,
     id: &str,
-    members: Option<&[Member]>,
+    members: Option<&[MemberView]>,
     removal: &Removal,
 ) -> ControlResult<OrphanOutcome> {
     let mut node = fetch_for_update::<Node>(tx, id)?;

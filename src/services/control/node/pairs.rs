@@ -7,9 +7,10 @@ use crate::api::admin::PairEngineRequest;
 use crate::api::naming::is_docker_engine;
 use crate::api::pair::{self, hidden_swarmd_id, is_worker};
 use crate::api::types::{Node, NodeRole};
+use crate::raft::MemberView;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::{fetch, fetch_for_update};
-use crate::services::members::{self, Member};
+use crate::services::members;
 use crate::storage::{ReadTx, Tx};
 
 /// Pairs a `swarmd` manager with an Engine and dissolves any other pair that either belongs to.
@@ -118,7 +119,11 @@ pub(super) fn hiding_engine(tx: &ReadTx, node: &Node) -> ControlResult<Option<No
 
 /// Returns `node` as clients see it: a paired Engine takes the role and manager status of its
 /// `swarmd`.
-pub(super) fn merged_view(tx: &ReadTx, members: &[Member], mut node: Node) -> ControlResult<Node> {
+pub(super) fn merged_view(
+    tx: &ReadTx,
+    members: &[MemberView],
+    mut node: Node,
+) -> ControlResult<Node> {
     if let Some(id) = hidden_swarmd_id(&node) {
         let mut swarmd = fetch::<Node>(tx, id)?;
         members::fill_manager_status(members, &mut swarmd);

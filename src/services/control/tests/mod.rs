@@ -20,13 +20,12 @@ mod statuses;
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
 use super::*;
 use crate::api::roles::Role;
 use crate::identity::testutil::TestCluster;
+use crate::services::testutil::group::{FakeGroup, member};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, ProposeError, StoreError, StoreObject, Tx};
 
@@ -37,36 +36,9 @@ pub(super) use crate::api::types::*;
 pub(super) struct Fixture {
     pub store: TestStore,
     pub control: ControlService,
-    pub group: Arc<FakeMembership>,
+    pub group: Arc<FakeGroup>,
     /// The issuer of the manager's certificate.
     pub issuer: TestCluster,
-}
-
-/// A fake raft group.
-pub(super) struct FakeMembership {
-    /// `None` simulates a manager that is not a raft member.
-    pub members: Mutex<Option<Vec<Member>>>,
-    /// The result of each `prepare_read` call.
-    pub read_from: Mutex<Result<ReadFrom, ProposeError>>,
-    /// The arguments of each `set_force_demotion` call, in order.
-    pub force_demotion_calls: Mutex<Vec<(String, bool)>>,
-}
-
-impl MembershipView for FakeMembership {
-    fn members(&self) -> Option<Vec<Member>> {
-        self.members.lock().clone()
-    }
-
-    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
-        let read_from = self.read_from.lock().clone();
-        Box::pin(async move { read_from })
-    }
-
-    fn set_force_demotion(&self, node_id: &str, force: bool) {
-        self.force_demotion_calls
-            .lock()
-            .push((node_id.to_owned(), force));
-    }
 }
 
 impl Fixture {
@@ -76,11 +48,7 @@ impl Fixture {
 
     pub fn with_options(options: ControlOptions) -> Fixture {
         let store = TestStore::new();
-        let group = Arc::new(FakeMembership {
-            members: Mutex::new(Some(Vec::new())),
-            read_from: Mutex::new(Ok(ReadFrom::Leader)),
-            force_demotion_calls: Mutex::default(),
-        });
+        let group = FakeGroup::new(1);
         let issuer = TestCluster::new();
         let security = issuer.node("manager", Role::Manager).security;
         let control = ControlService::new(store.store(), security, group.clone(), options);
@@ -278,19 +246,6 @@ pub(super) fn task(id: &str, service: &str, node: &str, state: TaskState) -> Tas
             ..Default::default()
         }),
         ..Default::default()
-    }
-}
-
-/// Returns a voter. The one with raft ID 1 is the leader.
-pub(super) fn member(raft_id: u64, node_id: &str, reachable: bool) -> Member {
-    Member {
-        raft_id,
-        node_id: node_id.into(),
-        addr: format!("10.0.0.{raft_id}:2377"),
-        leader: raft_id == 1,
-        faulty: false,
-        learner: false,
-        reachable,
     }
 }
 

@@ -28,15 +28,7 @@ async fn unregistered_nodes_expire_unless_raft_members() {
         node("member", None),
     ])
     .await;
-    *env.group.members.lock() = Some(vec![Member {
-        raft_id: 1,
-        node_id: "member".into(),
-        addr: "10.0.0.1:2377".into(),
-        faulty: false,
-        leader: true,
-        learner: false,
-        reachable: true,
-    }]);
+    *env.group.members.lock() = Some(vec![member(1, "member", true)]);
     let ids = || {
         let nodes = env.all::<Node>();
         let mut ids: Vec<String> = nodes.iter().map(|node| node.id.clone()).collect();

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::raft::{self, Handle, Leadership, RaftError};
-use crate::services::members::Member;
+use crate::raft::{self, Leadership, MemberView, RaftError};
+use crate::services::members::Group;
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -20,54 +20,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// [`LOST_QUORUM_TICKS`] raft ticks.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
 const LOST_QUORUM_TICKS: u32 = 10;
-
-/// The view of the raft group that routing needs.
-pub trait Group: Send + Sync + 'static {
-    fn raft_id(&self) -> u64;
-    fn leadership(&self) -> watch::Receiver<Leadership>;
-    /// Returns the members, or `None` if this node is not a member.
-    fn members(&self) -> Option<Vec<Member>>;
-    /// Returns the known reasons why members are not taking part in elections, each with its
-    /// remedy.
-    fn warnings(&self) -> Vec<String> {
-        Vec::new()
-    }
-}
-
-impl Group for Handle {
-    fn raft_id(&self) -> u64 {
-        Handle::raft_id(self)
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        Handle::leadership(self)
-    }
-
-    fn members(&self) -> Option<Vec<Member>> {
-        if !self.is_running() {
-            return None;
-        }
-        let status = self.status();
-        // The member list may be newer than the status, which is published once per tick.
-        let membership = self.configuration();
-        let members = membership.members().map(|member| {
-            let peer = status
-                .members
-                .iter()
-                .find(|peer| peer.raft_id == member.raft_id);
-            Member {
-                raft_id: member.raft_id,
-                node_id: member.node_id.clone(),
-                addr: member.addr.clone(),
-                leader: status.leader == Some(member.raft_id),
-                learner: membership.is_learner(member.raft_id),
-                reachable: peer.is_some_and(|peer| peer.reachable),
-                faulty: peer.is_some_and(|peer| peer.faulty),
-            }
-        });
-        Some(members.collect())
-    }
-}
 
 /// The destination of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,16 +53,16 @@ struct Shared {
     leadership: watch::Receiver<Leadership>,
     leaderless_since: Mutex<Option<Instant>>,
     quorum_loss_delay: Duration,
-    /// Maps a node ID to its display name.
-    name_of: Box<dyn Fn(&str) -> String + Send + Sync>,
+    explain: Box<dyn Fn() -> String + Send + Sync>,
 }
 
 impl LeaderLookup {
-    /// Creates a lookup for `group`. `tick` is the raft tick interval.
+    /// Creates a lookup for `group`. `tick` is the raft tick interval. `explain` says why there is
+    /// no leader, with the remedy.
     pub fn new(
         group: Arc<dyn Group>,
         tick: Duration,
-        name_of: impl Fn(&str) -> String + Send + Sync + 'static,
+        explain: impl Fn() -> String + Send + Sync + 'static,
     ) -> LeaderLookup {
         let leadership = group.leadership();
         let shared = Arc::new(Shared {
@@ -118,7 +70,7 @@ impl LeaderLookup {
             leadership: leadership.clone(),
             leaderless_since: Mutex::new(None),
             quorum_loss_delay: LOST_QUORUM_MIN.max(tick * LOST_QUORUM_TICKS),
-            name_of: Box::new(name_of),
+            explain: Box::new(explain),
         });
         tokio::spawn(track_leadership(Arc::downgrade(&shared), leadership));
         LeaderLookup { shared }
@@ -192,18 +144,16 @@ impl Shared {
             // If the leader's address is unknown, wait for it to arrive through the raft log.
             Some(raft_id) => {
                 let leader = members.into_iter().find(|member| member.raft_id == raft_id);
-                Ok(leader.map(|Member { addr, .. }| Route::Leader(Peer { raft_id, addr })))
+                Ok(leader.map(|MemberView { addr, .. }| Route::Leader(Peer { raft_id, addr })))
             }
             // Serve the join without a leader. The caller may be the only other member: a Docker
             // Engine that cannot vote until the response tells it its raft ID.
             None if self.is_quorum_lost() && members.len() == 2 && path.ends_with("/Join") => {
                 Ok(Some(Route::Local))
             }
-            None if self.is_quorum_lost() => Err(Status::unknown(no_leader_message(
-                &members,
-                &self.group.warnings(),
-                &*self.name_of,
-            ))),
+            None if self.is_quorum_lost() => {
+                Err(Status::unknown(format!("{NO_LEADER} {}", (self.explain)())))
+            }
             None => Ok(None),
         }
     }
@@ -238,9 +188,9 @@ async fn track_leadership(shared: Weak<Shared>, mut leadership: watch::Receiver<
 pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers \
     are online. Make sure more than half of the managers are online.";
 
-/// Formats the no-leader error with the missing managers, the quorum and the remedy.
+/// Explains the no-leader error with the missing managers, the quorum and the remedy.
 pub fn no_leader_message(
-    members: &[Member],
+    members: &[MemberView],
     warnings: &[String],
     name_of: &dyn Fn(&str) -> String,
 ) -> String {
@@ -268,7 +218,7 @@ pub fn no_leader_message(
             .to_owned()
     };
     format!(
-        "{NO_LEADER} {reachable} of {} managers reachable, {needed} needed{missing}. \
+        "{reachable} of {} managers reachable, {needed} needed{missing}. \
          {advice}",
         voters.len()
     )

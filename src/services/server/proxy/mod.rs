@@ -44,8 +44,8 @@ use body::RelayedBody;
 use link::{LeaderLink, SendOutcome};
 use lookup::Peer;
 
-pub use lookup::{Group, NO_LEADER};
-pub(crate) use lookup::{LeaderLookup, Route};
+pub use lookup::NO_LEADER;
+pub(crate) use lookup::{LeaderLookup, Route, no_leader_message};
 
 /// Total time a call may wait for a leader. Quorum loss fails sooner; this limit covers a new
 /// leader that is slow to become ready.

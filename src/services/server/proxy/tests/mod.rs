@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService;
 use tonic::service::Routes;
@@ -30,67 +30,9 @@ use crate::identity::Caller;
 use crate::identity::auth::authorize::Authorizer;
 use crate::identity::testutil::{TestCluster, TestNode};
 use crate::identity::tls::connect;
-use crate::raft::Leadership;
-use crate::services::control::Member;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{Listener, bind_remote, serve};
-
-/// A raft group controlled by the test.
-struct FakeGroup {
-    raft_id: u64,
-    leadership: watch::Sender<Leadership>,
-    /// `None` if this node is not a member.
-    members: Mutex<Option<Vec<Member>>>,
-}
-
-impl FakeGroup {
-    fn new(raft_id: u64) -> Arc<FakeGroup> {
-        Arc::new(FakeGroup {
-            raft_id,
-            leadership: watch::Sender::new(Leadership::Follower { leader: None }),
-            members: Mutex::new(Some(Vec::new())),
-        })
-    }
-
-    fn set_leader(&self, leader: Option<u64>) {
-        self.leadership
-            .send_replace(Leadership::Follower { leader });
-    }
-
-    fn become_leader(&self) {
-        self.leadership.send_replace(Leadership::Leader { term: 3 });
-    }
-
-    fn put_member(&self, raft_id: u64, addr: &str, reachable: bool) {
-        let member = Member {
-            raft_id,
-            node_id: format!("node{raft_id}"),
-            addr: addr.to_owned(),
-            leader: false,
-            faulty: false,
-            learner: false,
-            reachable,
-        };
-        let mut members = self.members.lock();
-        let members = members.get_or_insert_default();
-        members.retain(|known| known.raft_id != raft_id);
-        members.push(member);
-    }
-}
-
-impl Group for FakeGroup {
-    fn raft_id(&self) -> u64 {
-        self.raft_id
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.leadership.subscribe()
-    }
-
-    fn members(&self) -> Option<Vec<Member>> {
-        self.members.lock().clone()
-    }
-}
+use crate::services::testutil::group::FakeGroup;
 
 /// A request as received by a service.
 struct Received {
@@ -240,7 +182,7 @@ impl Manager {
         let removed = |node_id: &str| Ok(node_id == "removed");
         let authorizer = Arc::new(Authorizer::new(node.security.clone(), removed));
         let tick = Duration::from_millis(100);
-        let lookup = LeaderLookup::new(group.clone(), tick, str::to_owned);
+        let lookup = LeaderLookup::new(group.clone(), tick, String::new);
         let proxy = Proxy::new(lookup, node.security.clone());
         let remote = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = remote.local_addr().unwrap().to_string();
@@ -810,8 +752,8 @@ async fn oversized_message_is_rejected_early() {
 }
 
 fn lookup(group: &Arc<FakeGroup>) -> LeaderLookup {
-    let names = |id: &str| format!("host of {id}");
-    LeaderLookup::new(group.clone(), Duration::from_millis(100), names)
+    let explain = || "Two are missing".to_owned();
+    LeaderLookup::new(group.clone(), Duration::from_millis(100), explain)
 }
 
 const HEARTBEAT: &str = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
@@ -821,7 +763,7 @@ async fn route_within(lookup: &LeaderLookup, limit: Duration) -> Result<Route, S
 }
 
 #[tokio::test(start_paused = true)]
-async fn quorum_loss_fails_fast_and_names_missing_managers() {
+async fn quorum_loss_fails_fast_with_the_reason() {
     let group = FakeGroup::new(2);
     for (id, reachable) in [(1, false), (2, true), (3, false)] {
         group.put_member(id, &format!("10.0.0.{id}:2377"), reachable);
@@ -837,14 +779,7 @@ async fn quorum_loss_fails_fast_and_names_missing_managers() {
     );
     let lost = lost.unwrap_err();
     assert_eq!(lost.code(), Code::Unknown);
-    for part in [
-        "The swarm does not have a leader.",
-        "1 of 3 managers reachable, 2 needed",
-        "missing: host of node1 at 10.0.0.1:2377, host of node3 at 10.0.0.3:2377",
-        "--force-new-cluster",
-    ] {
-        assert!(lost.message().contains(part), "{part}: {}", lost.message());
-    }
+    assert_eq!(lost.message(), format!("{NO_LEADER} Two are missing"));
     // Later callers fail immediately.
     let start = Instant::now();
     route_within(&lookup, Duration::from_secs(30))

@@ -125,7 +125,7 @@ fn layered_service(
     async fn accept(_request: Request<Body>) -> Result<Response<Body>, Infallible> {
         Ok(Status::ok("").into_http())
     }
-    let lookup = LeaderLookup::new(group, Duration::from_millis(100), str::to_owned);
+    let lookup = LeaderLookup::new(group, Duration::from_millis(100), String::new);
     let proxy = Proxy::new(lookup, security.clone());
     let removed = |node_id: &str| Ok(node_id == "removed");
     let authorizer = Arc::new(Authorizer::new(security, removed));
