@@ -52,6 +52,16 @@ pub fn node_name(node: &Node) -> String {
     }
 }
 
+/// Returns a node's name for messages, or its ID if it has none. The length is limited, because a
+/// node chooses its own hostname.
+pub(crate) fn node_display_name(node: &Node) -> String {
+    const CHARS_MAX: usize = 300;
+    match node_name(node).as_str() {
+        "" => node.id.clone(),
+        name => name.chars().take(CHARS_MAX).collect(),
+    }
+}
+
 /// Lower-cases a name one character at a time.
 ///
 /// Unlike [`str::to_lowercase`], this ignores context (such as a final Greek sigma) and never

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::admin::UnhealthyPart;
 use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::start::remove_pending_ca_key;
@@ -20,7 +21,7 @@ use crate::runtime::Backoff;
 use crate::services::bootstrap::{self, BootstrapConfig};
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
-use crate::services::server::health::{Liveness, Unhealthy};
+use crate::services::server::health::Liveness;
 use crate::storage::Store;
 
 /// The initial backoff after a failed term.
@@ -73,8 +74,8 @@ pub async fn run(terms: LeaderTermContext, stop: CancellationToken) {
                     ?backoff,
                     "leader service failed; transferring leadership"
                 );
-                terms.liveness.set_service_failure(Some(Unhealthy {
-                    component: service,
+                terms.liveness.set_service_failure(Some(UnhealthyPart {
+                    name: service.to_owned(),
                     reason,
                 }));
                 let retry = async {

@@ -38,7 +38,7 @@ use crate::services::leader::reconcile::control_loop;
 use crate::services::leader::role_manager::role_manager;
 use crate::services::logbroker::LogServices;
 use crate::services::migration::MigrationService;
-use crate::services::monitor::{Collector, FactSources};
+use crate::services::monitor::{Collector, FactSources, explain_no_leader};
 use crate::services::orchestrator::enforcer::Enforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
@@ -47,7 +47,7 @@ use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
-use crate::services::server::proxy::{LeaderLookup, no_leader_message};
+use crate::services::server::proxy::LeaderLookup;
 use crate::services::watch::WatchService;
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::StateHashes;
@@ -117,6 +117,7 @@ impl LocalServices {
             member: member.clone(),
             store: store.clone(),
             peers: directory.clone(),
+            allow_engine_managers: config.allow_engine_managers,
             state_dir: config.state_dir.path().to_owned(),
         };
         LocalServices {
@@ -125,14 +126,8 @@ impl LocalServices {
             state_hashes: StateHashes::start(store, tasks),
             liveness: Liveness::start(member.clone(), store.clone(), tasks),
             lookup: LeaderLookup::new(Arc::new(member.clone()), config.raft_tick, {
-                let (diagnostics, name_of) = (diagnostics.clone(), node_formatter(store));
-                move || {
-                    no_leader_message(
-                        &diagnostics.member.status().members,
-                        &diagnostics.warnings(),
-                        &name_of,
-                    )
-                }
+                let diagnostics = diagnostics.clone();
+                move || explain_no_leader(diagnostics.status())
             }),
             diagnostics,
         }
@@ -166,7 +161,6 @@ impl Services {
             cluster_id: credentials.cluster_id().to_owned(),
             started,
             state_dir: config.state_dir.path().to_owned(),
-            member: member.clone(),
             store: store.clone(),
             dek_rotator: local.dek_rotator.clone(),
             backups: local.backups.clone(),
@@ -175,7 +169,6 @@ impl Services {
             liveness: local.liveness.clone(),
             diagnostics: local.diagnostics.clone(),
             leader_lookup: local.lookup.clone(),
-            allow_engine_managers: config.allow_engine_managers,
         });
         let dispatcher = Dispatcher::new(Settings::default(), managers);
         Services {
@@ -340,19 +333,6 @@ pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync 
     move |node_id| {
         let node = store.view(|tx| tx.get::<Node>(node_id));
         !matches!(node, Ok(None))
-    }
-}
-
-/// Returns a function that formats a node as `hostname (ID)`, or as its ID if it has no hostname.
-fn node_formatter(store: &Store) -> impl Fn(&str) -> String + Send + Sync + 'static {
-    let store = store.clone();
-    move |node_id| {
-        let node = store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();
-        let hostname = node.and_then(|node| Some(node.description.as_ref()?.hostname.clone()));
-        match hostname {
-            Some(hostname) if !hostname.is_empty() => format!("{hostname} ({node_id})"),
-            _ => node_id.to_owned(),
-        }
     }
 }
 

@@ -49,11 +49,11 @@ pub use handle::{Handle, Status};
 pub(crate) use handle::{Leadership, MemberView};
 pub use membership::bootstrap::bootstrap;
 pub(crate) use membership::bootstrap::new_raft_id;
-pub use membership::quorum;
 pub(crate) use membership::recovery::ForceError;
 pub use membership::recovery::{ForcePlan, is_incomplete};
 pub use membership::start_mode::RecoveryRequest;
-pub(crate) use membership::{QuorumShortage, QuorumStatus, Voter, check_removal};
+pub(crate) use membership::{QuorumShortage, Voter, check_removal};
+pub use membership::{QuorumStatus, quorum};
 pub use node::start::start;
 pub use transport::NoPeers;
 #[cfg(test)]

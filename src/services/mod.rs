@@ -22,7 +22,7 @@ pub mod leader;
 pub mod logbroker;
 pub(crate) mod members;
 pub(crate) mod migration;
-pub(crate) mod monitor;
+pub mod monitor;
 pub mod orchestrator;
 pub(crate) mod records;
 pub mod scheduler;

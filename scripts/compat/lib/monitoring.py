@@ -154,7 +154,7 @@ def check_failover(page):
     expect(page.locator("#managers tr", has_text=f"manager-{old}")).to_contain_text("unreachable")
     query(f"{elections} > {before}")
     kill(f"manager-{third}")
-    expect(page.locator("#findings")).to_contain_text("1 of 3 managers reachable")
+    expect(page.locator("#findings")).to_contain_text("1 of 3 reachable")
     wait_alerts("QuorumLost", "ManagerUnreachable", "ManagerDown", "NodeDown")
     kill(f"manager-{survivor}")
     expect(page.locator("#health")).to_contain_text("not responding")

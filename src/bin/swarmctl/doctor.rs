@@ -52,7 +52,7 @@ fn is_critical(finding: &Finding) -> bool {
     finding.severity == "critical"
 }
 
-fn to_text(finding: &Finding) -> String {
+pub fn to_text(finding: &Finding) -> String {
     let severity = style(finding.severity.to_uppercase()).bold();
     let severity = if is_critical(finding) {
         severity.red()

@@ -17,6 +17,7 @@ use prost::Message as _;
 
 use super::convert::ChangeKind;
 use super::error::RaftError;
+use crate::api::admin::StatusResponse;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::storage::Membership;
@@ -202,48 +203,45 @@ pub const fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The number of voters, and how many of them are reachable.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// The number of voters, of reachable voters, and of voters needed for a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 pub struct QuorumStatus {
     pub voters: usize,
     pub reachable: usize,
+    pub needed: usize,
 }
 
 impl QuorumStatus {
     /// Counts voters, given whether each is reachable.
     pub fn of(voters: impl IntoIterator<Item = bool>) -> QuorumStatus {
-        voters
-            .into_iter()
-            .fold(QuorumStatus::default(), QuorumStatus::with_voter)
-    }
-
-    /// Returns the status with one more voter.
-    #[must_use]
-    pub fn with_voter(self, reachable: bool) -> QuorumStatus {
+        let voters = Vec::from_iter(voters);
         QuorumStatus {
-            voters: self.voters + 1,
-            reachable: self.reachable + usize::from(reachable),
+            voters: voters.len(),
+            reachable: voters.iter().filter(|reachable| **reachable).count(),
+            needed: quorum(voters.len()),
         }
-    }
-
-    /// Returns the size of a quorum.
-    pub const fn quorum_size(self) -> usize {
-        quorum(self.voters)
     }
 
     /// Returns whether a quorum is reachable.
     pub const fn has_quorum(self) -> bool {
-        self.reachable >= self.quorum_size()
+        self.reachable >= self.needed
+    }
+}
+
+impl From<&StatusResponse> for QuorumStatus {
+    fn from(status: &StatusResponse) -> QuorumStatus {
+        let voters = status.members.iter().filter(|member| !member.learner);
+        QuorumStatus::of(voters.map(|voter| voter.reachable))
     }
 }
 
 impl fmt::Display for QuorumStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let QuorumStatus { voters, reachable } = self;
+        let (reachable, voters) = (self.reachable, self.voters);
         write!(
             f,
-            "{voters} managers, {reachable} reachable, {} needed",
-            self.quorum_size()
+            "{reachable} of {voters} reachable, {} needed",
+            self.needed
         )
     }
 }
@@ -454,14 +452,15 @@ mod tests {
                 }
                 for joiner_is_up in [false, true] {
                     let majority = 2 * (up + u64::from(joiner_is_up)) > count + 1;
-                    let result = status.with_voter(joiner_is_up).has_quorum();
+                    let voters = members().map(|voter| voter.reachable);
+                    let result = QuorumStatus::of(voters.chain([joiner_is_up])).has_quorum();
                     assert_eq!(result, majority, "{count}, {up} up, {joiner_is_up}");
                     // Adding a reachable voter never costs the quorum.
                     assert!(result || !joiner_is_up || !status.has_quorum());
                 }
             }
         }
-        let after = QuorumStatus::of([true, true, false]).with_voter(true);
-        assert_eq!(after.to_string(), "4 managers, 3 reachable, 3 needed");
+        let after = QuorumStatus::of([true, true, false, true]);
+        assert_eq!(after.to_string(), "3 of 4 reachable, 3 needed");
     }
 }

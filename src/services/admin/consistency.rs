@@ -248,24 +248,14 @@ fn log_report(comparison: Comparison, report: &ConsistencyReport) {
         format!("{}: {hash_or_error}", member.node_id)
     });
     let states = states.collect::<Vec<_>>().join("; ");
-    match comparison {
-        Comparison::Same => tracing::info!(index, states, "consistency check passed"),
-        Comparison::Different(_) => {
-            let diverged = report.members.iter().filter(|member| member.differs);
-            let diverged: Vec<_> = diverged.map(|member| member.node_id.as_str()).collect();
-            tracing::error!(
-                index,
-                states,
-                managers = diverged.join(", "),
-                "managers differ from the majority; restart them one at a time with --rejoin"
-            );
-        }
-        Comparison::NoMajority => tracing::error!(
+    if comparison == Comparison::Same {
+        tracing::info!(index, states, "consistency check passed");
+    } else {
+        tracing::error!(
             index,
             states,
-            "manager states differ with no majority; back up each, compare them with \
-             `swarm-db diff`, and restore the correct one"
-        ),
+            "manager states differ; run `swarmctl doctor`"
+        );
     }
 }
 

@@ -19,19 +19,17 @@ use zeroize::Zeroizing;
 
 use super::keys::dek_rotation::DekRotator;
 use super::keys::root_key::RootKeyService;
-use super::server::health::{Liveness, Unhealthy};
+use super::server::health::Liveness;
 use super::server::proxy::LeaderLookup;
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::create_backup_response::Event;
 use crate::api::admin::{
     BackupInfo, BackupProgress, BackupSchedule, CreateBackupRequest, CreateBackupResponse,
-    DataKeyRotation, ListBackupsRequest, ListBackupsResponse, MemberStatus, RotateDataKeyRequest,
-    RotateDataKeyResponse, StatusRequest, StatusResponse, UnhealthyPart, UnlockRequest,
-    UnlockResponse,
+    DataKeyRotation, ListBackupsRequest, ListBackupsResponse, RotateDataKeyRequest,
+    RotateDataKeyResponse, StatusRequest, StatusResponse, UnlockRequest, UnlockResponse,
 };
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
-use crate::raft::{Handle, MemberView};
 use crate::runtime::blocking;
 use crate::storage::backup::{
     BackupError, BackupHeader, BackupStatus, ListedBackup, Manifest, Passphrase,
@@ -56,8 +54,6 @@ pub struct AdminParts {
     /// Start time of the process.
     pub started: Instant,
     pub state_dir: PathBuf,
-    /// This manager's raft member.
-    pub member: Handle,
     pub store: Store,
     pub dek_rotator: DekRotator,
     pub backups: Backups,
@@ -66,7 +62,6 @@ pub struct AdminParts {
     pub liveness: Liveness,
     pub diagnostics: Diagnostics,
     pub leader_lookup: LeaderLookup,
-    pub allow_engine_managers: bool,
 }
 
 impl AdminService {
@@ -292,24 +287,10 @@ fn require_control_socket<T>(request: &Request<T>) -> Result<(), Status> {
 impl AdminParts {
     /// Returns the status, with `data_dir_bytes` 0 because measuring it takes a directory walk.
     pub(super) fn status(&self) -> StatusResponse {
-        let raft = self.member.status();
-        let leader = raft.members.iter().find(|member| member.leader);
-        let members = Vec::from_iter(raft.members.iter().map(|member| self.member_status(member)));
-        let unhealthy = self.liveness.unhealthy().into_iter();
         StatusResponse {
             node_id: self.node_id.clone(),
             cluster_id: self.cluster_id.clone(),
             version: handshake::release().version,
-            is_leader: raft.is_leader,
-            leader_raft_id: raft.leader.unwrap_or_default(),
-            leader_node_id: leader.map(|m| m.node_id.clone()).unwrap_or_default(),
-            leader_addr: leader.map(|m| m.addr.clone()).unwrap_or_default(),
-            raft_id: raft.raft_id,
-            term: raft.term,
-            first_index: raft.first,
-            last_index: raft.last,
-            commit_index: raft.commit,
-            log_repair: raft.log_repair.clone().unwrap_or_default(),
             // From the store, because raft's applied index can lag behind acknowledged writes.
             applied_index: self.store.applied(),
             object_counts: Table::ALL
@@ -317,58 +298,14 @@ impl AdminParts {
                 .map(|table| (table.name().to_owned(), self.store.len(table)))
                 .collect(),
             uptime_seconds: self.started.elapsed().as_secs(),
-            locked: false,
             leaderless_seconds: self.leader_lookup.leaderless_for().as_secs(),
-            epoch: self.diagnostics.peers.epoch().id,
-            split_brain: self.diagnostics.peers.split_brain(),
-            warnings: self.diagnostics.warnings(),
-            data_dir_bytes: 0,
-            feature_level: feature_level(&members),
-            members,
             data_key_rotation: Some(data_key_rotation(&self.dek_rotator.progress().borrow())),
             backups: Some(backup_schedule(&self.backups)),
             root_key: Some(self.root_key.state()),
             consistency: self.consistency.report(),
-            unhealthy: unhealthy.map(unhealthy_part).collect(),
+            unhealthy: self.liveness.unhealthy(),
+            ..self.diagnostics.status()
         }
-    }
-
-    fn member_status(&self, member: &MemberView) -> MemberStatus {
-        let is_local = member.raft_id == self.member.raft_id();
-        // Other members report their capabilities in the handshake. This one's are built here.
-        let local = is_local.then(|| handshake::Capabilities {
-            allows_engine_managers: self.allow_engine_managers,
-            ..handshake::local_capabilities(&self.node_id, 0, 0, self.member.tick())
-        });
-        let capabilities = local.or_else(|| member.capabilities.as_deref().cloned());
-        let capabilities = capabilities.unwrap_or_default();
-        MemberStatus {
-            raft_id: member.raft_id,
-            node_id: member.node_id.clone(),
-            addr: member.addr.clone(),
-            leader: member.leader,
-            reachable: member.reachable,
-            match_index: member.match_index,
-            learner: member.learner,
-            catch_up: member.catch_up.map(|progress| crate::api::admin::CatchUp {
-                applied_index: progress.applied,
-                snapshot_bytes: progress.snapshot_bytes,
-                installing: progress.installing,
-                out_of_space: progress.out_of_space,
-            }),
-            version: capabilities.version,
-            feature_level: capabilities.feature_level,
-            raft_tick_ms: capabilities.raft_tick_ms,
-            engine: member.engine,
-            allows_engine_managers: capabilities.allows_engine_managers,
-        }
-    }
-}
-
-fn unhealthy_part(unhealthy: Unhealthy) -> UnhealthyPart {
-    UnhealthyPart {
-        name: unhealthy.component.to_owned(),
-        reason: unhealthy.reason,
     }
 }
 
@@ -383,12 +320,4 @@ fn data_key_rotation(progress: &RotationProgress) -> DataKeyRotation {
         corrupt: progress.corrupt,
         corrupt_objects: progress.corrupt_objects.clone(),
     }
-}
-
-/// Returns the highest feature level (the version of the protocol between managers) that all
-/// members support. A member that has not reported its level since this manager started is assumed
-/// to have the lowest.
-fn feature_level(members: &[MemberStatus]) -> u32 {
-    let lowest = members.iter().map(|member| member.feature_level).min();
-    lowest.unwrap_or(0).max(handshake::FEATURE_LEVEL_MIN)
 }

@@ -83,9 +83,14 @@ impl AllocError {
     }
 }
 
+/// Returns whether a task's error says that its network has no free address.
+pub(crate) fn is_address_shortage(error: &str) -> bool {
+    error.contains("addresses free")
+}
+
 /// Suggests how to fix an [`AllocError`], given its text from a task's status.
 pub fn remedy(error: &str) -> &'static str {
-    if error.contains("addresses free") {
+    if is_address_shortage(error) {
         "scale down services on this network, or recreate it with a larger --subnet; each task, \
          service and node uses one address, and a start-first update needs a spare one \
          (swarmctl network ls)"

@@ -36,8 +36,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::error;
 
-pub(crate) use self::error::AllocError;
 pub use self::error::remedy;
+pub(crate) use self::error::{AllocError, is_address_shortage};
 pub(crate) use self::ipam::parse_address;
 pub(crate) use self::networks::{AddressSpace, local_subnets, validate_ipam_config};
 pub(crate) use self::removal::{NetworkRemover, remove_network};

@@ -5,17 +5,17 @@
 //! shell syntax through it.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
-use super::facts::{Facts, Manager, Quorum};
+use super::facts::{Facts, Manager};
 use super::workload::{REASON_ADDRESSES, Rollout, ServiceFacts};
-use crate::api::admin::{Finding, Validity};
+use crate::api::admin::{Fault, Finding, MemberStatus, StatusResponse, Validity};
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
-use crate::services::admin::diagnostics::{
-    DISK_FULL_SUFFIX, LOCKED_SUFFIX, SPLIT_BRAIN_PREFIX, UNREACHABLE_SUFFIX, UNTRUSTED_SUFFIX,
-};
+use crate::raft::{QuorumStatus, Voter, check_removal};
+use crate::storage::dir::remedy::Remedy;
 
 pub(super) const WARNING: &str = "warning";
 pub(super) const CRITICAL: &str = "critical";
@@ -27,6 +27,9 @@ const DAY: i64 = 24 * HOUR;
 /// Time without a leader that is tolerated: longer than an election takes, even with one-second
 /// ticks.
 const LEADERLESS_SECS_MAX: u64 = 30;
+/// Time after which a demotion counts as deferred although enough managers are reachable. It
+/// normally takes less than a second.
+const DEMOTION_SECS_MAX: i64 = 5;
 /// Number of committed log entries that a follower may lack.
 const LAG_ENTRIES_MAX: u64 = 5000;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
@@ -53,15 +56,10 @@ const CLUSTER: &str = "cluster";
 
 /// Returns the problems in `facts`, critical ones first.
 pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
-    let mut checks = Checks {
-        facts,
-        findings: Vec::new(),
-    };
-    checks.quorum();
-    checks.members();
-    checks.consistency();
+    let mut checks = Checks::of_group(facts);
+    checks.store();
     for manager in facts.managers() {
-        checks.manager(manager);
+        checks.disk(manager);
         checks.backups(manager);
     }
     checks.certificates();
@@ -77,12 +75,63 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.finish()
 }
 
+/// Returns the problems that one manager's status reveals, critical ones first.
+pub fn evaluate_status(status: StatusResponse) -> Vec<Finding> {
+    Checks::of_group(&status.into()).finish()
+}
+
+/// Says why a manager has no leader, and what to do next.
+pub(crate) fn explain_no_leader(status: StatusResponse) -> String {
+    let facts = Facts::from(status);
+    let checks = Checks::of_members(&facts);
+    let (mut text, fix) = checks.no_leader();
+    for finding in &checks.findings {
+        text += &format!("; {}", finding.message);
+    }
+    format!("Cause: {text}. Fix: {fix}")
+}
+
 struct Checks<'a> {
     facts: &'a Facts,
     findings: Vec<Finding>,
+    /// The remedy for the first fault of a manager that is running. While there is one, a lost
+    /// quorum may return, and a forced recovery could discard acknowledged writes.
+    obstacle_fix: Option<String>,
 }
 
 impl Checks<'_> {
+    /// Runs the checks that can explain a missing leader.
+    fn of_members(facts: &Facts) -> Checks<'_> {
+        let mut checks = Checks {
+            facts,
+            findings: Vec::new(),
+            obstacle_fix: None,
+        };
+        checks.split_brain();
+        for member in &facts.raft_status().members {
+            checks.member(member);
+        }
+        for addr in &facts.local.status.untrusted_addrs {
+            checks.untrusted(CLUSTER, &format!("the manager at {addr}"), addr);
+        }
+        checks
+    }
+
+    /// Runs the checks that need only the managers' statuses.
+    fn of_group(facts: &Facts) -> Checks<'_> {
+        let mut checks = Checks::of_members(facts);
+        checks.quorum();
+        checks.consistency();
+        for member in &facts.raft_status().members {
+            checks.demotion(member);
+            checks.replication(member);
+        }
+        for manager in facts.managers() {
+            checks.manager(&manager.status);
+        }
+        checks
+    }
+
     /// Adds a finding. `check` is the name that alert rules use, and `subject` the affected object.
     fn add(
         &mut self,
@@ -123,130 +172,247 @@ impl Checks<'_> {
         self.findings
     }
 
-    /// Returns whether the local status has the warning `suffix` about the manager at `addr`.
-    fn has_warning(&self, addr: &str, suffix: &str) -> bool {
-        let end = format!(" at {addr}: {suffix}");
-        let warnings = &self.facts.local.status.warnings;
-        warnings.iter().any(|warning| warning.ends_with(&end))
+    /// Adds a finding about a running manager that cannot do its part; see `obstacle_fix`.
+    fn add_obstacle(
+        &mut self,
+        check: &str,
+        severity: &str,
+        subject: &str,
+        message: String,
+        fix: String,
+    ) {
+        self.obstacle_fix.get_or_insert_with(|| fix.clone());
+        self.add(check, severity, subject, message, fix);
+    }
+
+    /// Spells out a remedy for this manager's host.
+    fn advice(&self, remedy: Remedy<'_>) -> String {
+        let status = &self.facts.local.status;
+        remedy.advice_for(Path::new(&status.state_dir), status.systemd_unit)
+    }
+
+    /// Returns the cause of a missing leader, and the remedy.
+    fn no_leader(&self) -> (String, String) {
+        let quorum = QuorumStatus::from(self.facts.raft_status());
+        let (cause, fix) = if quorum.has_quorum() {
+            let fix = "if that lasts, compare `swarmctl cluster status` on all managers";
+            ("have not elected a leader", fix)
+        } else {
+            let fix = "start the missing managers; if they are lost for good, run `swarmctl \
+                       cluster recover`";
+            ("have no quorum", fix)
+        };
+        let fix = self.obstacle_fix.as_deref().unwrap_or(fix);
+        (format!("the managers {cause}: {quorum}"), fix.to_owned())
     }
 
     fn quorum(&mut self) {
         let raft = self.facts.raft_status();
-        let Quorum {
-            voters,
-            reachable,
-            needed,
-        } = self.facts.quorum();
-        if voters == 0 || raft.leader_raft_id != 0 {
-            return;
+        let quorum = QuorumStatus::from(raft);
+        let is_electing = quorum.has_quorum() && raft.leaderless_seconds <= LEADERLESS_SECS_MAX;
+        if quorum.voters > 0 && raft.leader_raft_id == 0 && !is_electing {
+            let (message, fix) = self.no_leader();
+            self.add("quorum_lost", CRITICAL, CLUSTER, message, fix);
         }
-        let any_member = |suffix| {
-            let mut members = raft.members.iter();
-            members.any(|member| self.has_warning(&member.addr, suffix))
-        };
-        let fix = if any_member(LOCKED_SUFFIX) {
-            "run `swarmctl unlock` on the locked managers"
-        } else if any_member(DISK_FULL_SUFFIX) {
-            "free disk space on the managers that wait for it"
-        } else if any_member(UNTRUSTED_SUFFIX) {
-            "compare `swarmctl cluster status` on all managers"
-        } else if reachable < needed {
-            "start the missing managers; if they are lost for good, restart this one with \
-             `swarmd --force-new-cluster`"
-        } else if raft.leaderless_seconds > LEADERLESS_SECS_MAX {
-            "compare `swarmctl cluster status` on all managers"
-        } else {
-            return;
-        };
-        let message =
-            format!("no leader: {reachable} of {voters} managers reachable, {needed} needed");
-        self.add("quorum_lost", CRITICAL, CLUSTER, message, fix);
     }
 
-    fn members(&mut self) {
+    fn split_brain(&mut self) {
         let facts = self.facts;
-        for member in facts.voters() {
-            let (id, name) = (&member.node_id, facts.node_name(&member.node_id));
-            // `consistency` reports these two warnings.
-            let is_running = [DISK_FULL_SUFFIX, UNTRUSTED_SUFFIX]
-                .iter()
-                .any(|suffix| self.has_warning(&member.addr, suffix));
-            if self.has_warning(&member.addr, LOCKED_SUFFIX) {
-                let message = format!("manager {name} at {} is locked", member.addr);
-                let fix = "run `swarmctl unlock` there";
-                self.add("manager_unreachable", WARNING, name, message, fix);
-            } else if !member.reachable && !is_running {
-                let message = format!("manager {name} at {} is unreachable", member.addr);
+        let others = facts
+            .managers()
+            .flat_map(|manager| &manager.status.split_brain);
+        let Some(other) = others.min_by_key(|other| other.left_behind) else {
+            return;
+        };
+        let addr = &other.addr;
+        let rejoin = self.advice(Remedy::Rejoin(Some(addr)));
+        let (cause, fix) = if other.left_behind {
+            (
+                format!("a forced recovery left the manager at {addr} behind"),
+                format!("`swarmctl cluster status` on the manager at {addr} shows how to rejoin"),
+            )
+        } else if facts.local.status.fenced {
+            (
+                format!("this manager is fenced, because the cluster was recovered at {addr}"),
+                rejoin,
+            )
+        } else {
+            (
+                format!("a forced recovery left a separate copy of this cluster at {addr}"),
+                format!("to discard this side, on each of its managers: {rejoin}"),
+            )
+        };
+        let message = format!("split brain: {cause}");
+        self.add_obstacle("split_brain", CRITICAL, CLUSTER, message, fix);
+    }
+
+    fn member(&mut self, member: &MemberStatus) {
+        let (raft, name, addr) = (self.facts.raft_status(), &member.name, &member.addr);
+        let manager = format!("manager {name} at {addr}");
+        let is_other_side = raft.split_brain.iter().any(|peer| peer.addr == *addr);
+        match member.fault() {
+            Fault::None if member.reachable || member.learner || is_other_side => {}
+            Fault::None => {
                 let mut fix = "run `systemctl start swarmd` there".to_owned();
-                if facts.workload.autolock {
+                if raft.autolock {
                     fix += ", then `swarmctl unlock`";
                 }
-                if facts.raft_status().leader_raft_id != 0 {
+                if raft.leader_raft_id != 0 {
+                    let id = &member.node_id;
                     fix += &format!("; if it is lost for good, `swarmctl node demote {id}`");
                 }
+                let message = format!("{manager} is unreachable");
                 self.add("manager_unreachable", WARNING, name, message, fix);
-            } else if let Some(lag) = facts.lag(member).filter(|lag| *lag > LAG_ENTRIES_MAX) {
-                let message = format!("manager {name} is {lag} log entries behind the leader");
-                let fix = "check its disk and network; `swarmctl cluster status` shows progress";
-                self.add("follower_lag", WARNING, name, message, fix);
             }
+            Fault::Locked => {
+                let message = format!("{manager} is locked");
+                let fix = format!("run `swarmctl unlock` on the manager at {addr}");
+                self.add_obstacle("manager_unreachable", WARNING, name, message, fix);
+            }
+            Fault::DiskFull => {
+                let message = format!("{manager} is waiting for disk space");
+                let fix = format!("on the manager at {addr}, {DISK_FIX}");
+                self.add_obstacle("manager_unhealthy", WARNING, name, message, fix);
+            }
+            Fault::Storage => {
+                let message = format!("{manager}: {}", member.storage_error);
+                let fix = format!(
+                    "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
+                );
+                self.add_obstacle("manager_unhealthy", WARNING, name, message, fix);
+            }
+            Fault::Untrusted => self.untrusted(name, &manager, addr),
+        }
+    }
+
+    fn untrusted(&mut self, subject: &str, manager: &str, addr: &str) {
+        let message = format!(
+            "{manager} is running, but TLS fails because a certificate has expired or predates a \
+             root CA rotation"
+        );
+        let fix = format!("compare `swarmctl cluster status` here and on the manager at {addr}");
+        self.add_obstacle("manager_unhealthy", WARNING, subject, message, fix);
+    }
+
+    /// Reports a demotion that waits because the remaining managers would have no quorum.
+    fn demotion(&mut self, member: &MemberStatus) {
+        let (raft, name, id) = (self.facts.raft_status(), &member.name, &member.node_id);
+        // Without a leader, the lost quorum is the problem to report.
+        let Some(seconds) = member.demotion_seconds.filter(|_| raft.leader_raft_id != 0) else {
+            return;
+        };
+        let voters = raft.members.iter().filter(|member| !member.learner);
+        let voters = voters.map(|voter| Voter {
+            raft_id: voter.raft_id,
+            reachable: voter.reachable,
+            faulty: voter.fault() == Fault::Storage,
+        });
+        let (cause, action) = match check_removal(voters, member.raft_id) {
+            Err(shortage) => (
+                shortage.to_string(),
+                "start or repair the others, add a manager",
+            ),
+            // The leader's check is stricter: it counts only the voters that have caught up.
+            Ok(()) if seconds > DEMOTION_SECS_MAX => (
+                "a remaining manager is still catching up, or has not verified its data".into(),
+                "see the leader's log and wait",
+            ),
+            Ok(()) => return,
+        };
+        let message = format!("demotion of manager {name} is deferred: {cause}");
+        let fix = format!("{action}, or cancel with `swarmctl node promote {id}`");
+        self.add("manager_unhealthy", WARNING, name, message, fix);
+    }
+
+    fn replication(&mut self, member: &MemberStatus) {
+        let (raft, name) = (self.facts.raft_status(), &member.name);
+        let lag = self.facts.lag(member).unwrap_or(0);
+        if member.reachable && !member.learner && lag > LAG_ENTRIES_MAX {
+            let message = format!("manager {name} is {lag} log entries behind the leader");
+            let fix = "check its disk and network; `swarmctl cluster status` shows progress";
+            self.add("follower_lag", WARNING, name, message, fix);
+        }
+        // A member's tick is 0 until it has been contacted.
+        let tick = member.raft_tick_ms;
+        if let Some(own) = raft.members.iter().find(|own| own.raft_id == raft.raft_id)
+            && ![0, own.raft_tick_ms].contains(&tick)
+        {
+            let message = format!(
+                "raft ticks differ: {tick} ms on {name}, {} ms on {}",
+                own.raft_tick_ms, own.name
+            );
+            let fix = "start all managers with the same `--raft-tick`";
+            self.add("manager_unhealthy", WARNING, name, message, fix);
         }
     }
 
     fn consistency(&mut self) {
-        let facts = self.facts;
-        if let Some(other) = facts
-            .managers()
-            .find_map(|manager| manager.status.split_brain.first())
-        {
-            let message = format!("a separate copy of this cluster runs at {}", other.addr);
-            let fix = "restart the managers of the side you want to discard with \
-                       `swarmd --rejoin --join-addr ADDRESS`, naming a manager of the other side";
-            self.add("split_brain", CRITICAL, CLUSTER, message, fix);
-        }
-        if facts.consistency_check_failed() {
-            let message = "the managers hold different data";
-            let fix = "find the diverged manager with `swarmctl cluster status` on the leader, and \
-                       restart it with `swarmd --rejoin`";
-            self.add("state_diverged", CRITICAL, CLUSTER, message, fix);
-        }
-        if let Some(error) = &facts.store_error {
-            let message = format!("cannot read this manager's store: {error}");
-            let fix = "stop it and run `swarm-db verify` on its state directory";
-            let node_id = &facts.local.status.node_id;
-            self.add("manager_unhealthy", CRITICAL, node_id, message, fix);
-        }
-        for warning in &facts.local.status.warnings {
-            let is_about_unreachable_member =
-                warning.ends_with(UNREACHABLE_SUFFIX) || warning.ends_with(LOCKED_SUFFIX);
-            // Split brain and unreachable members have their own checks.
-            if !warning.starts_with(SPLIT_BRAIN_PREFIX) && !is_about_unreachable_member {
-                let fix = "see `swarmctl cluster status`";
-                self.add("manager_unhealthy", WARNING, CLUSTER, warning, fix);
-            }
-        }
+        let Some(report) = self.facts.failed_consistency_check() else {
+            return;
+        };
+        let diverged = report.members.iter().filter(|member| member.differs);
+        let diverged = Vec::from_iter(diverged.map(|member| self.facts.node_name(&member.node_id)));
+        let (cause, fix) = if diverged.is_empty() {
+            (
+                "no majority agrees".to_owned(),
+                "back up each manager, compare them with `swarm-db diff`, and restore the \
+                 correct one"
+                    .to_owned(),
+            )
+        } else {
+            (
+                format!("the majority differs from {}", diverged.join(", ")),
+                format!(
+                    "on one diverged manager at a time: {}",
+                    self.advice(Remedy::Rejoin(None))
+                ),
+            )
+        };
+        let message = format!(
+            "the managers hold different data at index {}: {cause}",
+            report.index
+        );
+        self.add("state_diverged", CRITICAL, CLUSTER, message, fix);
     }
 
-    fn manager(&mut self, manager: &Manager) {
-        let name = self.facts.node_name(&manager.status.node_id);
-        if manager.status.locked {
+    fn manager(&mut self, status: &StatusResponse) {
+        let name = self.facts.node_name(&status.node_id);
+        if status.locked {
             let message = "this manager is locked and takes no part in the cluster";
             let fix = "`swarmctl unlock`";
             self.add("manager_locked", CRITICAL, name, message, fix);
         }
-        for part in &manager.status.unhealthy {
+        for part in &status.unhealthy {
             let message = format!("manager {name}: {}: {}", part.name, part.reason);
             let fix = "read `journalctl -u swarmd` there, then `systemctl restart swarmd`";
             self.add("manager_unhealthy", CRITICAL, name, message, fix);
         }
+        if !status.log_repair.is_empty() {
+            let repair = &status.log_repair;
+            let message = format!("manager {name}: {repair}; that entry was already applied");
+            let fix = "check its disk; `systemctl restart swarmd` there clears this warning";
+            self.add("manager_unhealthy", WARNING, name, message, fix);
+        }
+    }
+
+    fn store(&mut self) {
+        if let Some(error) = &self.facts.store_error {
+            let message = format!("cannot read this manager's store: {error}");
+            let fix = "stop it and run `swarm-db verify` on its state directory";
+            let node_id = &self.facts.local.status.node_id;
+            self.add("manager_unhealthy", CRITICAL, node_id, message, fix);
+        }
+    }
+
+    fn disk(&mut self, manager: &Manager) {
+        let name = self.facts.node_name(&manager.status.node_id);
         if let Some(free) = manager
             .disk_free_bytes
             .filter(|free| *free < DISK_WARNING_BYTES)
         {
             let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
-            let fix = "free space for its state directory, for example with `docker image prune`";
             let severity = critical_if(free < DISK_CRITICAL_BYTES);
-            self.add("low_disk", severity, name, message, fix);
+            self.add("low_disk", severity, name, message, DISK_FIX);
         }
     }
 
@@ -296,7 +462,7 @@ impl Checks<'_> {
         }
     }
 
-    /// Reports down nodes. Skips drained ones, and unreachable managers, which `members` reports.
+    /// Reports down nodes. Skips drained ones, and unreachable managers, which `member` reports.
     fn nodes(&mut self) {
         let members = &self.facts.raft_status().members;
         for (id, node) in &self.facts.workload.nodes {
@@ -406,6 +572,7 @@ impl Checks<'_> {
     }
 }
 
+const DISK_FIX: &str = "free space for its state directory, for example with `docker image prune`";
 const ADDRESSES_FIX: &str = "free addresses with `swarmctl service scale`, or move services to a \
                               larger network: `swarmctl network create --subnet 0.0.0.0/20 NAME`";
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::workload::Workload;
-use crate::api::admin::{ManagerFacts, MemberStatus, NetworkUsage, StatusResponse, Validity};
-use crate::raft;
+use crate::api::admin::{
+    ConsistencyReport, ManagerFacts, MemberStatus, NetworkUsage, StatusResponse, Validity,
+};
 use crate::services::admin::consistency::Comparison;
 
 /// The state of the cluster as seen by one manager.
@@ -53,12 +54,12 @@ impl Manager {
     }
 }
 
-/// The number of voters, of reachable voters, and of voters needed for a quorum.
-#[derive(serde::Serialize)]
-pub(super) struct Quorum {
-    pub voters: usize,
-    pub reachable: usize,
-    pub needed: usize,
+impl From<StatusResponse> for Facts {
+    fn from(status: StatusResponse) -> Facts {
+        let mut facts = Facts::default();
+        facts.local.status = status;
+        facts
+    }
 }
 
 impl Facts {
@@ -83,20 +84,6 @@ impl Facts {
         &self.leader().unwrap_or(&self.local).status
     }
 
-    /// Returns the members of [`Facts::raft_status`] that are not learners.
-    pub fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
-        let members = self.raft_status().members.iter();
-        members.filter(|member| !member.learner)
-    }
-
-    pub fn quorum(&self) -> Quorum {
-        Quorum {
-            voters: self.voters().count(),
-            reachable: self.voters().filter(|member| member.reachable).count(),
-            needed: raft::quorum(self.voters().count()),
-        }
-    }
-
     /// Returns the number of committed entries that `member`, from [`Facts::raft_status`], lacks.
     /// Returns `None` if no leader is known or the member has not responded to it yet.
     pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
@@ -104,21 +91,21 @@ impl Facts {
         (member.match_index > 0).then(|| commit.saturating_sub(member.match_index))
     }
 
-    /// Returns whether the leader's last consistency check failed. The result is ignored once a
+    /// Returns the leader's last consistency check if it failed. The result is ignored once a
     /// checked member is removed, because replacing the diverged member is the remedy.
-    pub fn consistency_check_failed(&self) -> bool {
-        let Some(Manager { status, .. }) = self.leader() else {
-            return false;
-        };
+    pub fn failed_consistency_check(&self) -> Option<&ConsistencyReport> {
+        let status = &self.leader()?.status;
         let is_member = |id| status.members.iter().any(|member| member.raft_id == id);
-        status.consistency.as_ref().is_some_and(|report| {
+        status.consistency.as_ref().filter(|report| {
             report.outcome != Comparison::Same.name()
                 && report.members.iter().all(|entry| is_member(entry.raft_id))
         })
     }
 
-    /// Returns a node's name, or `id` if there is no such node.
+    /// Returns the name of a manager, or `id` if it is not a member.
     pub fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
-        self.workload.nodes.get(id).map_or(id, |node| &node.name)
+        let mut members = self.raft_status().members.iter();
+        let member = members.find(|member| member.node_id == id);
+        member.map_or(id, |member| &member.name)
     }
 }

@@ -8,9 +8,10 @@ use prometheus::{Gauge, GaugeVec, IntCounter, Opts, Registry, Result};
 
 use super::checks::{self, CRITICAL, WARNING};
 use super::facts::Facts;
-use super::workload::{PENDING_REASONS, REASON_ALLOCATION, REASON_QUEUED};
+use super::workload::pending_reasons;
 use crate::api::types::TaskState;
 use crate::api::types::node_status::State;
+use crate::raft::QuorumStatus;
 use crate::services::dispatcher::Dispatcher;
 use crate::storage::Store;
 
@@ -118,7 +119,8 @@ impl Gauges {
     }
 
     fn add_raft(&self, facts: &Facts) -> Result<()> {
-        let (status, quorum) = (&facts.local.status, facts.quorum());
+        let status = &facts.local.status;
+        let quorum = QuorumStatus::from(status);
         self.set("swarm_raft_term", "Current term", status.term as f64)?;
         self.set(
             "swarm_raft_commit_index",
@@ -143,7 +145,7 @@ impl Gauges {
         self.set(
             "swarm_manager_states_differ",
             "1 on the leader if managers hold different states",
-            facts.consistency_check_failed(),
+            facts.failed_consistency_check().is_some(),
         )?;
         let set_lag = self.register(
             "swarm_raft_follower_lag_entries",
@@ -152,8 +154,7 @@ impl Gauges {
         )?;
         for member in status.members.iter().filter(|member| !member.leader) {
             if let Some(lag) = facts.lag(member) {
-                let id = &member.node_id;
-                set_lag([id, facts.node_name(id)], lag as f64);
+                set_lag([&member.node_id, &member.name], lag as f64);
             }
         }
         Ok(())
@@ -183,8 +184,7 @@ impl Gauges {
         }
         let help = "Tasks that wait for the allocator or the scheduler";
         let set_pending = self.register("swarm_manager_pending_tasks", help, ["reason"])?;
-        let reasons = PENDING_REASONS.iter().map(|(reason, _)| *reason);
-        for reason in reasons.chain([REASON_ALLOCATION, REASON_QUEUED]) {
+        for reason in pending_reasons() {
             let services = workload.services.values();
             let counts = services.filter_map(|service| Some(service.pending.get(reason)?.count));
             set_pending([reason], counts.sum::<u64>() as f64);

@@ -178,7 +178,7 @@ async fn health(State(collector): State<Weak<Collector>>) -> Result<&'static str
     }
     let lines = unhealthy
         .iter()
-        .map(|part| format!("{}: {}\n", part.component, part.reason));
+        .map(|part| format!("{}: {}\n", part.name, part.reason));
     Err(Unavailable(lines.collect()))
 }
 

@@ -1,13 +1,13 @@
 //! Monitoring: `swarmctl doctor`, the Prometheus gauges and the status page.
 //!
-//! All three are views of the same [`Facts`], a summary of the cluster's state.
-//! [`checks::evaluate`] is the only place that decides what is wrong, and it returns each problem
-//! as a *finding*. Facts are collected on request and need no quorum, so monitoring costs nothing
-//! while unused and works during an outage.
+//! All three are views of the same `Facts`, a summary of the cluster's state. `checks` is the only
+//! place that decides what is wrong, also for `cluster status` and the no-leader error. It returns
+//! each problem as a *finding*. Facts are collected on request and need no quorum, so monitoring
+//! costs nothing while unused and works during an outage.
 //!
-//! - [`facts`], [`workload`]: the state of the managers and a summary of the store, respectively.
-//! - [`checks`]: the pure function from facts to findings.
-//! - [`gauges`], [`page`], [`http`]: the output formats and their servers.
+//! - `facts`, `workload`: the state of the managers and a summary of the store, respectively.
+//! - `checks`: the pure function from facts to findings.
+//! - `gauges`, `page`, `http`: the output formats and their servers.
 
 mod cache;
 mod checks;
@@ -41,6 +41,8 @@ use crate::identity::tls::connect::connect_manager;
 use crate::storage::dir::files;
 use crate::storage::{By, StoreError};
 use cache::Cache;
+pub use checks::evaluate_status;
+pub(crate) use checks::explain_no_leader;
 use facts::Facts;
 use workload::Workload;
 
@@ -230,9 +232,7 @@ impl Monitoring for Collector {
             .filter(|member| member.reachable && facts.manager(&member.node_id).is_none());
         Ok(Response::new(DiagnoseResponse {
             findings: checks::evaluate(&facts),
-            unchecked_managers: unchecked
-                .map(|member| facts.node_name(&member.node_id).to_owned())
-                .collect(),
+            unchecked_managers: unchecked.map(|member| member.name.clone()).collect(),
         }))
     }
 }

@@ -10,7 +10,10 @@ use super::facts::Facts;
 use super::gauges::Gauges;
 use super::workload::{NodeFacts, Rollout, ServiceFacts, WaitingTask, Workload};
 use super::{checks, page};
-use crate::api::admin::{BackupSchedule, ConsistencyReport, MemberStatus, NetworkUsage, Validity};
+use crate::api::admin::{
+    BackupSchedule, ConsistencyReport, Fault, MemberStateHash, MemberStatus, NetworkUsage,
+    StatusResponse, Validity,
+};
 use crate::api::failures::Failures;
 use crate::api::time;
 use crate::api::types::update_status::UpdateState;
@@ -34,6 +37,8 @@ fn healthy() -> Facts {
     status.members.extend((1..=3).map(|raft_id| MemberStatus {
         raft_id,
         node_id: format!("m{raft_id}"),
+        name: format!("host{raft_id}"),
+        addr: format!("10.0.0.{raft_id}:2377"),
         reachable: true,
         match_index: 10_000,
         ..Default::default()
@@ -75,6 +80,103 @@ fn election_is_not_a_lost_quorum() {
     assert_eq!(leaderless(2, 1), "warning manager_unreachable");
     assert_eq!(leaderless(31, 0), "critical quorum_lost");
     assert!(leaderless(0, 2).starts_with("critical quorum_lost"));
+}
+
+/// Returns the status of `m1` after it has lost contact with both other managers.
+fn without_quorum() -> StatusResponse {
+    let mut status = healthy().local.status;
+    (status.is_leader, status.leader_raft_id) = (false, 0);
+    for member in &mut status.members[1..] {
+        member.reachable = false;
+    }
+    status
+}
+
+#[test]
+fn no_leader_error_names_the_missing_managers_and_one_remedy() {
+    assert_eq!(
+        checks::explain_no_leader(without_quorum()),
+        "Cause: the managers have no quorum: 1 of 3 reachable, 2 needed; manager host2 at \
+         10.0.0.2:2377 is unreachable; manager host3 at 10.0.0.3:2377 is unreachable. Fix: start \
+         the missing managers; if they are lost for good, run `swarmctl cluster recover`"
+    );
+}
+
+#[test]
+fn forced_recovery_is_not_advised_while_the_quorum_may_return() {
+    let advice = |change: fn(&mut StatusResponse)| {
+        let mut status = without_quorum();
+        change(&mut status);
+        // Each finding has a command, an alert rule and documentation.
+        findings(|facts| facts.local.status = status.clone());
+        let findings = checks::evaluate_status(status.clone());
+        let quorum_lost = findings.iter().find(|each| each.check == "quorum_lost");
+        let fix = quorum_lost.unwrap().fix.clone();
+        assert!(checks::explain_no_leader(status).ends_with(&fix), "{fix}");
+        assert!(
+            !format!("{findings:?}").contains("cluster recover"),
+            "{findings:?}"
+        );
+        fix
+    };
+    assert!(advice(|status| status.members[2].set_fault(Fault::Locked)).contains("unlock"));
+    assert!(advice(|status| status.members[2].set_fault(Fault::DiskFull)).contains("free space"));
+    assert!(advice(|status| status.members[2].set_fault(Fault::Untrusted)).contains("10.0.0.3"));
+    assert!(advice(|status| status.members[0].set_fault(Fault::Storage)).contains("repair"));
+    assert!(advice(|status| status.untrusted_addrs.push("other:1".into())).contains("other:1"));
+    assert!(advice(|status| status.split_brain.push(Default::default())).contains("rejoin"));
+    // A quorum is reachable, but has not elected a leader for a minute.
+    advice(|status| (status.members[2].reachable, status.leaderless_seconds) = (true, 60));
+}
+
+#[test]
+fn demotion_is_reported_while_it_would_cost_the_quorum() {
+    let deferred = |seconds, is_third_reachable, leader| {
+        let mut status = healthy().local.status;
+        status.members[1].demotion_seconds = Some(seconds);
+        (status.members[2].reachable, status.leader_raft_id) = (is_third_reachable, leader);
+        let mut messages = checks::evaluate_status(status)
+            .into_iter()
+            .map(|each| each.message);
+        messages.find(|message| message.starts_with("demotion of manager host2 is deferred"))
+    };
+    assert_eq!(deferred(0, true, 1), None);
+    assert!(deferred(60, true, 1).unwrap().contains("catching up"));
+    assert!(deferred(0, false, 1).unwrap().contains("2 are needed"));
+    assert_eq!(deferred(0, false, 0), None);
+}
+
+#[test]
+fn differing_ticks_and_diverged_managers_are_named() {
+    let mut status = healthy().local.status;
+    status.raft_id = 1;
+    // The third manager has not been contacted.
+    (
+        status.members[0].raft_tick_ms,
+        status.members[1].raft_tick_ms,
+    ) = (100, 1000);
+    let hashes = status.members.iter().map(|member| MemberStateHash {
+        raft_id: member.raft_id,
+        node_id: member.node_id.clone(),
+        differs: member.raft_id == 2,
+        ..Default::default()
+    });
+    status.consistency = Some(ConsistencyReport {
+        index: 7,
+        outcome: "different".into(),
+        members: hashes.collect(),
+        ..Default::default()
+    });
+    let messages = checks::evaluate_status(status)
+        .into_iter()
+        .map(|each| each.message);
+    assert_eq!(
+        Vec::from_iter(messages),
+        [
+            "the managers hold different data at index 7: the majority differs from host2",
+            "raft ticks differ: 1000 ms on host2, 100 ms on host1"
+        ]
+    );
 }
 
 #[test]

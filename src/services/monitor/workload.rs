@@ -15,9 +15,11 @@ use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Network, Node, Service, Task, TaskState};
 use crate::api::{naming, pair};
+use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
 use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::updater::is_outdated;
+use crate::services::scheduler::requirements::{self, PENDING_REASONS};
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -26,29 +28,17 @@ const STABLE_SECS: i64 = 5 * 60;
 /// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = 60;
 
-/// The number of characters to which node names and the errors of pending tasks are truncated.
+/// The number of characters to which the errors of pending tasks are truncated.
 const TEXT_CHARS_MAX: usize = 300;
 
-/// The reasons why a task can be pending, each with the text that identifies it in the task's
-/// error. An error can name several, and the first match here wins. The scheduler's filters are
-/// listed last to first, because a node that a later filter rejects came closer to fitting.
-pub(super) const PENDING_REASONS: [(&str, &str); 9] = [
-    ("max_replicas", "max replicas"),
-    ("host_port", "host-mode port"),
-    ("platform", "unsupported platform"),
-    ("constraint", "scheduling constraints"),
-    ("plugin", "missing plugin"),
-    ("resources", "insufficient resources"),
-    ("executor", "another executor"),
-    ("no_node", "no suitable node"),
-    (REASON_ADDRESSES, "addresses free"),
-];
 /// The pending reason for tasks whose network has no free address.
 pub(super) const REASON_ADDRESSES: &str = "addresses";
 /// The pending reason for tasks with any other allocation error.
-pub(super) const REASON_ALLOCATION: &str = "allocation";
+const REASON_ALLOCATION: &str = "allocation";
 /// The pending reason for tasks that have not been processed yet.
-pub(super) const REASON_QUEUED: &str = "queued";
+const REASON_QUEUED: &str = "queued";
+/// The pending reason for tasks that find no ready node.
+const REASON_NO_NODE: &str = "no_node";
 
 #[derive(Default)]
 pub(super) struct Workload {
@@ -57,7 +47,6 @@ pub(super) struct Workload {
     /// By ID.
     pub services: BTreeMap<String, ServiceFacts>,
     pub tasks: TaskCounts,
-    pub autolock: bool,
     /// The number of addresses in the default address pools.
     pub pool_size: u64,
     /// The number of addresses in the subnets taken from those pools.
@@ -82,7 +71,7 @@ pub(super) struct ServiceFacts {
     /// Desired replicas that have no task, for example because restarts are exhausted.
     pub missing_replicas: u64,
     pub secs_since_update: i64,
-    /// By the reason why the tasks wait, such as one of [`PENDING_REASONS`].
+    /// By the reason why the tasks wait, one of [`pending_reasons`].
     pub pending: BTreeMap<&'static str, Pending>,
     /// The name of the restarting task with the most consecutive failures, and those failures.
     pub restarting: Option<(String, Failures)>,
@@ -157,7 +146,6 @@ impl Workload {
         let Some(cluster) = default_cluster(view)? else {
             return Ok(());
         };
-        self.autolock = cluster.spec().encryption_config().auto_lock_managers;
         let mut pools: Vec<Ipv4Net> = cluster
             .default_address_pool
             .iter()
@@ -180,9 +168,8 @@ impl Workload {
 }
 
 fn node_facts(node: &Node) -> NodeFacts {
-    let name = naming::node_name(node);
     NodeFacts {
-        name: truncate(if name.is_empty() { &node.id } else { &name }),
+        name: naming::node_display_name(node),
         state: node.status().state(),
         availability: node.spec().availability(),
         has_paired_engine: pair::engine_id(node).is_some(),
@@ -327,16 +314,26 @@ fn fill_failures(
     Ok(())
 }
 
+/// Returns all reasons why a task can be pending.
+pub(super) fn pending_reasons() -> impl Iterator<Item = &'static str> {
+    let others = [
+        REASON_NO_NODE,
+        REASON_ADDRESSES,
+        REASON_ALLOCATION,
+        REASON_QUEUED,
+    ];
+    PENDING_REASONS
+        .map(|(_, reason)| reason)
+        .into_iter()
+        .chain(others)
+}
+
 fn pending_reason(task: &Task) -> &'static str {
-    let error = &task.status().err;
-    match PENDING_REASONS
-        .iter()
-        .find(|(_, text)| error.contains(text))
-    {
-        Some((reason, _)) => reason,
-        None if error.is_empty() => REASON_QUEUED,
-        None if task::observed_state(task) == NEW => REASON_ALLOCATION,
-        None => "no_node",
+    match task.status().err.as_str() {
+        "" => REASON_QUEUED,
+        error if allocator::is_address_shortage(error) => REASON_ADDRESSES,
+        _ if task::observed_state(task) == NEW => REASON_ALLOCATION,
+        error => requirements::pending_reason(error).unwrap_or(REASON_NO_NODE),
     }
 }
 

@@ -18,6 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
+use crate::api::admin::UnhealthyPart;
 use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_server::{Health, HealthServer};
 use crate::api::types::{HealthCheckRequest, HealthCheckResponse};
@@ -89,21 +90,14 @@ impl Health for HealthService {
 /// Interval between checks of the writer lock.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An unhealthy component and the reason.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unhealthy {
-    pub component: &'static str,
-    pub reason: String,
-}
-
 /// The health of one manager. Clones share it.
 #[derive(Clone)]
 pub struct Liveness {
     raft: Handle,
     /// Set while the writer lock is stuck.
-    writer_failure: Arc<Mutex<Option<Unhealthy>>>,
+    writer_failure: Arc<Mutex<Option<UnhealthyPart>>>,
     /// The leader service whose failure ended the last leadership term. Set during the backoff.
-    service_failure: Arc<Mutex<Option<Unhealthy>>>,
+    service_failure: Arc<Mutex<Option<UnhealthyPart>>>,
 }
 
 impl Liveness {
@@ -119,9 +113,9 @@ impl Liveness {
     }
 
     /// Returns the components that are currently unhealthy.
-    pub fn unhealthy(&self) -> Vec<Unhealthy> {
-        let apply = self.raft.status().wedged.then(|| Unhealthy {
-            component: "apply",
+    pub fn unhealthy(&self) -> Vec<UnhealthyPart> {
+        let apply = self.raft.status().wedged.then(|| UnhealthyPart {
+            name: "apply".to_owned(),
             reason:
                 "committed entries are not being applied: the disk or the object store is stalled"
                     .to_owned(),
@@ -132,7 +126,7 @@ impl Liveness {
     }
 
     /// Records or clears a leader service failure.
-    pub fn set_service_failure(&self, failure: Option<Unhealthy>) {
+    pub fn set_service_failure(&self, failure: Option<UnhealthyPart>) {
         *self.service_failure.lock() = failure;
     }
 
@@ -163,8 +157,8 @@ impl Liveness {
     }
 
     fn report_stuck_writer(&self) {
-        let failure = Unhealthy {
-            component: "store",
+        let failure = UnhealthyPart {
+            name: "store".to_owned(),
             reason: "a stuck transaction holds the writer lock".to_owned(),
         };
         let previous = self.writer_failure.lock().replace(failure);

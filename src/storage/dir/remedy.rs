@@ -22,7 +22,8 @@ impl Remedy<'_> {
         self.advice_for(dir, is_systemd_unit(dir))
     }
 
-    fn advice_for(self, dir: &Path, is_unit: bool) -> String {
+    /// Returns the instruction, given the result of [`is_systemd_unit`] in the node's process.
+    pub(crate) fn advice_for(self, dir: &Path, is_unit: bool) -> String {
         let dir = shell_word(&dir.to_string_lossy());
         match self {
             Remedy::Rejoin(addr) => {

@@ -233,7 +233,7 @@ fn quorum_loss_error_lists_missing_members() {
     // Stopping this manager loses quorum, so it logs a warning first.
     nodes[1].stop();
     let log = nodes[1].read_log().join("\n");
-    assert!(log.contains("3 managers, 1 reachable, 2 needed"), "{log}");
+    assert!(log.contains("1 of 3 reachable, 2 needed"), "{log}");
     let mut text = String::new();
     wait_for("the loss is noticed", TIMEOUT, || {
         let started = Instant::now();
@@ -241,10 +241,7 @@ fn quorum_loss_error_lists_missing_members() {
         assert_within(started.elapsed(), Duration::from_secs(8));
         text = String::from_utf8_lossy(&output.stderr).into_owned();
         // The loss of the leader may be detected before the last peer is marked unreachable.
-        let report = [
-            "does not have a leader",
-            "1 of 3 managers reachable, 2 needed",
-        ];
+        let report = ["does not have a leader", "1 of 3 reachable, 2 needed"];
         if !report.iter().all(|part| text.contains(part)) {
             Err(text.clone())
         } else if output.status.code() == Some(EXIT_NO_LEADER) {
@@ -262,7 +259,7 @@ fn quorum_loss_error_lists_missing_members() {
     assert!(
         survivor
             .ctl(&["cluster", "status"])
-            .contains("must come back")
+            .contains("have no quorum")
     );
     for node in &mut nodes {
         node.start_and_wait_for_socket();

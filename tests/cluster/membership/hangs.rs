@@ -124,7 +124,9 @@ async fn check_stalled_leader(point: &str, component: &str) {
     assert!(response.contains(&prefix), "{response}");
     assert_eq!(serving_status(&nodes[0]).await, ServingStatus::NotServing);
     let text = nodes[0].ctl(&["cluster", "status"]);
-    let line = text.lines().find(|line| line.starts_with("Unhealthy:"));
+    let line = text
+        .lines()
+        .find(|line| line.starts_with("CRITICAL manager_unhealthy:"));
     assert!(line.is_some_and(|line| line.contains(&prefix)), "{text}");
 
     nodes[0].release();

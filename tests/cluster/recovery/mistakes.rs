@@ -424,7 +424,7 @@ fn locked_peers_are_not_mistaken_for_lost_ones() {
     }
     nodes[0].ctl(&unlock);
     for peer in &nodes[1..] {
-        let text = wait_status(&nodes[0], &format!("{}: is locked", peer.remote()));
+        let text = wait_status(&nodes[0], &format!("{} is locked", peer.remote()));
         assert!(!text.contains("cluster recover"), "{text}");
     }
     for command in [&["node", "ls"][..], &["doctor"]] {
@@ -436,7 +436,7 @@ fn locked_peers_are_not_mistaken_for_lost_ones() {
         });
     }
     nodes[2].kill();
-    wait_status(&nodes[0], &format!("{}: unreachable", nodes[2].remote()));
+    wait_status(&nodes[0], &format!("{} is unreachable", nodes[2].remote()));
 
     nodes[0].kill();
     set_flags(&mut nodes[0], &[FORCE, &key_flag, &key_file]);

@@ -6,7 +6,6 @@ use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use tonic::transport::Channel;
 
-use super::quorum::has_reachable_leader;
 use crate::context::Context;
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::create_backup_response::Event;
@@ -20,6 +19,7 @@ use swarm_manager::cli::output::{Format, print_text, print_text_or_message, tabl
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::units::age;
+use swarm_manager::raft::QuorumStatus;
 use swarm_manager::services::admin::to_backup_info;
 use swarm_manager::storage::backup::{self, Backup};
 
@@ -104,7 +104,11 @@ pub async fn create(
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
     let status = admin.status(StatusRequest {}).await?.into_inner();
-    if !has_reachable_leader(&status) && !status.locked {
+    // A lost leader stays in the status until the election timeout.
+    let mut members = status.members.iter();
+    let has_leader = members.any(|member| member.leader && member.reachable)
+        && QuorumStatus::from(&status).has_quorum();
+    if !has_leader && !status.locked {
         let since = time::now()
             .seconds
             .saturating_sub_unsigned(status.leaderless_seconds);

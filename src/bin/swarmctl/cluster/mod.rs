@@ -2,8 +2,6 @@
 
 pub(super) mod backup;
 pub(super) mod ca;
-mod consistency;
-mod quorum;
 pub(super) mod recover;
 pub(super) mod token;
 pub(super) mod unlock;
@@ -16,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::errors::ConflictBackoff;
-use crate::key_value;
 use crate::resolve::{self, cluster_name};
+use crate::{doctor, key_value};
 use swarm_manager::api::admin::{MemberStatus, RotateDataKeyRequest, StatusResponse};
 use swarm_manager::api::types::*;
 use swarm_manager::cells;
@@ -26,8 +24,10 @@ use swarm_manager::cli::output::{
     print_text_or_message,
 };
 use swarm_manager::cli::units::{format_duration, parse_duration};
+use swarm_manager::raft::QuorumStatus;
 use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
 use swarm_manager::services::control::MAX_REPLICAS_LABEL;
+use swarm_manager::services::monitor::evaluate_status;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use token::TokenRole;
 
@@ -185,10 +185,14 @@ async fn status(context: &mut Context) -> anyhow::Result<()> {
 }
 
 fn status_text(status: &StatusResponse) -> String {
+    let findings = evaluate_status(status.clone());
+    let findings: String = findings
+        .iter()
+        .map(|finding| format!("\n{}", doctor::to_text(finding)))
+        .collect();
     if status.locked {
         return format!(
-            "Manager {} of cluster {} is locked.\nUnlock it with:\n  \
-             swarmctl unlock\n",
+            "Manager {} of cluster {}\n{findings}",
             status.node_id, status.cluster_id
         );
     }
@@ -214,22 +218,13 @@ fn status_text(status: &StatusResponse) -> String {
         ("Node", status.node_id.clone()),
         ("Version", status.version.clone()),
         ("Leader", leader_text),
-        ("Managers", quorum::text(status)),
+        ("Managers", QuorumStatus::from(status).to_string()),
         ("Epoch", format!("{:x}", status.epoch)),
         ("Raft term", status.term.to_string()),
         ("Raft log", raft_log),
         ("Uptime", uptime.to_string()),
         ("Objects", objects.collect::<Vec<_>>().join(", ")),
     ];
-    for warning in &status.warnings {
-        fields.push(("Warning", warning.clone()));
-    }
-    for component in &status.unhealthy {
-        fields.push((
-            "Unhealthy",
-            format!("{}: {}", component.name, component.reason),
-        ));
-    }
     if status.members.iter().any(|member| member.engine) {
         let text = "Docker Engines are managers, so failover takes 10 to 20 s and some features \
                     are off; see `swarmctl migrate plan`";
@@ -239,14 +234,6 @@ fn status_text(status: &StatusResponse) -> String {
     for member in status.members.iter().filter(|member| member.learner) {
         fields.push(("Learner", learner_text(status, member)));
     }
-    if !status.log_repair.is_empty() {
-        let text = format!(
-            "{}; that entry was already applied, but check the disk",
-            status.log_repair
-        );
-        fields.push(("Repaired", text));
-    }
-    fields.extend(tick_mismatch_text(status).map(|text| ("Raft ticks", text)));
     fields.extend(data_key_text(status).map(|text| ("Data key", text)));
     if let Some(state) = &status.root_key
         && (state.passphrase || state.protection != "plain")
@@ -254,7 +241,13 @@ fn status_text(status: &StatusResponse) -> String {
         fields.push(("CA key", unlock::root_key_protection(state).to_owned()));
     }
     if let Some(report) = &status.consistency {
-        fields.push(("Consistency", consistency::text(report)));
+        let (outcome, index, members) = (&report.outcome, report.index, &report.members);
+        let hashes = members.iter().filter(|each| !each.fingerprint.is_empty());
+        let compared = format!("{} of {} managers compared", hashes.count(), members.len());
+        fields.push((
+            "Consistency",
+            format!("{outcome} at index {index}, {compared}"),
+        ));
     }
     if let Some(schedule) = &status.backups
         && (!schedule.directory.is_empty() || !schedule.error.is_empty())
@@ -278,49 +271,27 @@ fn status_text(status: &StatusResponse) -> String {
     ];
     let members = status.members.iter();
     text += &output::table(&columns, members.map(|member| member_cells(status, member)));
-    if leader.is_none() {
-        text.push_str(&quorum::no_leader_text(status));
-    } else if !status.is_leader {
+    if leader.is_some() && !status.is_leader {
         text.push_str("\nMatch and lag are known to the leader only.\n");
     }
-    text
+    text + &findings
 }
 
-/// Lists each distinct value with the members that report it. Returns `None` if all agree. Members
-/// for which `value` returns `None` are ignored.
-fn describe_differences<T: Ord>(
-    status: &StatusResponse,
-    value: impl Fn(&MemberStatus) -> Option<T>,
-    show: impl Fn(&T) -> String,
-) -> Option<String> {
-    let mut nodes_by_value: BTreeMap<T, Vec<&str>> = BTreeMap::new();
-    for member in &status.members {
-        if let Some(value) = value(member) {
-            let nodes = nodes_by_value.entry(value).or_default();
-            nodes.push(&member.node_id);
-        }
-    }
-    let texts = nodes_by_value
-        .iter()
-        .map(|(value, nodes)| format!("{} on {}", show(value), nodes.join(", ")));
-    (nodes_by_value.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
-}
-
+/// Lists each version with the members that run it. Returns `None` if all known versions agree.
 fn version_mismatch_text(status: &StatusResponse) -> Option<String> {
-    let version = |member: &MemberStatus| Some(&member.version).filter(|v| !v.is_empty()).cloned();
-    let versions = describe_differences(status, version, |version| version.clone())?;
-    Some(format!(
-        "in progress: {versions}; feature level {} until all managers are upgraded",
-        status.feature_level
-    ))
-}
-
-fn tick_mismatch_text(status: &StatusResponse) -> Option<String> {
-    let tick = |member: &MemberStatus| Some(member.raft_tick_ms).filter(|ms| *ms > 0);
-    let ticks = describe_differences(status, tick, |ms| format!("{ms} ms"))?;
-    Some(format!(
-        "differ: {ticks}; start all managers with the same --raft-tick"
-    ))
+    let mut nodes_by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in status.members.iter().filter(|m| !m.version.is_empty()) {
+        let nodes = nodes_by_version.entry(&member.version).or_default();
+        nodes.push(&member.node_id);
+    }
+    let versions = nodes_by_version
+        .iter()
+        .map(|(version, nodes)| format!("{version} on {}", nodes.join(", ")));
+    let versions = Vec::from_iter(versions).join("; ");
+    let level = status.feature_level;
+    (nodes_by_version.len() > 1).then(|| {
+        format!("in progress: {versions}; feature level {level} until all managers are upgraded")
+    })
 }
 
 fn learner_text(status: &StatusResponse, member: &MemberStatus) -> String {
@@ -550,34 +521,25 @@ mod tests {
     }
 
     #[test]
-    fn differing_versions_and_ticks_are_reported() {
+    fn differing_versions_are_reported() {
         let mut status = status(&[true, true, false], Some(1));
         for member in &mut status.members {
-            (member.version, member.raft_tick_ms) = ("0.2.0".into(), 100);
+            member.version = "0.2.0".into();
         }
         status.feature_level = 2;
         let text = status_text(&status);
-        assert!(
-            !text.contains("Upgrade") && !text.contains("ticks"),
-            "{text}"
-        );
+        assert!(!text.contains("Upgrade"), "{text}");
         assert_eq!(text.matches("0.2.0").count(), 3, "{text}");
         // Members that have not responded are ignored.
         status.members[2].version.clear();
-        status.members[2].raft_tick_ms = 0;
         let no_contact = status_text(&status);
         assert!(no_contact.contains("unknown"), "{no_contact}");
         assert!(!no_contact.contains("Upgrade"), "{no_contact}");
         status.members[1].version = "0.1.0".into();
-        status.members[1].raft_tick_ms = 1000;
         status.feature_level = 1;
         let text = status_text(&status);
-        for part in [
-            "Upgrade:    in progress: 0.1.0 on n2; 0.2.0 on n1; feature level 1",
-            "differ: 100 ms on n1; 1000 ms on n2;",
-        ] {
-            assert!(text.contains(part), "{part}: {text}");
-        }
+        let line = "Upgrade:    in progress: 0.1.0 on n2; 0.2.0 on n1; feature level 1";
+        assert!(text.contains(line), "{text}");
     }
 
     #[test]
@@ -585,8 +547,8 @@ mod tests {
         let text = status_text(&status(&[true, false, false], None));
         for part in [
             "1 of 3 reachable, 2 needed",
-            "1 more must come back",
-            "n2 at 10.0.0.2:2377, n3 at 10.0.0.3:2377",
+            "the managers have no quorum",
+            "at 10.0.0.2:2377 is unreachable",
             "cluster recover",
         ] {
             assert!(text.contains(part), "{part}: {text}");

@@ -13,6 +13,7 @@ use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
 use crate::api::task::{ASSIGNED, COMPLETE, FAILED, REJECTED, RUNNING};
 use crate::api::types::{Node, Task};
+use crate::raft::QuorumStatus;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The path, content type and content of each asset.
@@ -108,7 +109,7 @@ pub(super) fn status(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
         "servedBy": facts.node_name(&local.node_id),
         "version": local.version,
         "term": raft.term,
-        "quorum": facts.quorum(),
+        "quorum": QuorumStatus::from(raft),
         "findings": Value::from_iter(findings),
         "managers": Value::from_iter(managers),
         "services": Value::from_iter(facts.workload.services.values().map(service_json)),
@@ -127,7 +128,7 @@ fn manager_json(facts: &Facts, member: &MemberStatus) -> Value {
     };
     let manager = facts.manager(&member.node_id);
     json!({
-        "name": facts.node_name(&member.node_id),
+        "name": member.name,
         "address": member.addr,
         "role": role,
         "lag": facts.lag(member),

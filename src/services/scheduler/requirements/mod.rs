@@ -48,21 +48,47 @@ pub enum Filter {
 }
 
 impl Filter {
-    /// Describes `count` rejections. Clients depend on these texts.
-    pub(super) fn describe(self, count: u32) -> String {
-        let nodes = if count == 1 { "node" } else { "nodes" };
-        let reason = match self {
-            Filter::Ready => return format!("{count} {nodes} not available for new tasks"),
-            Filter::MaxReplicas => return "max replicas per node limit exceed".to_owned(),
+    /// Returns the words that identify the filter in a task's error. Clients depend on them.
+    fn text(self) -> &'static str {
+        match self {
+            Filter::Ready => "not available for new tasks",
             Filter::Executor => "needs another executor",
             Filter::Resource => "insufficient resources",
             Filter::Plugin => "missing plugin",
             Filter::Constraint => "scheduling constraints not satisfied",
             Filter::Platform => "unsupported platform",
             Filter::HostPort => "host-mode port already in use",
-        };
-        format!("{reason} on {count} {nodes}")
+            Filter::MaxReplicas => "max replicas per node limit exceed",
+        }
     }
+
+    /// Describes `count` rejections.
+    pub(super) fn describe(self, count: u32) -> String {
+        let (text, nodes) = (self.text(), if count == 1 { "node" } else { "nodes" });
+        match self {
+            Filter::Ready => format!("{count} {nodes} {text}"),
+            Filter::MaxReplicas => text.to_owned(),
+            _ => format!("{text} on {count} {nodes}"),
+        }
+    }
+}
+
+/// The filters that can keep a task from a ready node, with their names in metrics. They are listed
+/// last to first, because a node that a later filter rejects came closer to fitting.
+pub(crate) const PENDING_REASONS: [(Filter, &str); 7] = [
+    (Filter::MaxReplicas, "max_replicas"),
+    (Filter::HostPort, "host_port"),
+    (Filter::Platform, "platform"),
+    (Filter::Constraint, "constraint"),
+    (Filter::Plugin, "plugin"),
+    (Filter::Resource, "resources"),
+    (Filter::Executor, "executor"),
+];
+
+/// Returns the first of [`PENDING_REASONS`] that a pending task's error names.
+pub(crate) fn pending_reason(error: &str) -> Option<&'static str> {
+    let mut reasons = PENDING_REASONS.into_iter();
+    reasons.find_map(|(filter, reason)| error.contains(filter.text()).then_some(reason))
 }
 
 /// The number of nodes that each filter rejected. `Display` lists them by descending count, with

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::raft::{self, Leadership, MemberView, RaftError};
+use crate::raft::{Leadership, MemberView, RaftError};
 use crate::services::members::Group;
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
@@ -187,39 +187,3 @@ async fn track_leadership(shared: Weak<Shared>, mut leadership: watch::Receiver<
 /// Prefix of the no-leader error, which Docker tools match on.
 pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers \
     are online. Make sure more than half of the managers are online.";
-
-/// Explains the no-leader error with the missing managers, the quorum and the remedy.
-pub fn no_leader_message(
-    members: &[MemberView],
-    warnings: &[String],
-    name_of: &dyn Fn(&str) -> String,
-) -> String {
-    let voters: Vec<_> = members.iter().filter(|member| !member.learner).collect();
-    let needed = raft::quorum(voters.len());
-    let reachable = voters.iter().filter(|member| member.reachable).count();
-    let missing: Vec<String> = voters
-        .iter()
-        .filter(|member| !member.reachable)
-        .map(|member| format!("{} at {}", name_of(&member.node_id), member.addr))
-        .collect();
-    let missing = if missing.is_empty() {
-        String::new()
-    } else {
-        format!(", missing: {}", missing.join(", "))
-    };
-    let advice = if !warnings.is_empty() {
-        warnings.join(". ")
-    } else if reachable >= needed {
-        "An election is in progress; if it does not finish, run `swarmctl cluster status` on each \
-         manager"
-            .to_owned()
-    } else {
-        "If they are lost for good, stop this manager and start it with --force-new-cluster"
-            .to_owned()
-    };
-    format!(
-        "{reachable} of {} managers reachable, {needed} needed{missing}. \
-         {advice}",
-        voters.len()
-    )
-}

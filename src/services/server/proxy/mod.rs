@@ -45,7 +45,7 @@ use link::{LeaderLink, SendOutcome};
 use lookup::Peer;
 
 pub use lookup::NO_LEADER;
-pub(crate) use lookup::{LeaderLookup, Route, no_leader_message};
+pub(crate) use lookup::{LeaderLookup, Route};
 
 /// Total time a call may wait for a leader. Quorum loss fails sooner; this limit covers a new
 /// leader that is slow to become ready.
