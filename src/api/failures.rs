@@ -11,6 +11,9 @@ use super::types::{Task, TaskState};
 const COUNT_LABEL: &str = "swarmmanager.failures";
 const ERROR_LABEL: &str = "swarmmanager.last-error";
 
+/// Number of consecutive failures that counts as a crash loop.
+pub const CRASH_LOOP_FAILURES: u64 = 3;
+
 /// Maximum length of an error that is copied into another object.
 const ERROR_CHARS_MAX: usize = 1_000;
 

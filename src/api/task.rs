@@ -212,6 +212,15 @@ pub fn replicas(service: &Service) -> u64 {
     }
 }
 
+/// Returns the time for which a new task of the service must run to count as stable.
+pub fn monitor_period(service: &Service) -> Duration {
+    let config = match service.update_status().state() {
+        UpdateState::RollbackCompleted => service.spec().rollback(),
+        _ => service.spec().update(),
+    };
+    time::to_std_or_zero(Some(&config.monitor.unwrap_or(defaults::UPDATE_MONITOR)))
+}
+
 /// Returns true if the node (`None` if removed) loses its tasks. Paused, unknown and disconnected
 /// nodes keep theirs.
 pub(crate) fn is_down_drained_or_removed(node: Option<&Node>) -> bool {
@@ -290,6 +299,7 @@ pub(crate) fn backoff(task: &Task) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::update_status::UpdateState;
     use crate::api::types::{NodeSpec, NodeStatus, RestartPolicy, TaskStatus};
 
     #[test]

@@ -24,6 +24,7 @@ pub(crate) mod members;
 pub(crate) mod migration;
 pub mod monitor;
 pub mod orchestrator;
+mod progress;
 pub(crate) mod records;
 pub mod scheduler;
 mod secret_driver;

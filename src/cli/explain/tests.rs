@@ -154,7 +154,7 @@ fn nodes_with_one_drained() -> Vec<Node> {
 #[tokio::test]
 async fn explains_unschedulable_task() {
     // The tasks of `old` leave no active node with the 1536 MiB that a task of `db` needs.
-    let (old, db) = (service("old", 2, 512), service("db", 3, 1536));
+    let (old, db) = (service("old", 3, 512), service("db", 3, 1536));
     let tasks = vec![
         task(&old, 1, TaskState::Running, "worker-1"),
         task(&old, 2, TaskState::Running, "worker-2"),

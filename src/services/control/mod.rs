@@ -70,6 +70,9 @@ pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
 pub const METADATA_FORCE: &str = "swarm-force";
 /// Request metadata of `ListConfigs` whose presence leaves the data out of the response.
 pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
+/// Request metadata of `ListServiceStatuses` whose presence asks for the desired tasks as
+/// `swarmctl service explain` counts them, instead of as SwarmKit does.
+pub const METADATA_PROGRESS: &str = "swarm-progress";
 
 /// Request metadata of `UpdateCluster` whose presence cancels a root rotation. In SwarmKit's API
 /// the only way to cancel one is to submit the current root with its key, which clients lack.

@@ -56,7 +56,6 @@ control_service! {
     create_service(CreateServiceRequest) -> CreateServiceResponse;
     update_service(UpdateServiceRequest) -> UpdateServiceResponse;
     remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
-    list_service_statuses(ListServiceStatusesRequest) -> ListServiceStatusesResponse;
     get_network(GetNetworkRequest) -> GetNetworkResponse;
     create_network(CreateNetworkRequest) -> CreateNetworkResponse;
     remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
@@ -81,6 +80,7 @@ control_service! {
     update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     @with_metadata
+    list_service_statuses(ListServiceStatusesRequest) -> ListServiceStatusesResponse;
     get_node(GetNodeRequest) -> GetNodeResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;

@@ -5,6 +5,7 @@
 //! scheduler's own filters. Only rebalancing writes to the store. The number of concurrent
 //! requests and the length of each list in a response are limited.
 
+mod convergence;
 mod rebalance;
 mod service;
 mod simulate;
@@ -23,15 +24,17 @@ use super::control::{self, ControlError, ControlResult, fetch, required};
 use super::leader::reconcile::Now;
 use super::orchestrator::lifecycle::{IdSource, TaskFactory};
 use super::orchestrator::updater::records;
+use super::progress::{Nodes, Progress, TaskScan};
 use super::scheduler::SchedulerView;
 use super::scheduler::requirements::Requirements;
 use super::scheduler::survey::Survey;
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
 use crate::api::admin::{
     ExplainServiceRequest, ExplainServiceResponse, ExplainTaskRequest, ExplainTaskResponse,
-    ListUpdatesRequest, ListUpdatesResponse, RebalanceRequest, RebalanceResponse,
-    SimulateServiceRequest, SimulateServiceResponse,
+    GetProgressRequest, ListUpdatesRequest, ListUpdatesResponse, RebalanceRequest,
+    RebalanceResponse, ServiceProgress, SimulateServiceRequest, SimulateServiceResponse,
 };
+use crate::api::task::monitor_period;
 use crate::api::types::{Resource, Service, ServiceSpec, Task};
 use crate::storage::{ProposeError, ReadTx, Store, StoreError};
 
@@ -62,6 +65,13 @@ impl ExplainContext<'_> {
             ids: IdSource::default(),
             now: self.now,
         })
+    }
+
+    fn progress(&self, service: &Service, nodes: &Nodes) -> ControlResult<(Progress, TaskScan)> {
+        let progress = Progress::of(self.view, service, nodes)?;
+        let stable_after = monitor_period(service);
+        let scan = TaskScan::read(self.view, service, nodes, progress, stable_after, self.now)?;
+        Ok((progress, scan))
     }
 
     /// Checks which nodes could take `task`, or only whether `preassigned_node` could.
@@ -132,6 +142,17 @@ impl Orchestration for Explainer {
         let response = self.run_with_context(move |context| {
             let id = required(&request.get_ref().service_id)?;
             service::explain(context, &fetch::<Service>(context.view, id)?)
+        });
+        Ok(Response::new(response.await?))
+    }
+
+    async fn get_progress(
+        &self,
+        request: Request<GetProgressRequest>,
+    ) -> Result<Response<ServiceProgress>, Status> {
+        let response = self.run_with_context(move |context| {
+            let id = required(&request.get_ref().service_id)?;
+            convergence::assess(context, &fetch::<Service>(context.view, id)?)
         });
         Ok(Response::new(response.await?))
     }

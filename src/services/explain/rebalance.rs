@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::{ExplainContext, not_leader_error, text};
 use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
-use crate::api::naming::short_task_name;
+use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, RUNNING};
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, Service, Task, UpdateConfig};
@@ -157,7 +157,7 @@ fn plan_spread(
         }
         let node_name = |id: &str| {
             let node = context.view.get::<Node>(id);
-            node.map(|node| node.map_or_else(|| id.to_owned(), |node| text::node_name(&node)))
+            node.map(|node| node.map_or_else(|| id.to_owned(), |node| node_display_name(&node)))
         };
         response.moves.push(PlannedMove {
             task_id: task.id.clone(),
@@ -179,7 +179,7 @@ fn plan_drain(
     if !task::is_paused(&node) && !task::is_drained(&node) {
         return Err(ControlError::FailedPrecondition(format!(
             "cannot move tasks off node {}: it is active; pause it first",
-            text::node_name(&node)
+            node_display_name(&node)
         )));
     }
     let mut response = RebalanceResponse::default();
@@ -212,7 +212,7 @@ fn plan_drain(
         response.moves.push(PlannedMove {
             task_id: task.id.clone(),
             name,
-            from_node: text::node_name(&node),
+            from_node: node_display_name(&node),
             to_node: String::new(),
         });
     }

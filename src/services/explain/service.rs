@@ -1,10 +1,7 @@
 //! Explanation of a service, with tasks grouped by what they are waiting for.
-//!
-//! Counts are of *slots*: the replicas of a service, or the nodes of a global service.
 
 use std::cmp::Reverse;
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::ExplainContext;
@@ -12,15 +9,13 @@ use super::task::{Stage, explain as explain_task};
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::short_task_name;
-use crate::api::task::{self, REMOVE};
-use crate::api::types::service_spec::Mode;
+use crate::api::task;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::{Service, Task};
 use crate::services::control::ControlResult;
-use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::history::has_exited;
-use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::updater::{describe_skipped_nodes, is_paused};
+use crate::services::progress::{Nodes, is_active};
 use crate::storage::By;
 
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
@@ -37,33 +32,20 @@ struct GroupKey {
     unreachable_node: Option<String>,
 }
 
-/// The result of scanning a service's tasks.
-#[derive(Default)]
-struct TaskScan {
-    /// Slots with a task that has not been told to stop, other than a completed job task.
-    active_slots: HashSet<SlotKey>,
-    running_slots: HashSet<SlotKey>,
-    /// Slots with a job task that has completed.
-    completed_slots: HashSet<SlotKey>,
-    /// Each group of waiting tasks: its size, and its task with the lowest slot as an example.
-    waiting_groups: HashMap<GroupKey, (u64, Arc<Task>)>,
-    /// Slots that are neither active nor completed, each with its last terminal task.
-    ended_slots: HashMap<SlotKey, Arc<Task>>,
-}
-
 pub(super) fn explain(
     context: &ExplainContext<'_>,
     service: &Service,
 ) -> ControlResult<ExplainServiceResponse> {
-    let scan = scan(context, service)?;
-    let unfilled = count_unfilled_slots(context, service, &scan)?;
+    let nodes = Nodes::read(context.view)?;
+    let (progress, scan) = context.progress(service, &nodes)?;
+    let unfilled = progress.unfilled();
     let update = service.update_status.clone().unwrap_or_default();
 
     let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: service.spec().annotations().name.clone(),
-        desired: scan.active_slots.len() as u64 + unfilled,
-        running: scan.running_slots.len() as u64,
+        desired: progress.desired,
+        running: progress.running,
         update_state: match update.state() {
             UpdateState::Unknown => String::new(),
             state => state.as_str_name().to_owned(),
@@ -73,9 +55,9 @@ pub(super) fn explain(
         ..ExplainServiceResponse::default()
     };
     if unfilled > 0 {
-        explanation.unfilled_reason = unfilled_reason(&scan);
+        explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
     }
-    let mut groups: Vec<(u64, Arc<Task>)> = scan.waiting_groups.into_values().collect();
+    let mut groups = waiting_groups(context, service, &nodes)?;
     groups.sort_by_key(|(size, example)| (Reverse(*size), example.slot, example.id.clone()));
     explanation.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
     for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
@@ -84,7 +66,7 @@ pub(super) fn explain(
             example: Some(explain_task(context, &example)?),
         });
     }
-    explanation.summary = summary(service, &explanation, scan.completed_slots.len());
+    explanation.summary = summary(service, &explanation, progress.completed);
     let view = context.view;
     let skipped = describe_skipped_nodes(service, |by| view.find(by), |id| view.get(id))?;
     if let Some(skipped) = skipped {
@@ -93,70 +75,18 @@ pub(super) fn explain(
     Ok(explanation)
 }
 
-/// Returns the number of slots that should have a task but have none.
-fn count_unfilled_slots(
+/// Groups the active tasks that are not running. Returns each group's size, and its task with the
+/// lowest slot as an example.
+fn waiting_groups(
     context: &ExplainContext<'_>,
     service: &Service,
-    scan: &TaskScan,
-) -> ControlResult<u64> {
-    Ok(match task::mode(service) {
-        Some(Mode::ReplicatedJob(_)) => scan.ended_slots.len() as u64,
-        Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
-            let requirements = NodeRequirements::of(service);
-            let filled_slots = scan.active_slots.union(&scan.completed_slots);
-            let filled: HashSet<&String> = filled_slots.map(|slot| &slot.node_id).collect();
-            let mut nodes = context.view.find::<Node>(By::All)?;
-            nodes.retain(|node| requirements.can_create_on(node) && !filled.contains(&node.id));
-            nodes.len() as u64
-        }
-        _ => task::replicas(service).saturating_sub(scan.active_slots.len() as u64),
-    })
-}
-
-fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskScan> {
-    let mut scan = TaskScan::default();
-    let mut runnable = Vec::new();
+    nodes: &Nodes,
+) -> ControlResult<Vec<(u64, Arc<Task>)>> {
+    let mut groups = HashMap::new();
     let by = By::ServiceId(service.id.clone());
     context.view.each::<Task>(by, |task| {
-        if task.desired_state >= REMOVE || task::is_stale_iteration(task, service) {
-            return;
-        }
-        let slot = SlotKey::of(task, service);
-        if task::is_completed_job_task(task) {
-            scan.completed_slots.insert(slot);
-        } else if task::is_runnable(task) {
-            scan.active_slots.insert(slot);
-            runnable.push(Arc::clone(task));
-        } else if task::is_terminal(task) {
-            let last = scan
-                .ended_slots
-                .entry(slot)
-                .or_insert_with(|| Arc::clone(task));
-            if task::slot_order_key(last) < task::slot_order_key(task) {
-                *last = Arc::clone(task);
-            }
-        }
-    })?;
-    scan.ended_slots.retain(|slot, _| {
-        !scan.active_slots.contains(slot) && !scan.completed_slots.contains(slot)
-    });
-    let mut nodes = HashMap::new();
-    for task in &runnable {
-        let node = match nodes.entry(&task.node_id) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(context.view.get::<Node>(&task.node_id)?),
-        };
-        scan.add_runnable(service, task, node.as_deref());
-    }
-    Ok(scan)
-}
-
-impl TaskScan {
-    /// Records a task that has not been told to stop as either running or waiting.
-    fn add_runnable(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>) {
-        let stage = Stage::of(task, node);
-        if stage == Stage::Running {
-            self.running_slots.insert(SlotKey::of(task, service));
+        let stage = Stage::of(task, nodes.of_task(task));
+        if stage == Stage::Running || !is_active(task, service) {
             return;
         }
         let earlier_failures = Failures::of_predecessors_until_running(task);
@@ -167,18 +97,17 @@ impl TaskScan {
             spec_version: task.spec_version.map(|version| version.index),
             unreachable_node: (stage == Stage::UnreachableNode).then(|| task.node_id.clone()),
         };
-        let group = self.waiting_groups.entry(key);
-        let (size, example) = group.or_insert_with(|| (0, Arc::clone(task)));
+        let (size, example) = groups.entry(key).or_insert_with(|| (0, Arc::clone(task)));
         *size += 1;
         if task.slot < example.slot {
             *example = Arc::clone(task);
         }
-    }
+    })?;
+    Ok(groups.into_values().collect())
 }
 
-fn unfilled_reason(scan: &TaskScan) -> String {
-    let ended = scan.ended_slots.values();
-    let Some(last) = ended.max_by_key(|task| task::status_time_key(task)) else {
+fn unfilled_reason(ended: Option<&Task>) -> String {
+    let Some(last) = ended else {
         return "their tasks are being created".to_owned();
     };
     let cause = if has_exited(last) {
@@ -192,7 +121,7 @@ fn unfilled_reason(scan: &TaskScan) -> String {
     )
 }
 
-fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: usize) -> String {
+fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u64) -> String {
     let mut summary = match (explanation.running, explanation.desired) {
         (_, 0) if task::is_global(service) && completed == 0 => {
             "no active node satisfies its constraints and can run its image".to_owned()

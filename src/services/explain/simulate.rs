@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::{ExplainContext, not_leader_error, text};
 use crate::api::admin::{NodeShare, SimulateServiceResponse};
 use crate::api::ids::new_id;
+use crate::api::naming::node_display_name;
 use crate::api::task::{self, PENDING};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Service, ServiceSpec, Task, Version};
@@ -132,7 +133,7 @@ fn node_shares(model: &DryRunModel, tasks_per_node: &BTreeMap<Arc<str>, u64>) ->
         let (node, active) = model.node(id)?;
         Some(NodeShare {
             node_id: node.id.clone(),
-            name: text::node_name(node),
+            name: node_display_name(node),
             tasks: *tasks,
             // The node's active tasks in the model include the simulated ones.
             present: u64::from(active).saturating_sub(*tasks),

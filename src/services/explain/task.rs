@@ -83,7 +83,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         stage: stage.to_string(),
         since_unix_seconds: task::status_time(task).map_or(0, |time| time.seconds),
         node_id: task.node_id.clone(),
-        node_name: node.map_or(String::new(), text::node_name),
+        node_name: node.map_or(String::new(), naming::node_display_name),
         error: failures::cause(task),
         ..TaskExplanation::default()
     };
@@ -207,7 +207,7 @@ fn explain_start_delay(
         explanation.summary = format!(
             "waiting for its predecessor {} to stop on {unreachable}node {}",
             old.id,
-            text::node_name(&node)
+            naming::node_display_name(&node)
         );
     } else if !remaining.is_zero() {
         explanation.summary = format!(
@@ -240,7 +240,7 @@ fn explain_unreachable(node: Option<&Node>, explanation: &mut TaskExplanation) {
         explanation.summary = "its node was removed; it is being replaced".to_owned();
         return;
     };
-    let name = text::node_name(node);
+    let name = naming::node_display_name(node);
     let state = if task::is_down(node) {
         "down"
     } else {

@@ -4,8 +4,8 @@
 
 use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo};
 use crate::api::constraint::unknown_key_warning;
-use crate::api::naming;
-use crate::api::types::{Node, TaskSpec};
+use crate::api::naming::node_display_name;
+use crate::api::types::TaskSpec;
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{ExampleNode, RejectionGroup};
 
@@ -19,14 +19,6 @@ const SUGGESTED_NODES_MAX: usize = 3;
 const NANO_CPUS_PER_CPU: i128 = 1_000_000_000;
 /// Memory units with the base-2 logarithm of their size, largest first.
 const MEMORY_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-
-/// Returns a node's name, or its ID if it has none.
-pub fn node_name(node: &Node) -> String {
-    match naming::node_name(node) {
-        name if name.is_empty() => node.id.clone(),
-        name => name,
-    }
-}
 
 /// Formats a resource amount, such as `1.5 GiB` or `0.5`.
 pub fn amount(resource: &Resource, value: i128) -> String {
@@ -114,7 +106,9 @@ pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
 /// Suggests how to make the rejected nodes suitable.
 fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
     let names = group.examples.iter().take(SUGGESTED_NODES_MAX);
-    let names: Vec<String> = names.map(|example| node_name(&example.node)).collect();
+    let names: Vec<String> = names
+        .map(|example| node_display_name(&example.node))
+        .collect();
     let first = names.first().map_or("NODE", String::as_str);
     match &group.reason {
         Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
@@ -218,7 +212,7 @@ fn rejected_node(example: &ExampleNode) -> RejectedNode {
     });
     RejectedNode {
         node_id: example.node.id.clone(),
-        name: node_name(&example.node),
+        name: node_display_name(&example.node),
         text: texts.collect::<Vec<_>>().join("; "),
         shortages: shortages.collect(),
     }

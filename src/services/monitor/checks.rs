@@ -8,8 +8,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::facts::{Facts, Manager};
-use super::workload::{REASON_ADDRESSES, Rollout, ServiceFacts};
+use super::workload::{REASON_ADDRESSES, ServiceFacts, age_secs};
 use crate::api::admin::{Fault, Finding, MemberStatus, StatusResponse, Validity};
+use crate::api::failures::{self, CRASH_LOOP_FAILURES};
+use crate::api::naming::short_task_name;
+use crate::api::task::has_failed;
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -46,8 +49,8 @@ const PENDING_SECS_MAX: i64 = 30;
 /// Time allowed for an update's new task to start, including the image pull and stopping the
 /// previous task.
 const STARTING_SECS_MAX: i64 = 5 * MINUTE;
-/// Number of consecutive failures that counts as a crash loop.
-const CRASH_LOOP_FAILURES: u64 = 3;
+/// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
+const PERIODIC_DELAY_SECS: i64 = MINUTE;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
 const FINDINGS_PER_CHECK_MAX: usize = 20;
 
@@ -68,9 +71,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     for service in facts.workload.services.values() {
         checks.failures(service);
         checks.pending(service);
-        if let Some(rollout) = &service.rollout {
-            checks.rollout(&service.name, rollout);
-        }
+        checks.rollout(service);
     }
     checks.finish()
 }
@@ -500,32 +501,38 @@ impl Checks<'_> {
     }
 
     fn failures(&mut self, service: &ServiceFacts) {
-        let name = &service.name;
+        let name = service.name();
         let fix = |action: &str| {
             format!("find the cause with `swarmctl service logs {name}`, then {action}")
         };
-        if let Some((task, failures)) = &service.restarting
+        let (scan, object) = (&service.scan, &service.service);
+        let delay = object.spec().task().restart().delay;
+        let is_periodic = delay.is_some_and(|delay| delay.seconds >= PERIODIC_DELAY_SECS)
+            && !scan.last_exit.as_deref().is_some_and(has_failed);
+        if let Some((task, failures)) = &scan.restarting
             && failures.count >= CRASH_LOOP_FAILURES
+            && !is_periodic
         {
+            let task = short_task_name(task);
             let message = format!("task {task} has failed {} times in a row", failures.count);
             let fix = fix("correct the service or roll it back");
             let finding = self.add("crash_loop", WARNING, name, message, fix);
             finding.task_error = failures.error.clone();
         }
-        if let Some(error) = &service.last_error
-            && service.missing_replicas > 0
-            && service.secs_since_update > PENDING_SECS_MAX
+        let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
+        if let Some(task) = scan.abandoned(object).filter(|task| has_failed(task))
+            && self.facts.workload.now.saturating_sub(updated_at) > PENDING_SECS_MAX
         {
-            let tasks = format_task_count(service.missing_replicas);
+            let tasks = format_task_count(service.progress.unfilled());
             let message = format!("{tasks} of service {name} will not be restarted");
             let fix = fix(&format!("`swarmctl service update --force {name}`"));
             let finding = self.add("restarts_exhausted", WARNING, name, message, fix);
-            finding.task_error = error.clone();
+            finding.task_error = failures::cause(task);
         }
     }
 
     fn pending(&mut self, service: &ServiceFacts) {
-        let name = &service.name;
+        let name = service.name();
         for (reason, pending) in &service.pending {
             let cause = if pending.error.is_empty() {
                 *reason
@@ -544,22 +551,30 @@ impl Checks<'_> {
         }
     }
 
-    fn rollout(&mut self, name: &str, rollout: &Rollout) {
-        let (kind, remedy) = match rollout.state {
+    fn rollout(&mut self, service: &ServiceFacts) {
+        let Some(state) = service.rollout() else {
+            return;
+        };
+        let (name, now) = (service.name(), self.facts.workload.now);
+        let (kind, remedy) = match state {
             UpdateState::RollbackStarted | UpdateState::RollbackPaused => ("rollback", "update"),
             _ => ("update", "rollback"),
         };
-        let overdue = rollout.waiting.as_ref().filter(|task| match task.state {
-            TaskState::New | TaskState::Pending => task.age_secs > PENDING_SECS_MAX,
-            _ => task.age_secs > STARTING_SECS_MAX,
+        let starting = service.scan.starting.as_ref();
+        let overdue = starting.filter(|task| match task.status().state() {
+            TaskState::New | TaskState::Pending => age_secs(task, now) > PENDING_SECS_MAX,
+            _ => age_secs(task, now) > STARTING_SECS_MAX,
         });
-        let cause = match (rollout.state, overdue) {
+        let cause = match (state, overdue) {
             (UpdateState::Paused | UpdateState::RollbackPaused, _) => {
                 "is paused after a failure".to_owned()
             }
             (_, Some(task)) => {
-                let age = format_duration(task.age_secs);
-                format!("has waited {age} for task {} to start", task.name)
+                let age = format_duration(age_secs(task, now));
+                format!(
+                    "has waited {age} for task {} to start",
+                    short_task_name(task)
+                )
             }
             (_, None) => return,
         };

@@ -8,7 +8,7 @@ use prost_types::Timestamp;
 
 use super::facts::Facts;
 use super::gauges::Gauges;
-use super::workload::{NodeFacts, Rollout, ServiceFacts, WaitingTask, Workload};
+use super::workload::{NodeFacts, ServiceFacts, Workload};
 use super::{checks, page};
 use crate::api::admin::{
     BackupSchedule, ConsistencyReport, Fault, MemberStateHash, MemberStatus, NetworkUsage,
@@ -273,26 +273,22 @@ fn nearly_full_network_is_reported() {
 #[test]
 fn image_pull_gets_extra_time_before_update_counts_as_blocked() {
     let findings_with = |update, state, age_seconds| {
-        let waiting = Some(WaitingTask {
-            name: "web.1".into(),
-            state,
-            age_secs: age_seconds,
-        });
-        let rollout = Some(Rollout {
-            state: update,
-            updated: 0,
-            waiting,
-        });
-        let services = [(
-            "web".to_owned(),
-            ServiceFacts {
-                rollout,
-                ..Default::default()
-            },
-        )]
-        .into();
+        let (mut service, mut task) = (Service::default(), Task::default());
+        service
+            .update_status
+            .get_or_insert_default()
+            .set_state(update);
+        task.status.get_or_insert_default().set_state(state);
+        task.meta.get_or_insert_default().created_at = Some(Timestamp::default());
+        let mut facts = ServiceFacts {
+            service: Arc::new(service),
+            ..Default::default()
+        };
+        facts.scan.starting = Some(Arc::new(task));
+        let services = [("web".to_owned(), facts)].into();
         findings(|facts| {
             facts.workload = Arc::new(Workload {
+                now: age_seconds,
                 services,
                 ..Default::default()
             })

@@ -1,32 +1,31 @@
 //! A summary of the nodes, services and tasks in one store view.
 //!
-//! To keep the scan cheap, a service's tasks are decoded only if it has an unfinished update or
-//! tasks that are starting or have exited. Each `now` is in Unix seconds.
+//! To keep the scan cheap, a service's tasks are decoded only if it is an unfinished job, or has an
+//! unfinished update or tasks that are starting or have exited. Each `now` is in Unix seconds.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use prost_types::Timestamp;
 
-use crate::api::failures::{self, Failures};
 use crate::api::network::DEFAULT_ADDRESS_POOL;
-use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, RUNNING};
+use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Network, Node, Service, Task, TaskState};
+use crate::api::types::{Network, Node, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
-use crate::services::orchestrator::lifecycle::SlotKey;
-use crate::services::orchestrator::updater::is_outdated;
+use crate::services::progress::{Nodes, Progress, TaskScan};
 use crate::services::scheduler::requirements::{self, PENDING_REASONS};
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// A task that has run this long no longer counts as crash-looping.
-const STABLE_SECS: i64 = 5 * 60;
-/// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
-const PERIODIC_DELAY_SECS: i64 = 60;
+const STABLE_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// The number of characters to which the errors of pending tasks are truncated.
 const TEXT_CHARS_MAX: usize = 300;
@@ -42,6 +41,8 @@ const REASON_NO_NODE: &str = "no_node";
 
 #[derive(Default)]
 pub(super) struct Workload {
+    /// The time of the summary.
+    pub now: i64,
     /// By ID.
     pub nodes: BTreeMap<String, NodeFacts>,
     /// By ID.
@@ -64,20 +65,26 @@ pub(super) struct NodeFacts {
 
 #[derive(Default)]
 pub(super) struct ServiceFacts {
-    pub name: String,
-    /// The replica count or, for other modes, the number of tasks that should run.
-    pub desired: u64,
-    pub running: u64,
-    /// Desired replicas that have no task, for example because restarts are exhausted.
-    pub missing_replicas: u64,
-    pub secs_since_update: i64,
+    pub service: Arc<Service>,
+    pub progress: Progress,
+    /// Empty unless the service has an unfinished update or tasks that are starting or have exited.
+    pub scan: TaskScan,
     /// By the reason why the tasks wait, one of [`pending_reasons`].
     pub pending: BTreeMap<&'static str, Pending>,
-    /// The name of the restarting task with the most consecutive failures, and those failures.
-    pub restarting: Option<(String, Failures)>,
-    /// The error of the task that failed last, if it had the current spec.
-    pub last_error: Option<String>,
-    pub rollout: Option<Rollout>,
+}
+
+impl ServiceFacts {
+    pub fn name(&self) -> &str {
+        &self.service.spec().annotations().name
+    }
+
+    /// Returns the state of an unfinished update or rollback.
+    pub fn rollout(&self) -> Option<UpdateState> {
+        match self.service.update_status().state() {
+            UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => None,
+            state => Some(state),
+        }
+    }
 }
 
 /// Tasks that wait for the allocator or the scheduler, with the age and error of the oldest.
@@ -88,40 +95,21 @@ pub(super) struct Pending {
     pub error: String,
 }
 
-/// An unfinished update or rollback.
-#[derive(Default)]
-pub(super) struct Rollout {
-    pub state: UpdateState,
-    /// Running tasks with the current spec.
-    pub updated: u64,
-    /// The oldest task with the current spec that is not running yet.
-    pub waiting: Option<WaitingTask>,
-}
-
-pub(super) struct WaitingTask {
-    pub name: String,
-    pub state: TaskState,
-    pub age_secs: i64,
-}
-
 impl Workload {
     /// Summarizes `view` at `now`, in Unix seconds.
     pub fn read(view: &ReadTx, now: i64) -> Result<Workload, StoreError> {
         let mut workload = Workload {
+            now,
             tasks: view.task_totals().clone(),
             ..Default::default()
         };
-        view.each::<Node>(By::All, |node| {
+        let nodes = Nodes::read(view)?;
+        for node in nodes.iter() {
             workload.nodes.insert(node.id.clone(), node_facts(node));
-        })?;
-        for service in &view.find::<Service>(By::All)? {
-            let facts = service_facts(view, service, now)?;
-            workload.services.insert(service.id.clone(), facts);
         }
-        for ((service_id, _), count_on_down_nodes) in view.running_on_down_nodes()? {
-            if let Some(service) = workload.services.get_mut(service_id) {
-                service.running = service.running.saturating_sub(*count_on_down_nodes);
-            }
+        for service in &view.find::<Service>(By::All)? {
+            let facts = service_facts(view, service, &nodes, now)?;
+            workload.services.insert(service.id.clone(), facts);
         }
         workload.read_pending(view, now)?;
         workload.read_cluster(view)?;
@@ -176,142 +164,36 @@ fn node_facts(node: &Node) -> NodeFacts {
     }
 }
 
-fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFacts, StoreError> {
-    let counts = view.task_counts_of_service(&service.id);
-    let live = counts.sum(|desired, observed| desired <= COMPLETE && observed <= RUNNING);
-    let desired = if task::is_replicated(service) {
-        task::replicas(service)
-    } else {
-        live
-    };
+fn service_facts(
+    view: &ReadTx,
+    service: &Arc<Service>,
+    nodes: &Nodes,
+    now: i64,
+) -> Result<ServiceFacts, StoreError> {
     let mut facts = ServiceFacts {
-        name: service.spec().annotations().name.clone(),
-        desired,
-        running: counts.observed(TaskState::Running),
-        missing_replicas: desired.saturating_sub(counts.sum(|desired, _| desired <= COMPLETE)),
-        secs_since_update: service
-            .meta()
-            .updated_at
-            .map_or(0, |time| now.saturating_sub(time.seconds)),
-        rollout: rollout(view, service, now)?,
+        service: service.clone(),
         ..Default::default()
     };
-    if counts.sum(|desired, state| {
-        exited_unexpectedly(service, state) || (desired <= COMPLETE && state < RUNNING)
-    }) > 0
-    {
-        fill_failures(view, service, now, &mut facts)?;
+    let counts = view.task_counts_of_service(&service.id);
+    let is_job = task::is_job(service);
+    // Counting a job reads its tasks, and a finished one has none that are desired or running.
+    if is_job && counts.sum(|desired, state| desired < REMOVE && state != COMPLETE) == 0 {
+        return Ok(facts);
+    }
+    facts.progress = Progress::of(view, service, nodes)?;
+    let starting_or_exited = counts.sum(|desired, state| match state {
+        FAILED | REJECTED => true,
+        COMPLETE => !is_job,
+        _ => desired <= COMPLETE && state < RUNNING,
+    });
+    if facts.rollout().is_some() || starting_or_exited > 0 {
+        let now = Timestamp {
+            seconds: now,
+            nanos: 0,
+        };
+        facts.scan = TaskScan::read(view, service, nodes, facts.progress, STABLE_AFTER, now)?;
     }
     Ok(facts)
-}
-
-fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>, StoreError> {
-    let state = service.update_status().state();
-    if matches!(
-        state,
-        UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted
-    ) {
-        return Ok(None);
-    }
-    let mut rollout = Rollout {
-        state,
-        ..Default::default()
-    };
-    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
-        if task.desired_state > COMPLETE || task::is_terminal(task) {
-            return;
-        }
-        let node = view.get::<Node>(&task.node_id).unwrap_or_default();
-        if is_outdated(service, task, node.as_deref()) {
-            return;
-        }
-        if task::observed_state(task) == RUNNING {
-            rollout.updated += 1;
-        } else if rollout
-            .waiting
-            .as_ref()
-            .is_none_or(|oldest| oldest.age_secs < age_secs(task, now))
-        {
-            rollout.waiting = Some(WaitingTask {
-                name: naming::short_task_name(task),
-                state: task.status().state(),
-                age_secs: age_secs(task, now),
-            });
-        }
-    })?;
-    Ok(Some(rollout))
-}
-
-/// Returns whether a task in `state` ended although it should not have.
-fn exited_unexpectedly(service: &Service, state: i32) -> bool {
-    matches!(state, FAILED | REJECTED) || (state == COMPLETE && !task::is_job(service))
-}
-
-/// The fields that [`fill_failures`] keeps per task, which take far less memory than the task.
-struct TaskSummary {
-    slot: SlotKey,
-    desired_state: i32,
-    state: i32,
-    version: u64,
-}
-
-/// Sets `restarting` and `last_error`. A running task counts as restarting only if it started less
-/// than [`STABLE_SECS`] ago and an exited task of its slot is still stored.
-fn fill_failures(
-    view: &ReadTx,
-    service: &Service,
-    now: i64,
-    facts: &mut ServiceFacts,
-) -> Result<(), StoreError> {
-    let get_if_up_to_date = |id: &str| -> Result<_, StoreError> {
-        Ok(view
-            .get::<Task>(id)?
-            .filter(|task| !is_outdated(service, task, None)))
-    };
-    let mut summaries = Vec::new();
-    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
-        if exited_unexpectedly(service, task.status().state) || Failures::before(task).is_some() {
-            let summary = TaskSummary {
-                slot: SlotKey::of(task, service),
-                desired_state: task.desired_state,
-                state: task.status().state,
-                version: task.meta().version().index,
-            };
-            summaries.push((task.id.clone(), summary));
-        }
-    })?;
-    let exited = || {
-        summaries
-            .iter()
-            .filter(|(_, task)| exited_unexpectedly(service, task.state))
-    };
-    let failed = exited().filter(|(_, task)| task.state != COMPLETE);
-    if let Some((id, _)) = failed.max_by_key(|(_, task)| task.version) {
-        facts.last_error = get_if_up_to_date(id)?.map(|task| failures::cause(&task));
-    }
-    let delay = service.spec().task().restart().delay;
-    let is_periodic = delay.is_some_and(|delay| delay.seconds >= PERIODIC_DELAY_SECS);
-    let last_exit = exited().max_by_key(|(_, task)| task.version);
-    if is_periodic && last_exit.is_none_or(|(_, task)| task.state == COMPLETE) {
-        return Ok(());
-    }
-    let slots_with_exit: HashSet<_> = exited().map(|(_, task)| &task.slot).collect();
-    for (id, summary) in &summaries {
-        let is_live = summary.desired_state <= COMPLETE && summary.state != COMPLETE;
-        if is_live
-            && (summary.state != RUNNING || slots_with_exit.contains(&summary.slot))
-            && let Some(task) = get_if_up_to_date(id)?
-            && (summary.state != RUNNING || secs_in_state(&task, now) < STABLE_SECS)
-            && let Some(failures) = Failures::before(&task)
-            && facts
-                .restarting
-                .as_ref()
-                .is_none_or(|(_, worst)| worst.count < failures.count)
-        {
-            facts.restarting = Some((naming::short_task_name(&task), failures));
-        }
-    }
-    Ok(())
 }
 
 /// Returns all reasons why a task can be pending.
@@ -337,13 +219,9 @@ fn pending_reason(task: &Task) -> &'static str {
     }
 }
 
-fn age_secs(task: &Task, now: i64) -> i64 {
+pub(super) fn age_secs(task: &Task, now: i64) -> i64 {
     let created_at = task.meta().created_at;
     created_at.map_or(0, |time| now.saturating_sub(time.seconds))
-}
-
-fn secs_in_state(task: &Task, now: i64) -> i64 {
-    task::status_time(task).map_or(0, |time| now.saturating_sub(time.seconds))
 }
 
 fn truncate(text: &str) -> String {

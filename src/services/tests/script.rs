@@ -22,6 +22,7 @@
 //! | `remove-node ID`, `remove-service ID`, `remove-task TASK` | deletes the object |
 //! | `report TASK STATE [ERROR]` | reports a task's status as its agent would |
 //! | `status ID` | prints the update status and the explanation of a service |
+//! | `progress ID` | prints the progress that a waiting client sees |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
 //!
@@ -36,8 +37,8 @@ use std::time::Duration;
 
 use goldenscript::{Command, Runner};
 
-use crate::api::admin::ExplainServiceRequest;
 use crate::api::admin::orchestration_server::Orchestration as _;
+use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
 use crate::api::types::{
     Annotations, Cluster, ClusterSpec, Node, OrchestrationConfig, Service, ServiceSpec, Task,
     TaskStatus, Version,
@@ -140,6 +141,7 @@ impl Runner for World {
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),
             "status" => return self.status(next_arg()?),
+            "progress" => return self.progress(next_arg()?),
             "show" => {
                 self.settle();
                 return Ok(self.take_trace() + &self.show());
@@ -257,6 +259,22 @@ impl World {
         });
         self.put(task);
         Ok(())
+    }
+
+    fn progress(&self, service_id: String) -> ScriptResult<String> {
+        let explainer = Explainer::new(self.store.store(), self.scheduler.clone());
+        let request = tonic::Request::new(GetProgressRequest { service_id });
+        let response = self.runtime.block_on(explainer.get_progress(request))?;
+        let progress = response.into_inner();
+        Ok(format!(
+            "{:?} {}/{} failures={} {:?} skipped={:?}\n",
+            progress.phase(),
+            progress.done,
+            progress.total,
+            progress.failures,
+            progress.obstacle,
+            progress.skipped_nodes
+        ))
     }
 
     /// Formats the service's explanation, with display names in place of task IDs.

@@ -33,11 +33,6 @@ impl TaskCounts {
         self.sum(|_, observed| observed == state as i32)
     }
 
-    /// Counts the tasks with this desired state.
-    pub fn desired(&self, state: TaskState) -> u64 {
-        self.sum(|desired, _| desired == state as i32)
-    }
-
     /// Counts the tasks whose desired and observed states satisfy a predicate.
     pub fn sum(&self, predicate: impl Fn(i32, i32) -> bool) -> u64 {
         self.cells
@@ -184,7 +179,10 @@ mod tests {
             counts.add(task);
         }
         assert_eq!(counts.observed(TaskState::Running), 2);
-        assert_eq!(counts.desired(TaskState::Shutdown), 1);
+        assert_eq!(
+            counts.sum(|desired, _| desired == TaskState::Shutdown as i32),
+            1
+        );
         let mut twice = counts.clone();
         twice.add_all(&counts);
         assert_eq!((counts.total(), twice.total()), (3, 6));

@@ -5,6 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use serde_json::Value;
+use swarm_manager::api::types::ListServiceStatusesRequest;
 
 use crate::harness::members::{
     NO_EXECUTOR, PROCESS_EXECUTOR, id_of, kill_together, wait_converged,
@@ -290,6 +291,56 @@ fn doctor_reports_crash_loop_and_page_hides_credentials() {
         "service update -d --args=1000 --entrypoint=sleep loop",
     );
     wait_no_findings(&node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn global_service_that_failed_for_good_has_the_same_counts_everywhere() {
+    let node = start(PROCESS_EXECUTOR);
+    let policies = [
+        ("limited", "--restart-max-attempts=1"),
+        ("once", "--restart-condition=none"),
+    ];
+    for (name, policy) in policies {
+        let create = format!(
+            "service create --name {name} --mode global --restart-delay 0s --update-monitor 1h \
+             {policy} host sh -c"
+        );
+        let args = Vec::from_iter(create.split(' ').chain(["exit 3"]));
+        let report = crate::harness::stdout(node.ctl_output(&args)).unwrap_err();
+        assert!(
+            report.contains("0 of 1 tasks are running and no more will start"),
+            "{report}"
+        );
+        let explanation = ctl(&node, &format!("service explain {name}"));
+        assert!(explanation.contains("Running:  0 of 1\n"), "{explanation}");
+    }
+    // Doctor reports only a service that has not changed for a while.
+    node.set_clock(60);
+    for (name, _) in policies {
+        let labels =
+            format!("check=\"restarts_exhausted\",severity=\"warning\",subject=\"{name}\"");
+        wait_metric(&node, &format!("swarm_doctor_finding{{{labels}}} 1"));
+    }
+    let findings = wait_findings(&node, EXIT_WARNING, &["restarts_exhausted"]);
+    assert_eq!(findings.len(), 2, "{findings:?}");
+    assert!(
+        findings[0]["task_error"].to_string().contains("exit (3)"),
+        "{findings:?}"
+    );
+
+    let page = request(&node, "ui", "GET /status.json", "localhost");
+    let page: Value = serde_json::from_str(page.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let list = node.ctl_json(&["service", "ls"]);
+    for rows in [&page["services"], &list] {
+        let counts = [0, 1].map(|row| format!("{}/{}", rows[row]["running"], rows[row]["desired"]));
+        assert_eq!(counts, ["0/1"; 2], "{rows}");
+    }
+    // Docker's clients get SwarmKit's numbers.
+    let services = vec![list[0]["id"].as_str().unwrap().to_owned()];
+    let mut control = node.control().await;
+    let response = control.list_service_statuses(ListServiceStatusesRequest { services });
+    let status = response.await.unwrap().into_inner().statuses.remove(0);
+    assert_eq!((status.running_tasks, status.desired_tasks), (0, 0));
 }
 
 #[test]

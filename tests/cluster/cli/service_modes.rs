@@ -44,7 +44,7 @@ fn global_services_and_jobs_from_the_command_line() {
         &[&args[..], &["--max-concurrent", "2", "host", "true"]].concat(),
     );
     assert!(import.status.success(), "{import:?}");
-    // For a job, `completions` is `--replicas` and `desired` is `--max-concurrent`.
+    // For a job, `completions` is `--replicas` and `desired` excludes the completed tasks.
     let import = service_row("import");
     assert_eq!(
         (
@@ -52,7 +52,7 @@ fn global_services_and_jobs_from_the_command_line() {
             &import["completions"],
             &import["desired"]
         ),
-        (&4.into(), &4.into(), &2.into())
+        (&4.into(), &4.into(), &0.into())
     );
     let tasks = node.ctl_json(&["service", "ps", "import"]);
     assert_eq!(tasks.as_array().map(Vec::len), Some(4), "{tasks}");
@@ -63,9 +63,8 @@ fn global_services_and_jobs_from_the_command_line() {
     let report = String::from_utf8_lossy(&check.stderr);
     assert!(!check.status.success());
     assert!(report.contains("no more will start"), "{report}");
-    // The row of `import`: 0 of at most 2 concurrent tasks are running.
     let table = node.ctl(&["service", "ls"]);
-    assert!(table.contains("0/2 (4/4 completed)"), "{table}");
+    assert!(table.contains("0/0 (4/4 completed)"), "{table}");
 
     // `--max-concurrent` is rejected for a service that is not a job, and nothing is created.
     let args = ["--replicas", "2", "--max-concurrent", "1"];

@@ -14,14 +14,13 @@ use super::spec::{set_availability, update_spec};
 use crate::context::Context;
 use crate::progress::Progress;
 use crate::resolve;
-use crate::service::convergence::monitor_period;
 use crate::service::rebalance;
 use swarm_manager::api::admin::RebalanceRequest;
 use swarm_manager::api::failures::{self, Failures};
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::task::{
     is_completed_job_task, is_down, is_drained, is_inactive, is_runnable, is_terminal,
-    slot_order_key,
+    monitor_period, slot_order_key,
 };
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::convergence::update_state;
-use crate::context::Context;
+use crate::context::{Context, request_with_flag};
 use crate::resolve;
 use crate::view::{self, ListArgs, ListRow};
 use swarm_manager::api::network::is_ingress_port;
@@ -13,6 +12,7 @@ use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::Row;
 use swarm_manager::docker_api::{container_of, mode_name};
+use swarm_manager::services::control::METADATA_PROGRESS;
 
 #[derive(serde::Serialize)]
 struct ServiceRow<'a> {
@@ -65,6 +65,7 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
     let request = ListServiceStatusesRequest {
         services: services.iter().map(|service| service.id.clone()).collect(),
     };
+    let request = request_with_flag(request, Some(METADATA_PROGRESS));
     let response = context.control.list_service_statuses(request).await?;
     let with_statuses = services.into_iter().zip(response.into_inner().statuses);
     let mut rows: Vec<_> = with_statuses
@@ -82,7 +83,7 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
 }
 
 fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> ServiceRow<'a> {
-    let update = match update_state(&service) {
+    let update = match service.update_status().state() {
         UpdateState::Unknown => "",
         UpdateState::Updating => "updating",
         UpdateState::Paused => "paused",

@@ -1,6 +1,5 @@
 //! `swarmctl service`: create, update, roll back, scale, list, inspect, remove.
 
-pub(super) mod convergence;
 pub(super) mod flags;
 mod list;
 mod logs;
@@ -19,7 +18,6 @@ use crate::errors::ConflictBackoff;
 use crate::resolve;
 use crate::task;
 use crate::view::{InspectArgs, ListArgs};
-use convergence::update_state;
 use flags::{CreateFlags, UpdateFlags};
 use swarm_manager::api::defaults;
 use swarm_manager::api::types::update_service_request::Rollback;
@@ -227,7 +225,7 @@ pub async fn update_spec(
         let before = service.spec.clone();
         edit(context, service.spec.get_or_insert_default()).await?;
         let is_paused = matches!(
-            update_state(&service),
+            service.update_status().state(),
             UpdateState::Paused | UpdateState::RollbackPaused
         );
         if service.spec == before && !is_paused {

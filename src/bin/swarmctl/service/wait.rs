@@ -5,15 +5,16 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::Instant;
 
-use super::convergence::{CRASH_LOOP_RESTARTS, ConvergenceTracker, Phase, View, update_state};
 use super::flags::BoolFlagExt as _;
 use super::updates;
 use crate::context::Context;
 use crate::errors::{RETRY_TIMEOUT, retry_transient};
 use crate::progress::Progress;
 use crate::resolve;
-use swarm_manager::api::task::is_job;
-use swarm_manager::api::time;
+use swarm_manager::api::admin::service_progress::Phase;
+use swarm_manager::api::admin::{GetProgressRequest, ServiceProgress};
+use swarm_manager::api::failures::CRASH_LOOP_FAILURES;
+use swarm_manager::api::task::{is_job, monitor_period};
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 
@@ -66,47 +67,48 @@ impl WaitOptions {
         } else {
             "running"
         };
-        let mut progress = (!self.quiet).then(|| Progress::new(goal));
-        let mut tracker = ConvergenceTracker::default();
+        let mut display = (!self.quiet).then(|| Progress::new(goal));
+        let mut initial_failures = None;
         let started = Instant::now();
         let (mut last_state, mut changed_at) = (None, started);
         loop {
             let polled_at = Instant::now();
-            let view = load(context, &requested.id).await?;
-            ensure_update_not_failed(context, requested, &view.service).await?;
-            let assessment = tracker.assess(&view, time::now());
-            let state = Some((assessment.phase, assessment.done, assessment.tasks_seen));
+            let (progress, service) = load(context, &requested.id).await?;
+            ensure_update_not_failed(context, requested, &service).await?;
+            let (phase, done, total) = (progress.phase(), progress.done, progress.total);
+            let (failures, period) = (progress.failures, monitor_period(&service));
+            let state = Some((phase, done, failures));
             if last_state != state {
                 (last_state, changed_at) = (state, Instant::now());
             }
-            let detail = match (assessment.phase, update_state(&view.service)) {
-                (Phase::Monitoring(period), _) => format!("monitoring for {period:?}"),
-                (_, UpdateState::RollbackStarted) if assessment.reason.is_empty() => {
+            // Failures from before the wait do not end it, since their cause may be gone.
+            let is_crash_loop = failures > *initial_failures.get_or_insert(failures)
+                && failures >= CRASH_LOOP_FAILURES;
+            let detail = match (phase, service.update_status().state()) {
+                (Phase::Monitoring, _) if !is_crash_loop => format!("monitoring for {period:?}"),
+                (_, UpdateState::RollbackStarted) if progress.obstacle.is_empty() => {
                     "rolling back".into()
                 }
-                _ => assessment.reason,
+                _ => progress.obstacle,
             };
-            if let Some(progress) = &mut progress {
-                progress.show(assessment.done, assessment.total, &detail);
+            if let Some(display) = &mut display {
+                display.show(done, total, &detail);
             }
             let unchanged_for = polled_at.saturating_duration_since(changed_at);
-            // Task timestamps come from the leader's clock, which may be ahead of ours. The monitor
+            // Task timestamps may come from an earlier leader whose clock was ahead. The monitor
             // period therefore also ends once it has elapsed locally.
-            let monitor_period_elapsed =
-                matches!(assessment.phase, Phase::Monitoring(period) if unchanged_for >= period);
-            if assessment.phase == Phase::Converged || monitor_period_elapsed {
-                progress.inspect(Progress::finish);
-                self.report(&view);
+            if phase == Phase::Converged || (phase == Phase::Monitoring && unchanged_for >= period)
+            {
+                display.inspect(Progress::finish);
+                self.report(&service, &progress.skipped_nodes);
                 return Ok(());
             }
-            let timed_out = match (self.wait_timeout, assessment.phase) {
+            let timed_out = match (self.wait_timeout, phase) {
                 (None, Phase::Blocked) => unchanged_for >= BLOCKED_TIMEOUT,
                 (limit, _) => started.elapsed() >= limit.unwrap_or(TIMEOUT),
             };
-            let outcome = match assessment.phase {
-                Phase::CrashLoop => {
-                    format!("and one keeps exiting ({CRASH_LOOP_RESTARTS} restarts)")
-                }
+            let outcome = match phase {
+                _ if is_crash_loop => "and one keeps exiting".into(),
                 Phase::Abandoned if unchanged_for >= ABANDONED_TIMEOUT => {
                     "and no more will start".into()
                 }
@@ -122,20 +124,17 @@ impl WaitOptions {
             };
             let separator = if detail.is_empty() { "" } else { ": " };
             bail!(
-                "{} of {} tasks are {goal} {outcome}{separator}{detail}; see `swarmctl service \
-                 explain {name}`",
-                assessment.done,
-                assessment.total
+                "{done} of {total} tasks are {goal} {outcome}{separator}{detail}; see `swarmctl \
+                 service explain {name}`"
             );
         }
     }
 
     /// Prints the outcome of the update, and the paused or down nodes that a global service skips.
-    fn report(&self, view: &View) {
-        if let Some(status) = view.service.update_status.as_ref().filter(|_| !self.quiet) {
+    fn report(&self, service: &Service, skipped: &[String]) {
+        if let Some(status) = service.update_status.as_ref().filter(|_| !self.quiet) {
             eprintln!("{}", status.message);
         }
-        let skipped = view.skipped_nodes();
         if !skipped.is_empty() {
             eprintln!("Warning: skipped nodes: {}", skipped.join(", "));
         }
@@ -149,11 +148,12 @@ async fn ensure_update_not_failed(
     current: &Service,
 ) -> anyhow::Result<()> {
     use UpdateState::*;
+    let states = [requested, current].map(|service| service.update_status().state());
     // A completed rollback has its own history record, newer than that of the failed update.
-    let (outcome, newer_records) = match (update_state(requested), update_state(current)) {
-        (_, Paused) => ("update paused", 0),
-        (_, RollbackPaused) => ("rollback paused", 0),
-        (Unknown | Updating, RollbackCompleted) => ("the update was rolled back", 1),
+    let (outcome, newer_records) = match states {
+        [_, Paused] => ("update paused", 0),
+        [_, RollbackPaused] => ("rollback paused", 0),
+        [Unknown | Updating, RollbackCompleted] => ("the update was rolled back", 1),
         _ => return Ok(()),
     };
     let cause = updates::failure_text(context, &current.id, newer_records).await;
@@ -164,16 +164,24 @@ async fn ensure_update_not_failed(
     }
 }
 
-/// Reads a service with its tasks and the nodes, retrying for up to [`RETRY_TIMEOUT`].
-async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
+/// Reads a service and its progress, retrying for up to [`RETRY_TIMEOUT`].
+async fn load(
+    context: &mut Context,
+    service_id: &str,
+) -> anyhow::Result<(ServiceProgress, Service)> {
     retry_transient(RETRY_TIMEOUT, async || {
-        let nodes = resolve::nodes(context).await?.into_iter();
-        Ok(View {
-            nodes: nodes.map(|node| (node.id.clone(), node)).collect(),
-            tasks: resolve::service_tasks(context, service_id).await?,
-            // Read last, so that the service is at least as new as its tasks.
-            service: resolve::service(context, service_id).await?,
-        })
+        let request = GetProgressRequest {
+            service_id: service_id.to_owned(),
+        };
+        let progress = match context.orchestration.get_progress(request).await {
+            Err(status) if status.code() == tonic::Code::Unimplemented => bail!(
+                "the service was stored, but swarmctl cannot wait for it while a Docker Engine is \
+                 the leader; see `swarmctl service ps {service_id}`"
+            ),
+            result => result?.into_inner(),
+        };
+        // Read the service last, so that it is at least as new as its progress.
+        Ok((progress, resolve::service(context, service_id).await?))
     })
     .await
 }

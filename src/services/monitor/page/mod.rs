@@ -151,13 +151,13 @@ fn service_json(service: &ServiceFacts) -> Value {
     let pending = service.pending.iter().map(|(reason, pending)| {
         json!({ "reason": reason, "count": pending.count, "error": pending.error })
     });
-    let rollout = service.rollout.as_ref().map(|rollout| {
-        json!({ "state": rollout.state.as_str_name().to_lowercase(), "updated": rollout.updated })
+    let rollout = service.rollout().map(|state| {
+        json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
     });
     json!({
-        "name": service.name,
-        "desired": service.desired,
-        "running": service.running,
+        "name": service.name(),
+        "desired": service.progress.desired,
+        "running": service.progress.running,
         "pending": Value::from_iter(pending),
         "rollout": rollout,
     })
@@ -178,7 +178,7 @@ fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
             let name = workload
                 .services
                 .get(service)
-                .map_or("", |service| &service.name);
+                .map_or("", ServiceFacts::name);
             json!([phase, name, count])
         });
         json!({

@@ -1,0 +1,295 @@
+//! The progress of a service towards its spec: the one definition that `service ls`, waiting,
+//! `service explain`, doctor and the status page share.
+//!
+//! [`Progress`] has the counts, which are cheap. [`TaskScan`] reads the service's tasks for the
+//! causes. A *slot* is a replica, a completion of a replicated job, or a node of a global service.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost_types::Timestamp;
+
+use super::orchestrator::eligibility::NodeRequirements;
+use super::orchestrator::history::has_exited;
+use super::orchestrator::lifecycle::SlotKey;
+use super::orchestrator::updater::is_outdated;
+use crate::api::failures::Failures;
+use crate::api::task::{self, ASSIGNED, COMPLETE, REMOVE, RUNNING};
+use crate::api::types::service_spec::Mode;
+use crate::api::types::{Node, Service, Task, TaskState};
+use crate::storage::tables::counts::TaskCounts;
+use crate::storage::{By, ReadTx, StoreError};
+
+/// The nodes of one store view, read once for any number of services.
+#[derive(Default)]
+pub struct Nodes {
+    by_id: HashMap<String, Arc<Node>>,
+    /// The IDs of the paused nodes on which a service has a runnable task, by service ID.
+    paused_by_service: HashMap<String, HashSet<String>>,
+}
+
+impl Nodes {
+    pub fn read(view: &ReadTx) -> Result<Nodes, StoreError> {
+        let mut nodes = Nodes::default();
+        for node in view.find::<Node>(By::All)? {
+            if task::is_paused(&node) {
+                view.each::<Task>(By::NodeId(node.id.clone()), |task| {
+                    if task::is_runnable(task) {
+                        let paused = nodes.paused_by_service.entry(task.service_id.clone());
+                        paused.or_default().insert(node.id.clone());
+                    }
+                })?;
+            }
+            nodes.by_id.insert(node.id.clone(), node);
+        }
+        Ok(nodes)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Node> {
+        self.by_id.values().map(AsRef::as_ref)
+    }
+
+    pub fn of_task(&self, task: &Task) -> Option<&Node> {
+        self.by_id.get(&task.node_id).map(AsRef::as_ref)
+    }
+}
+
+/// The task counts of a service. Those of a job cover only its current iteration.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Progress {
+    /// A global service has a slot on each node where it may create a task, whether or not it has
+    /// one there, and on each node where it keeps one.
+    pub slots: u64,
+    /// Tasks that should be running now. In a job, completions and the concurrency limit make this
+    /// less than `slots`.
+    pub desired: u64,
+    /// Running tasks of any spec, including those that are stopping. A task on a down node keeps
+    /// its last reported state, but does not count.
+    pub running: u64,
+    /// Completed tasks of a job.
+    pub completed: u64,
+    /// Tasks that have neither been told to stop nor completed.
+    pub active: u64,
+}
+
+impl Progress {
+    /// Uses the store's counters. Only a job's tasks are read, because the counters do not tell its
+    /// iterations apart. `nodes` affects only `slots` and `desired` of a global service or job.
+    pub fn of(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Progress, StoreError> {
+        let is_job = task::is_job(service);
+        let (counts, kept_nodes) = if is_job {
+            count_job_tasks(view, service)?
+        } else {
+            let paused = nodes.paused_by_service.get(&service.id).cloned();
+            (
+                view.task_counts_of_service(&service.id),
+                paused.unwrap_or_default(),
+            )
+        };
+        let (slots, concurrency) = match task::mode(service) {
+            Some(Mode::ReplicatedJob(job)) => (job.total_completions, job.max_concurrent),
+            Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
+                let requirements = NodeRequirements::of(service);
+                let others = nodes.iter().filter(|node| {
+                    requirements.can_create_on(node) && !kept_nodes.contains(&node.id)
+                });
+                ((kept_nodes.len() + others.count()) as u64, u64::MAX)
+            }
+            _ => (task::replicas(service), u64::MAX),
+        };
+        let is_completed = |state| is_job && state == COMPLETE;
+        let completed = counts.sum(|_, state| is_completed(state));
+        let key = (
+            service.id.clone(),
+            task::iteration(service).map(|version| version.index),
+        );
+        let on_down_nodes = view.running_on_down_nodes()?.get(&key).unwrap_or(&0);
+        Ok(Progress {
+            slots,
+            desired: slots.saturating_sub(completed).min(concurrency),
+            running: counts
+                .observed(TaskState::Running)
+                .saturating_sub(*on_down_nodes),
+            completed,
+            active: counts.sum(|desired, state| desired <= COMPLETE && !is_completed(state)),
+        })
+    }
+
+    /// Returns the number of desired tasks that do not exist: they are being created, or the
+    /// restart policy leaves their slots empty.
+    pub fn unfilled(self) -> u64 {
+        self.desired.saturating_sub(self.active)
+    }
+}
+
+/// Counts the tasks of a job's current iteration. Also returns the IDs of the nodes that have an
+/// active or completed one.
+fn count_job_tasks(
+    view: &ReadTx,
+    job: &Service,
+) -> Result<(TaskCounts, HashSet<String>), StoreError> {
+    let (mut counts, mut node_ids) = (TaskCounts::default(), HashSet::new());
+    view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
+        if !task::is_stale_iteration(task, job) {
+            counts.add(task);
+            node_ids.extend(fills_slot(task).then(|| task.node_id.clone()));
+        }
+    })?;
+    Ok((counts, node_ids))
+}
+
+fn fills_slot(task: &Task) -> bool {
+    task::is_runnable(task) || task::is_completed_job_task(task)
+}
+
+/// The state of a service's tasks, with one example of each reason for a delay. A task is *current*
+/// if it is active and has the service's spec.
+#[derive(Default)]
+pub struct TaskScan {
+    /// Current tasks that are running, and those of a global service on paused nodes, which updates
+    /// skip.
+    pub updated: u64,
+    /// Whether a current task has been running for less than the time given to [`TaskScan::read`].
+    pub is_unstable: bool,
+    /// Whether a current task is on its way to running or, in a job, to completion.
+    pub is_advancing: bool,
+    /// The oldest current task that is not running yet.
+    pub starting: Option<Arc<Task>>,
+    /// A current task that the allocator or the scheduler has refused.
+    pub blocked: Option<Arc<Task>>,
+    /// A task that has been told to stop, but is still running.
+    pub stopping: Option<Arc<Task>>,
+    /// The current task with the most consecutive failures before it, unless it has become stable.
+    pub restarting: Option<(Arc<Task>, Failures)>,
+    /// The task that exited last.
+    pub last_exit: Option<Arc<Task>>,
+    /// The last task of an unfilled slot, preferably a failed one.
+    pub ended: Option<Arc<Task>>,
+}
+
+impl TaskScan {
+    /// Scans a service's tasks. A task is *stable* once it has been running for `stable_after`.
+    pub fn read(
+        view: &ReadTx,
+        service: &Service,
+        nodes: &Nodes,
+        progress: Progress,
+        stable_after: Duration,
+        now: Timestamp,
+    ) -> Result<TaskScan, StoreError> {
+        let mut scan = TaskScan::default();
+        view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+            let is_old = task::time_in_state(task, now) >= stable_after;
+            scan.add(service, task, nodes.of_task(task), is_old);
+        })?;
+        if progress.unfilled() > 0 {
+            scan.ended = find_ended(view, service, nodes)?;
+        }
+        Ok(scan)
+    }
+
+    fn add(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>, is_old: bool) {
+        let state = task::observed_state(task);
+        let is_running = state == RUNNING && !node.is_some_and(task::is_down);
+        let status_time = task::status_time_key;
+        if has_exited(task)
+            && self
+                .last_exit
+                .as_deref()
+                .is_none_or(|last| status_time(last) < status_time(task))
+        {
+            self.last_exit = Some(task.clone());
+        }
+        if is_running && !task::is_runnable(task) {
+            self.stopping = Some(task.clone());
+        }
+        if !is_active(task, service) {
+            return;
+        }
+        if matches!(task::mode(service), Some(Mode::Global(_))) && node.is_some_and(task::is_paused)
+        {
+            self.updated += 1;
+            return;
+        }
+        if is_outdated(service, task, node) {
+            return;
+        }
+        self.updated += u64::from(is_running);
+        self.is_unstable |= is_running && !is_old;
+        if state < ASSIGNED && !task.status().err.is_empty() {
+            self.blocked.get_or_insert_with(|| task.clone());
+        } else {
+            self.is_advancing |= !is_running || task::is_job(service);
+        }
+        let created = task::creation_key;
+        if state < RUNNING
+            && self
+                .starting
+                .as_deref()
+                .is_none_or(|oldest| created(task) < created(oldest))
+        {
+            self.starting = Some(task.clone());
+        }
+        if !(is_running && is_old)
+            && let Some(failures) = Failures::before(task)
+            && self
+                .restarting
+                .as_ref()
+                .is_none_or(|(_, worst)| worst.count < failures.count)
+        {
+            self.restarting = Some((task.clone(), failures));
+        }
+    }
+
+    /// Returns `ended` if it had the current spec and exited by itself, so that it is the restart
+    /// policy that leaves its slot empty.
+    pub fn abandoned(&self, service: &Service) -> Option<&Task> {
+        let ended = self.ended.as_deref();
+        ended.filter(|task| has_exited(task) && !is_outdated(service, task, None))
+    }
+}
+
+/// Returns whether a task is one of [`Progress::active`].
+pub fn is_active(task: &Task, service: &Service) -> bool {
+    task::is_runnable(task)
+        && !task::is_completed_job_task(task)
+        && !task::is_stale_iteration(task, service)
+}
+
+/// Finds [`TaskScan::ended`]. Two passes keep the memory proportional to the number of slots that
+/// have a terminal task.
+fn find_ended(
+    view: &ReadTx,
+    service: &Service,
+    nodes: &Nodes,
+) -> Result<Option<Arc<Task>>, StoreError> {
+    let requirements = NodeRequirements::of(service);
+    let has_slot = |task: &Task| {
+        let is_eligible = |node| requirements.can_create_on(node);
+        task.desired_state < REMOVE
+            && !task::is_stale_iteration(task, service)
+            && (!task::is_global(service) || nodes.of_task(task).is_some_and(is_eligible))
+    };
+    let mut last_by_slot: HashMap<SlotKey, ([Option<i128>; 2], bool, String)> = HashMap::new();
+    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+        if has_slot(task) && !fills_slot(task) && task::is_terminal(task) {
+            let candidate = (
+                task::slot_order_key(task),
+                task::has_failed(task),
+                task.id.clone(),
+            );
+            let last = last_by_slot.entry(SlotKey::of(task, service)).or_default();
+            *last = candidate.max(std::mem::take(last));
+        }
+    })?;
+    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+        if has_slot(task) && fills_slot(task) {
+            last_by_slot.remove(&SlotKey::of(task, service));
+        }
+    })?;
+    let last = last_by_slot
+        .into_values()
+        .max_by_key(|(order, has_failed, _)| (*has_failed, *order));
+    last.map_or(Ok(None), |(_, _, id)| view.get(&id))
+}
