@@ -28,19 +28,50 @@ const MAX_JSON_BYTES: usize = 64 << 20;
 pub struct Upstream {
     name: &'static str,
     socket: PathBuf,
+    /// See [`Upstream::without_starting`].
+    unit: Option<String>,
 }
 
 impl Upstream {
     /// Creates a client of a Docker Engine, without connecting.
     pub fn engine(socket: PathBuf) -> Upstream {
         let name = "the Docker Engine";
-        Upstream { name, socket }
+        Upstream {
+            name,
+            socket,
+            unit: None,
+        }
     }
 
     /// Creates a client of a `swarmd`, without connecting.
     pub(super) fn manager(socket: PathBuf) -> Upstream {
         let name = "swarmd";
-        Upstream { name, socket }
+        Upstream {
+            name,
+            socket,
+            unit: None,
+        }
+    }
+
+    /// Makes requests fail while the server's systemd `unit` is stopped or stopping. A connection
+    /// to its socket would start it again, which only a client's request may do.
+    pub fn without_starting(self, unit: Option<String>) -> Upstream {
+        Upstream { unit, ..self }
+    }
+
+    async fn check_started(&self, unit: &str) -> Result<()> {
+        let mut systemctl = tokio::process::Command::new("systemctl");
+        systemctl.args(["is-active", "--", unit]).kill_on_drop(true);
+        systemctl.env_remove("NOTIFY_SOCKET");
+        let output = tokio::time::timeout(CALL_TIMEOUT, systemctl.output()).await;
+        let output = output.map_err(io::Error::from).flatten();
+        let output = output.map_err(|error| self.unreachable(format!("systemctl: {error}")))?;
+        match output.stdout.trim_ascii() {
+            b"inactive" | b"deactivating" | b"failed" => {
+                Err(self.unreachable(format!("it is stopped; run `systemctl start {unit}`")))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub fn socket(&self) -> &Path {
@@ -66,6 +97,9 @@ impl Upstream {
 
     /// Forwards a request, streaming both bodies. A protocol upgrade becomes a byte tunnel.
     pub(super) async fn forward(&self, mut request: Request) -> Result<Response> {
+        if let Some(unit) = &self.unit {
+            self.check_started(unit).await?;
+        }
         let stream = UnixStream::connect(&self.socket)
             .await
             .map_err(|e| self.unreachable(e))?;

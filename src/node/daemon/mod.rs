@@ -189,7 +189,8 @@ impl Daemon {
             config,
             wait_for_init: daemon.wait_for_init,
             pairing: engine.map(|engine| {
-                Pairing::new(engine, daemon.engine_unit, state_dir.clone(), api_path)
+                let engine = engine.without_starting(daemon.engine_unit);
+                Pairing::new(engine, state_dir.clone(), api_path)
             }),
             state_dir,
             status,

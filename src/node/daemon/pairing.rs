@@ -70,48 +70,19 @@ impl SwarmInfo {
 pub struct Pairing {
     engine: Upstream,
     state_dir: Arc<StateDir>,
-    /// The Engine's systemd unit; see [`Pairing::check_started`].
-    engine_unit: Option<String>,
     /// The path of this process's Docker API socket.
     api_socket: Option<PathBuf>,
     migrating: AtomicBool,
 }
 
 impl Pairing {
-    pub fn new(
-        engine: Upstream,
-        engine_unit: Option<String>,
-        state_dir: Arc<StateDir>,
-        api_socket: Option<PathBuf>,
-    ) -> Pairing {
+    pub fn new(engine: Upstream, state_dir: Arc<StateDir>, api_socket: Option<PathBuf>) -> Pairing {
         Pairing {
             engine,
             state_dir,
-            engine_unit,
             api_socket,
             migrating: AtomicBool::new(false),
         }
-    }
-
-    /// Fails if systemd has stopped the Engine or is stopping it. Background work must check this
-    /// first, because any connection to the Engine's socket would start it again.
-    pub async fn check_started(&self) -> anyhow::Result<()> {
-        let Some(unit) = &self.engine_unit else {
-            return Ok(());
-        };
-        let mut systemctl = tokio::process::Command::new("systemctl");
-        systemctl.args(["is-active", "--", unit]).kill_on_drop(true);
-        systemctl.env_remove("NOTIFY_SOCKET");
-        let output = tokio::time::timeout(RPC_TIMEOUT, systemctl.output()).await?;
-        let output = output.context("cannot run systemctl")?;
-        ensure!(
-            !matches!(
-                output.stdout.trim_ascii(),
-                b"inactive" | b"deactivating" | b"failed"
-            ),
-            "it is stopped; run `systemctl start {unit}`"
-        );
-        Ok(())
     }
 
     pub async fn check_reachable(&self) -> anyhow::Result<()> {
@@ -285,9 +256,7 @@ impl Pairing {
 
     /// Waits until the Engine exits. Returns at once if it is unreachable.
     pub async fn wait_for_engine_exit(&self) {
-        if self.check_started().await.is_ok()
-            && let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await
-        {
+        if let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await {
             let mut events = response.into_body().into_data_stream();
             while let Some(Ok(_)) = events.next().await {}
         }

@@ -140,7 +140,6 @@ impl StatusTask<'_> {
 
     /// Makes one pairing attempt. Then checks the containers that mount the Docker socket.
     async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
-        pairing.check_started().await?;
         // Do not hold the `RunningManager`: its open database would block a manager restart.
         let manager = self
             .node
