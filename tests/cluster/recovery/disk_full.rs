@@ -190,7 +190,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
 }
 
 #[test]
-fn worker_starts_on_a_full_disk() {
+fn worker_waits_for_disk_space_at_startup() {
     let Some((mut worker, disk)) = prepare_on_small_disk() else {
         return;
     };
@@ -203,5 +203,8 @@ fn worker_starts_on_a_full_disk() {
     worker.kill();
 
     disk.fill_leaving(0);
-    worker.start_and_wait_ready();
+    worker.spawn();
+    worker.wait_line("waiting for disk space");
+    disk.remove_filler();
+    worker.wait_ready();
 }
