@@ -193,8 +193,8 @@ fn overlay_avoids_the_subnets_of_every_manager_and_explains_a_workers() {
     leader.wait_output(subnet, "10.0.3.0/24");
     leader.wait_output("docker service ps web | grep -c 'Running .* ago'", "2");
     leader.wait_output(
-        "swarmctl service explain web | grep -c 'another --subnet'",
-        "1",
+        "swarmctl service explain web | grep -o 'another --subnet' | uniq",
+        "another --subnet",
     );
 }
 

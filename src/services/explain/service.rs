@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::ExplainContext;
-use super::task::{Stage, explain as explain_task};
+use super::task::{Stage, explain as explain_task, node_error_remedy};
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::short_task_name;
@@ -115,8 +115,9 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
     } else {
         "was stopped".to_owned()
     };
+    let remedy = node_error_remedy(&cause).map_or(String::new(), |remedy| format!("; {remedy}"));
     format!(
-        "their tasks have ended, and the restart policy does not replace them; {} {cause}",
+        "their tasks have ended, and the restart policy does not replace them; {} {cause}{remedy}",
         short_task_name(last)
     )
 }

@@ -20,10 +20,6 @@ use crate::services::scheduler::requirements::rejection::Reason;
 /// Time that a starting task may stay in one state before the user is pointed to the node's log.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(60);
 
-const OVERLAP_HELP: &str = "a local network of the node has the subnet of one of the service's \
-    networks; remove it there (docker network ls -f scope=local), or recreate the service's network \
-    with another --subnet";
-
 /// The stage of a task's lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::Display)]
 #[strum(serialize_all = "lowercase")]
@@ -66,6 +62,15 @@ impl Stage {
     }
 }
 
+/// Suggests how to fix an error that an Engine has reported, given a text that quotes it.
+pub(super) fn node_error_remedy(text: &str) -> Option<&'static str> {
+    text.contains("Pool overlaps").then_some(
+        "a local network of the node has the subnet of one of the service's networks; remove it \
+         there (docker network ls -f scope=local), or recreate the service's network with another \
+         --subnet",
+    )
+}
+
 fn is_ready(node: &Node) -> bool {
     node.status().state() == node_status::State::Ready
 }
@@ -102,9 +107,9 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         let help = format!("swarmctl service logs {}", task.service_id);
         explanation.help.push(help);
     }
-    // This text is the Engine's.
-    if stage != Stage::Allocation && explanation.summary.contains("Pool overlaps") {
-        explanation.help.push(OVERLAP_HELP.to_owned());
+    if stage != Stage::Allocation {
+        let remedy = node_error_remedy(&explanation.summary);
+        explanation.help.extend(remedy.map(String::from));
     }
     if let Some((reason, detail)) = reason_of(task)
         && reason != StopReason::Terminated.code()
