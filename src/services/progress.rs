@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::orchestrator::eligibility::NodeRequirements;
+use super::orchestrator::eligibility::{Eligibility, NodeRequirements};
 use super::orchestrator::history::has_exited;
 use super::orchestrator::lifecycle::SlotKey;
 use super::orchestrator::updater::is_outdated;
@@ -53,6 +53,12 @@ impl Nodes {
     pub fn of_task(&self, task: &Task) -> Option<&Node> {
         self.by_id.get(&task.node_id).map(AsRef::as_ref)
     }
+
+    /// Returns whether a task's node should run a task of the global service or job.
+    fn is_eligible(&self, task: &Task, requirements: &NodeRequirements) -> bool {
+        let node = self.of_task(task);
+        node.is_some_and(|node| requirements.eligibility(node) == Eligibility::Eligible)
+    }
 }
 
 /// The task counts of a service. Those of a job cover only its current iteration.
@@ -79,7 +85,7 @@ impl Progress {
     pub fn of(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Progress, StoreError> {
         let is_job = task::is_job(service);
         let (counts, kept_nodes) = if is_job {
-            count_job_tasks(view, service)?
+            count_job_tasks(view, service, nodes)?
         } else {
             let paused = nodes.paused_by_service.get(&service.id).cloned();
             (
@@ -124,16 +130,20 @@ impl Progress {
 }
 
 /// Counts the tasks of a job's current iteration. Also returns the IDs of the nodes that have an
-/// active or completed one.
+/// active or completed one, or are eligible and have any, even if they are not ready.
 fn count_job_tasks(
     view: &ReadTx,
     job: &Service,
+    nodes: &Nodes,
 ) -> Result<(TaskCounts, HashSet<String>), StoreError> {
+    let requirements = NodeRequirements::of(job);
     let (mut counts, mut node_ids) = (TaskCounts::default(), HashSet::new());
     view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
         if !task::is_stale_iteration(task, job) {
             counts.add(task);
-            node_ids.extend(fills_slot(task).then(|| task.node_id.clone()));
+            if fills_slot(task) || nodes.is_eligible(task, &requirements) {
+                node_ids.insert(task.node_id.clone());
+            }
         }
     })?;
     Ok((counts, node_ids))
@@ -147,9 +157,13 @@ fn fills_slot(task: &Task) -> bool {
 /// if it is active and has the service's spec.
 #[derive(Default)]
 pub struct TaskScan {
-    /// Current tasks that are running, and those of a global service on paused nodes, which updates
-    /// skip.
+    /// Current tasks that are running.
     pub updated: u64,
+    /// The IDs of the paused nodes on which a global service has an active task. Updates skip them,
+    /// so their tasks are not current.
+    pub paused_nodes: HashSet<String>,
+    /// Active tasks that are running on those nodes.
+    pub running_on_paused: u64,
     /// Whether a current task has been running for less than the time given to [`TaskScan::read`].
     pub is_unstable: bool,
     /// Whether a current task is on its way to running or, in a job, to completion.
@@ -209,7 +223,8 @@ impl TaskScan {
         }
         if matches!(task::mode(service), Some(Mode::Global(_))) && node.is_some_and(task::is_paused)
         {
-            self.updated += 1;
+            self.paused_nodes.insert(task.node_id.clone());
+            self.running_on_paused += u64::from(is_running);
             return;
         }
         if is_outdated(service, task, node) {
@@ -266,10 +281,9 @@ fn find_ended(
 ) -> Result<Option<Arc<Task>>, StoreError> {
     let requirements = NodeRequirements::of(service);
     let has_slot = |task: &Task| {
-        let is_eligible = |node| requirements.can_create_on(node);
         task.desired_state < REMOVE
             && !task::is_stale_iteration(task, service)
-            && (!task::is_global(service) || nodes.of_task(task).is_some_and(is_eligible))
+            && (!task::is_global(service) || nodes.is_eligible(task, &requirements))
     };
     let mut last_by_slot: HashMap<SlotKey, ([Option<i128>; 2], bool, String)> = HashMap::new();
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {

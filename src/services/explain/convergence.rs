@@ -21,7 +21,12 @@ pub(super) fn assess(
 ) -> ControlResult<ServiceProgress> {
     let nodes = Nodes::read(context.view)?;
     let (progress, scan) = context.progress(service, &nodes)?;
-    let (is_job, total) = (task::is_job(service), progress.slots);
+    let is_job = task::is_job(service);
+    // Nothing changes on paused nodes, so there is nothing to wait for.
+    let total = progress
+        .slots
+        .saturating_sub(scan.paused_nodes.len() as u64);
+    let running = progress.running.saturating_sub(scan.running_on_paused);
     let done = if is_job {
         progress.completed
     } else {
@@ -40,7 +45,7 @@ pub(super) fn assess(
         Phase::Progressing
     } else if scan.abandoned(service).is_some() || (is_job && has_no_node) {
         Phase::Abandoned
-    } else if done < total || progress.running > total {
+    } else if done < total || running > total {
         Phase::Blocked
     } else if scan.is_unstable {
         Phase::Monitoring

@@ -254,9 +254,14 @@ impl Checks<'_> {
         match member.fault() {
             Fault::None if member.reachable || member.learner || is_other_side => {}
             Fault::None => {
-                let mut fix = "run `systemctl start swarmd` there".to_owned();
+                let (unit, unlock) = if member.engine {
+                    ("docker", "docker swarm unlock")
+                } else {
+                    ("swarmd", "swarmctl unlock")
+                };
+                let mut fix = format!("run `systemctl start {unit}` there");
                 if raft.autolock {
-                    fix += ", then `swarmctl unlock`";
+                    fix += &format!(", then `{unlock}`");
                 }
                 if raft.leader_raft_id != 0 {
                     let id = &member.node_id;

@@ -177,7 +177,8 @@ fn service_facts(
     let counts = view.task_counts_of_service(&service.id);
     let is_job = task::is_job(service);
     // Counting a job reads its tasks, and a finished one has none that are desired or running.
-    if is_job && counts.sum(|desired, state| desired < REMOVE && state != COMPLETE) == 0 {
+    let unfinished = counts.sum(|desired, state| desired < REMOVE && state != COMPLETE);
+    if is_job && unfinished == 0 && counts.total() > 0 {
         return Ok(facts);
     }
     facts.progress = Progress::of(view, service, nodes)?;

@@ -24,7 +24,7 @@ use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_line;
-use wait::WaitOptions;
+use wait::{EngineLeads, WaitOptions};
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -288,7 +288,11 @@ async fn report_and_wait(
         }
     }
     for service in services {
-        wait.until_converged(context, service).await?;
+        match wait.until_converged(context, service).await {
+            // The write has succeeded.
+            Err(error) if error.is::<EngineLeads>() => eprintln!("Warning: {error}"),
+            result => result?,
+        }
     }
     Ok(())
 }

@@ -29,6 +29,11 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that the orchestrator gets to replace exited tasks before the wait fails.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The error of a wait during a migration. A Docker Engine does not report a service's progress.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot wait while a Docker Engine is the leader; see `swarmctl service ps SERVICE`")]
+pub struct EngineLeads;
+
 #[derive(clap::Args, Default)]
 pub struct WaitOptions {
     /// Exit without waiting for the service to converge
@@ -68,7 +73,7 @@ impl WaitOptions {
             "running"
         };
         let mut display = (!self.quiet).then(|| Progress::new(goal));
-        let mut initial_failures = None;
+        let mut fewest_failures = u64::MAX;
         let started = Instant::now();
         let (mut last_state, mut changed_at) = (None, started);
         loop {
@@ -82,8 +87,8 @@ impl WaitOptions {
                 (last_state, changed_at) = (state, Instant::now());
             }
             // Failures from before the wait do not end it, since their cause may be gone.
-            let is_crash_loop = failures > *initial_failures.get_or_insert(failures)
-                && failures >= CRASH_LOOP_FAILURES;
+            fewest_failures = fewest_failures.min(failures);
+            let is_crash_loop = failures > fewest_failures && failures >= CRASH_LOOP_FAILURES;
             let detail = match (phase, service.update_status().state()) {
                 (Phase::Monitoring, _) if !is_crash_loop => format!("monitoring for {period:?}"),
                 (_, UpdateState::RollbackStarted) if progress.obstacle.is_empty() => {
@@ -174,10 +179,7 @@ async fn load(
             service_id: service_id.to_owned(),
         };
         let progress = match context.orchestration.get_progress(request).await {
-            Err(status) if status.code() == tonic::Code::Unimplemented => bail!(
-                "the service was stored, but swarmctl cannot wait for it while a Docker Engine is \
-                 the leader; see `swarmctl service ps {service_id}`"
-            ),
+            Err(status) if status.code() == tonic::Code::Unimplemented => bail!(EngineLeads),
             result => result?.into_inner(),
         };
         // Read the service last, so that it is at least as new as its progress.
