@@ -108,6 +108,19 @@ async fn choose_and_start(
     let members = data.as_ref().map(|data| data.members.clone());
     let members = members.unwrap_or_default();
     let pending_join = Marker::JoinPending.read(dir)?;
+    // The verification is slow, so it comes before the probes, whose result must be recent.
+    let (data, preview) = match (data, request, condition) {
+        (Ok(data), Some(_), RaftData::Intact(_)) => {
+            tracing::info!("verifying the database");
+            let dir = dir.clone();
+            blocking(move || {
+                let preview = Preview::new(&dir, &data.log, &data.store);
+                (Ok(data), preview)
+            })
+            .await
+        }
+        (data, ..) => (data, Err(ManagerError::from(StartError::NothingToRecover))),
+    };
     let mode = match choose_mode(config, request, condition, &members, pending_join).await {
         Ok(mode) => mode,
         Err(refusal) => {
@@ -127,7 +140,9 @@ async fn choose_and_start(
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
         StartMode::Join(addr) => join(config, data?, addr.as_deref()).await?,
-        StartMode::Force { detached } => force_new_cluster(config, data?, *detached).await?,
+        StartMode::Force { detached } => {
+            force_new_cluster(config, data?, preview?, *detached).await?
+        }
         StartMode::Resume { .. } | StartMode::Wait => data?,
     };
     // After a crash just before this, the flag acts again, on a group of one that has never served.
@@ -399,16 +414,15 @@ fn store_raft_id(
 async fn force_new_cluster(
     config: &ManagerConfig,
     mut data: OpenData,
+    preview: Preview,
     detached: bool,
 ) -> Result<OpenData, ManagerError> {
     if detached {
         tracing::warn!("original cluster is still running; starting the backup as a separate copy");
     }
-    let (addr, dir) = (config.advertise.to_string(), config.state_dir.clone());
+    let addr = config.advertise.to_string();
     blocking(move || {
         fail::fail_point!("manager::force");
-        tracing::info!("verifying the database");
-        let preview = Preview::new(&dir, &data.log, &data.store)?;
         for line in preview.to_string().lines() {
             tracing::info!("{line}");
         }

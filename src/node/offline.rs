@@ -25,8 +25,8 @@ use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
 use crate::storage::log::Identity;
-use crate::storage::recovery::RaftStoreOptions;
 use crate::storage::recovery::salvage::{self, Report};
+use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 
 /// The directory in `quarantine/` in which salvaged data is built.
 const STAGING_DIR: &str = ".salvaging";
@@ -83,9 +83,9 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
          --join-addr, or, {}",
         Remedy::Salvage.advice(dir.path())
     );
+    quarantine::erase_failed_join(&dir)?;
     // The marker comes first, so that the node never finds itself without both.
     Marker::JoinPending.set(&dir, &join_addr.unwrap_or_default())?;
-    fail::fail_point!("rejoin::marked");
     let copy = dir
         .has_raft_data()
         .then(|| quarantine::create(&dir, Scope::RaftData));
@@ -160,20 +160,25 @@ fn has_whole_history(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<bool>
         return Ok(false);
     }
     let ring = data_keys(dir, keys)?;
-    let inspection = Inspection::open(dir.view(), &ring, &RaftStoreOptions::default());
+    let options = RaftStoreOptions::default();
+    // A corrupt log may open as a shorter one.
+    if !ReadOnlyStores::open(dir, &ring, &options).is_ok_and(|stores| stores.status.is_ok()) {
+        return Ok(true);
+    }
+    let inspection = Inspection::open(dir.view(), &ring, &options);
     Ok(!inspection.is_ok_and(|inspection| is_incomplete(&inspection)))
 }
 
-/// Returns the newest quarantined copy that holds the history of the node's cluster.
+/// Returns the newest quarantined copy that this node made of its cluster's history.
 fn newest_copy(
     dir: &StateDir,
     own: Option<&Subject>,
     keys: &[UnlockKey],
 ) -> anyhow::Result<StateDir> {
     for path in quarantine::list(&dir.quarantine())? {
-        let cluster = locked::subject(&path).map(|subject| subject.organization);
+        let node = locked::subject(&path).map(|subject| subject.node_id);
         let copy = StateDir::open_shared(&path)?;
-        if own.is_none_or(|own| cluster.as_ref() == Some(&own.organization))
+        if own.is_none_or(|own| node.as_ref() == Some(&own.node_id))
             && has_whole_history(&copy, keys)?
         {
             return Ok(copy);

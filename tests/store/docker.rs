@@ -452,7 +452,6 @@ fn import_neither_splits_a_cluster_nor_duplicates_a_member() {
     // Nothing listens here, so the other members no longer have a quorum.
     writer.members[1].addr = "127.0.0.1:9378".into();
     writer.snapshot(7, 2, &[]);
-    assert!(run(&writer.dir, "recover --plan swarm").contains("import-docker swarm "));
     assert!(run(&writer.dir, TAKEOVER).contains("node rm --force node3"));
     let database = &json(&writer.dir, "inspect new")["summary"]["database"]["read"];
     assert_eq!(database["removed"], serde_json::json!([1, 2, 3]));

@@ -209,8 +209,8 @@ pub enum StartError {
     )]
     PeerUntrusted(String),
     #[error(
-        "cannot join: the managers at {0} and {1} are on different sides of a split brain, so one \
-         must be named"
+        "cannot join: the managers at {0} and {1} are on different sides of a split brain; the \
+         first is the recovered side, if only one is"
     )]
     AmbiguousJoin(String, String),
     #[error(
@@ -292,7 +292,11 @@ fn join(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     if let Some(one) = serving.next()
         && let Some(other) = serving.find(|peer| peer.epoch.id != one.epoch.id)
     {
-        let (one, other) = (one.addr.clone(), other.addr.clone());
+        let mut sides = [one.addr.clone(), other.addr.clone()];
+        if other.epoch.succeeds(one.epoch.id) {
+            sides.reverse();
+        }
+        let [one, other] = sides;
         return Err(StartError::AmbiguousJoin(one, other));
     }
     Ok(StartMode::Join(None))

@@ -244,7 +244,12 @@ impl Checks<'_> {
             )
         };
         let message = format!("split brain: {cause}");
-        self.add_obstacle("split_brain", CRITICAL, CLUSTER, message, fix);
+        // A manager that was left behind has no part in this side's quorum.
+        if other.left_behind {
+            self.add("split_brain", CRITICAL, CLUSTER, message, fix);
+        } else {
+            self.add_obstacle("split_brain", CRITICAL, CLUSTER, message, fix);
+        }
     }
 
     fn member(&mut self, member: &MemberStatus) {
@@ -282,9 +287,16 @@ impl Checks<'_> {
             }
             Fault::Storage => {
                 let message = format!("{manager}: {}", member.storage_error);
-                let fix = format!(
-                    "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
-                );
+                let is_damage = |cause: &str| member.storage_error.contains(cause);
+                let fix = if member.raft_id == raft.raft_id
+                    && (is_damage("rolled back") || is_damage("corrupt"))
+                {
+                    format!("if that lasts, {}", self.advice(Remedy::Rejoin(None)))
+                } else {
+                    format!(
+                        "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
+                    )
+                };
                 self.add_obstacle("manager_unhealthy", WARNING, name, message, fix);
             }
             Fault::Untrusted => self.untrusted(name, &manager, addr),

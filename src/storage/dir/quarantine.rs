@@ -21,11 +21,14 @@ use super::ballast;
 use super::files::{self, children};
 use super::safety::Marker;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
+use crate::storage::log::WatermarkFile;
 
 /// The number of copies that are kept. A new one displaces the oldest.
 pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL_SUFFIX: &str = ".partial";
+/// The name of a copy that is being erased, so that its remains are not taken for a copy.
+const ERASING: &str = ".erasing";
 /// The entries of `raft/` that this program creates.
 const RAFT_ENTRIES: [&str; 6] = ["log", "db", "incoming", "backup", "MARK", "FORMAT"];
 
@@ -61,7 +64,7 @@ pub fn create(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
     let others = list(&dir.quarantine())?.into_iter();
     for path in others.filter(|path| *path != copy).skip(COPIES_MAX - 1) {
         tracing::warn!(path = %path.display(), "removing oldest quarantined copy");
-        erase(&path)?;
+        erase_copy(dir, &path)?;
     }
     Ok(copy)
 }
@@ -69,10 +72,26 @@ pub fn create(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
 /// Erases raft data whose writes a quorum is known to hold. The data is moved first, so that an
 /// interruption leaves no part of it in place.
 pub(crate) fn erase_raft_data(dir: &StateDir) -> Result<(), StateDirError> {
-    erase(&move_aside(dir, Scope::RaftData)?)?;
+    erase_copy(dir, &move_aside(dir, Scope::RaftData)?)?;
     remove_if_empty(&dir.quarantine());
     tracing::info!("raft data erased");
     Ok(())
+}
+
+/// Erases the empty log of a join that never received an entry, so that it displaces no copy.
+pub(crate) fn erase_failed_join(dir: &StateDir) -> Result<(), StateDirError> {
+    let watermark = WatermarkFile::read(&dir.raft_watermark());
+    if Marker::JoinPending.is_set(dir)? && watermark.is_ok_and(|mark| mark.last.index == 0) {
+        erase_raft_data(dir)?;
+    }
+    Ok(())
+}
+
+fn erase_copy(dir: &StateDir, copy: &Path) -> Result<(), StateDirError> {
+    let doomed = dir.quarantine().join(ERASING);
+    fs::rename(copy, &doomed).map_err(|error| StateDirError::io("remove", copy, error))?;
+    sync_dir(&dir.quarantine())?;
+    erase(&doomed)
 }
 
 fn move_aside(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
@@ -91,6 +110,10 @@ fn move_aside(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
 
 /// Finishes interrupted moves. Must run before the state is opened.
 pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
+    let doomed = dir.quarantine().join(ERASING);
+    if doomed.exists() {
+        erase(&doomed)?;
+    }
     for path in list(&dir.quarantine())? {
         if path.to_string_lossy().ends_with(PARTIAL_SUFFIX) {
             finish_move(dir, &path)?;
@@ -118,8 +141,9 @@ pub(crate) fn replace(dir: &StateDir, source: &StateDir) -> Result<Option<PathBu
     // Until the last file has arrived, the node must not take itself for a new one.
     Marker::JoinPending.set(dir, "")?;
     let has_state = raft_entries(dir).any(|path| path.exists());
+    // No copy is displaced, because `source` may have been built from it.
     let copy = has_state
-        .then(|| create(dir, Scope::RaftData))
+        .then(|| move_aside(dir, Scope::RaftData))
         .transpose()?;
     let move_in = || {
         for path in children(&source.certificates())? {

@@ -335,10 +335,13 @@ async fn recovery_command_on_the_wrong_node_changes_nothing() {
     assert_contains(&refuse("rejoin", &manager), "knows no other");
 
     // A sole manager that has given up its data creates no cluster, and can take the data back.
-    rejoin(&manager, Some(&worker));
-    manager.spawn();
-    manager.wait_line("join attempt failed");
-    manager.kill();
+    // The empty logs of its failed joins do not displace the copy.
+    for _ in 0..4 {
+        rejoin(&manager, Some(&worker));
+        manager.spawn();
+        manager.wait_line("join attempt failed");
+        manager.kill();
+    }
     assert_contains(&salvage(&manager), "Nothing is known to be lost");
     set_flags(&mut manager, &[FORCE]);
     manager.start_and_wait_ready();

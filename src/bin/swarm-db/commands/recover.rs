@@ -55,7 +55,8 @@ pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
     let (keys, passphrases) = (args.unlock.read()?, CaPassphrases::from_env()?);
     let salvage = offline::salvage(&args.dir, &keys, &passphrases).context("cannot salvage")?;
     print_line(format!(
-        "{}\n{}\nThe original is kept in {}.\nNext, {}.",
+        "{}\n{}\nThe original is kept in {}.\nRun `swarm-db rejoin` on each former manager before \
+         it starts: without the raft log, it may not be fenced.\nNext, {}.",
         salvage.report,
         salvage.preview,
         salvage.original.display(),
