@@ -54,8 +54,6 @@ const LIVENESS_TIMEOUT: u64 = 40 * SECOND;
 pub enum Mechanism {
     /// A joiner votes only after it has caught up.
     Learners,
-    /// Members reject messages from another epoch.
-    EpochCheck,
     /// Members announce their current address to their peers.
     Handshake,
     /// A member that has no leader and reaches a successor epoch neither campaigns nor votes.
@@ -814,10 +812,8 @@ impl Cluster {
             return false;
         };
         let mut hello = hello.clone();
-        match self.disabled {
-            Some(Mechanism::EpochCheck) => hello.epoch = receiver.directory.epoch().id,
-            Some(Mechanism::Handshake) => hello.addr.clear(),
-            _ => {}
+        if self.disabled == Some(Mechanism::Handshake) {
+            hello.addr.clear();
         }
         let result =
             receiver

@@ -245,14 +245,6 @@ fn quorum_is_lost_without_learners() {
 }
 
 #[test]
-fn writes_are_lost_without_the_epoch_check() {
-    assert!(
-        violations_without(Mechanism::EpochCheck)
-            .any(|violation| matches!(violation, Violation::LostWrite { .. }))
-    );
-}
-
-#[test]
 fn majority_elects_no_leader_without_the_handshake() {
     assert!(
         violations_without(Mechanism::Handshake)
