@@ -70,32 +70,49 @@ pub async fn start_member(
     for path in quarantine::foreign_entries(&config.state_dir) {
         tracing::warn!(path = %path.display(), "ignoring unknown entry in the raft directory");
     }
-    let data = match open(config).await {
-        Err(error) if !error.is_corruption() => return Err(error),
-        data => data,
-    };
-    let condition = describe_data(config, &data)?;
-    // Managers that are forced at once must see each other until one of them leads. The last index
-    // stays 0, because ordinary members would defer their election for a longer log.
-    let mut stub = None;
-    if let (Some(_), RaftData::Intact(LocalLog { raft_id, last, .. })) = (request, condition) {
-        let (term, index) = (last.term, last.index);
-        let announcement = Capabilities {
-            recovering: Some(LogEnd { term, index }),
-            ..capabilities(config, raft_id, 0)
+    let opening = request.map(|_| announce_recovery(config, 0, LogEnd::default()));
+    let mut stubs = Vec::from_iter(opening.transpose()?);
+    let started = async {
+        let data = match open(config).await {
+            Err(error) if !error.is_corruption() => return Err(error),
+            data => data,
         };
-        stub = Some(Stub::start(
-            &config.remote,
-            &config.security,
-            announcement,
-            None,
-        )?);
+        let condition = describe_data(config, &data)?;
+        let opening = stubs.pop();
+        if let (Some(_), RaftData::Intact(LocalLog { raft_id, last, .. })) = (request, condition) {
+            let (term, index) = (last.term, last.index);
+            stubs.push(announce_recovery(config, raft_id, LogEnd { term, index })?);
+        }
+        if let Some(stub) = opening {
+            stub.stop().await;
+        }
+        choose_and_start(config, request, data, condition).await
     }
-    let started = choose_and_start(config, request, data, condition).await;
-    if let Some(stub) = stub {
+    .await;
+    for stub in stubs {
         stub.stop().await;
     }
     started
+}
+
+/// Answers probes, because managers that are forced at once must see each other until one of them
+/// leads. The raft ID is 0 while the data is being opened. The last index stays 0, because ordinary
+/// members would defer their election for a longer log.
+fn announce_recovery(
+    config: &ManagerConfig,
+    raft_id: u64,
+    end: LogEnd,
+) -> Result<Stub, ManagerError> {
+    let announcement = Capabilities {
+        recovering: Some(end),
+        ..capabilities(config, raft_id, 0)
+    };
+    Ok(Stub::start(
+        &config.remote,
+        &config.security,
+        announcement,
+        None,
+    )?)
 }
 
 async fn choose_and_start(

@@ -120,7 +120,7 @@ pub struct Responses {
     /// The managers whose logs cannot be compared with the local one, by address.
     pub opaque: BTreeMap<String, OpaquePeer>,
     /// The managers that are deciding on a forced recovery of their own. Only their addresses, raft
-    /// IDs and last entries are known.
+    /// IDs and last entries are known. The raft ID is 0 while one is still opening its data.
     pub rivals: Vec<PeerReport>,
 }
 
@@ -329,6 +329,9 @@ fn force(
     let Responses { peers, rivals, .. } = facts.responses;
     let is_early = |timeouts| facts.timeouts_waited < timeouts;
 
+    if rivals.iter().any(|rival| rival.raft_id == 0) {
+        return Ok(StartMode::Wait);
+    }
     // Each rival announces itself before it probes, so at least one of any two sees the other. The
     // earlier log yields. The later one waits for that, because its rival may have seen no other.
     let rank = |last: LogPosition, raft_id| (last.term, last.index, raft_id);
@@ -461,6 +464,7 @@ mod tests {
             (member,   flag,    rival(10, 5),                       0, error(StartError::Rival)),
             (member,   flag,    rival(10, 4),                      10, error(StartError::Rival)),
             (member,   flag,    rival(9, 6),                       10, error(StartError::Rival)),
+            (member,   flag,    rival(0, 0),                       99, Ok(StartMode::Wait)),
             (member,   flag,    opaque(OpaquePeer::Engine, &[]),    2, force(false)),
             (member,   flag,    opaque(OpaquePeer::Engine, &[&idle]), 2, error(StartError::EngineQuorum)),
             (member,   flag,    opaque(OpaquePeer::Locked, &[]),    2, error(StartError::PeerLocked)),
