@@ -59,6 +59,21 @@ groups:
         for: 5m
         annotations:
           summary: A certificate is about to expire ({{ $labels.subject }})
+      - alert: SwarmPairingFailed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="pairing_failed"})
+        for: 2m
+        annotations:
+          summary: Manager {{ $labels.subject }} cannot pair with its Docker Engine
+      - alert: SwarmStaleSocket
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="stale_socket"})
+        for: 5m
+        annotations:
+          summary: A container on {{ $labels.subject }} mounts a former Docker socket
+      - alert: SwarmAddressConflict
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="address_conflict"})
+        for: 5m
+        annotations:
+          summary: A task of service {{ $labels.subject }} shares its address
       - alert: SwarmNodeDown
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="node_down"})
         for: 30s

@@ -19,8 +19,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::api::admin::HostFacts;
 use crate::identity::UnlockKey;
 use crate::identity::auth::authorize::Authorizer;
 use crate::raft::membership::start_mode::{RecoveryRequest, StartError};
@@ -62,6 +64,7 @@ pub struct Manager {
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
     reader: Arc<DirectReader>,
+    host: Arc<Mutex<HostFacts>>,
     /// The listeners and services. They end before the member stops.
     tasks: TaskSet,
     /// The tasks that may be slow to end, and must not delay the member's last sync.
@@ -124,6 +127,7 @@ impl Manager {
             Authorizer::new(config.security.clone(), removed_node_predicate(&store))
                 .with_epoch(directory.epoch().id),
         );
+        let host = services.collector().host.clone();
         let reader = DirectReader::new(services.control(), local.lookup.clone());
         let proxy = Proxy::new(local.lookup, config.security.clone());
         let failure_rx = watch_failures(&config, &member, directory, &mut tasks);
@@ -166,6 +170,7 @@ impl Manager {
             control_socket: config.control_socket,
             proxy,
             reader,
+            host,
             tasks,
             slow_tasks,
             failure_rx,
@@ -174,6 +179,11 @@ impl Manager {
 
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// Returns the facts about this host that `swarmctl doctor` checks, for the node to set.
+    pub(crate) fn host_facts(&self) -> Arc<Mutex<HostFacts>> {
+        self.host.clone()
     }
 
     /// Returns a handle for in-process reads, valid until the manager stops.

@@ -21,6 +21,7 @@ use super::config::NodeConfig;
 use super::error::NodeError;
 use super::retry::StartFailure;
 use crate::agent::remotes::SharedRemotes;
+use crate::api::admin::HostFacts;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
@@ -55,6 +56,7 @@ pub struct RunningManager {
     /// A channel to the control socket.
     pub(super) channel: Channel,
     pub(super) reader: Weak<DirectReader>,
+    pub(super) host_facts: Arc<parking_lot::Mutex<HostFacts>>,
 }
 
 impl RunningManager {
@@ -220,6 +222,7 @@ impl Supervisor {
             advertise,
             channel,
             reader: manager.reader(),
+            host_facts: manager.host_facts(),
         }));
         Ok(manager)
     }

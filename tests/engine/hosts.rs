@@ -173,6 +173,13 @@ fn init_that_cannot_pair_leaves_the_host_inactive() {
     assert_eq!(machine.sh(NODE_STATE), "inactive");
     machine.engine.reconfigure("{}");
     machine.sh("docker swarm init");
+
+    // A pair that breaks later is a critical finding.
+    machine.engine.stop();
+    machine.wait_output(
+        "swarmctl doctor | grep -o '^CRITICAL pairing_failed'",
+        "CRITICAL pairing_failed",
+    );
 }
 
 #[test]

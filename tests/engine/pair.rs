@@ -269,6 +269,10 @@ fn mounted_socket_works_after_a_restart() {
     // An inherited socket keeps its inode, so no container is replaced.
     assert_eq!(restart(&mut pair), before);
 
+    pair.sh(&format!(
+        "docker run -d --name plain -v {}:/api {IMAGE} sleep 100000",
+        pair.socket().display()
+    ));
     // A socket that swarmd binds itself is new, so the task that mounts it is replaced.
     drop(listener);
     std::fs::remove_file(pair.socket()).unwrap();
@@ -276,4 +280,9 @@ fn mounted_socket_works_after_a_restart() {
     let after = restart(&mut pair);
     assert_ne!(after[0], before[0]);
     assert_eq!(after[1], before[1]);
+    let warning = "container plain mounts a former Docker socket";
+    pair.wait_output(
+        &format!("docker info 2>&1 | grep -om1 '{warning}'"),
+        warning,
+    );
 }

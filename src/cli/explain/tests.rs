@@ -5,9 +5,9 @@ use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, ExplainTaskRequest, SimulateServiceRequest};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{
-    JobStatus, Meta, NetworkAttachmentConfig, Node, Placement, ReplicatedJob, ReplicatedService,
-    ResourceRequirements, Resources, Service, Task, TaskState, TaskStatus, node_status,
-    service_spec,
+    JobStatus, Meta, Network, NetworkAttachment, NetworkAttachmentConfig, Node, Placement,
+    ReplicatedJob, ReplicatedService, ResourceRequirements, Resources, Service, Task, TaskState,
+    TaskStatus, node_status, service_spec,
 };
 use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _};
@@ -350,4 +350,64 @@ async fn each_stage_is_explained() {
         .await
         .unwrap_err();
     assert_eq!(error.message(), "task ghost not found");
+}
+
+fn attachment(address: &str) -> NetworkAttachment {
+    NetworkAttachment {
+        network: Some(Network {
+            id: "net".into(),
+            ..Default::default()
+        }),
+        addresses: vec![address.into()],
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn down_node_that_holds_addresses_is_named() {
+    let mut nodes = vec![node("alive", 1), node("dead", 1)];
+    for node in &mut nodes {
+        node.attachments.push(attachment("10.0.0.2/29"));
+    }
+    nodes[1]
+        .status
+        .get_or_insert_default()
+        .set_state(node_status::State::Down);
+    let web = service("web", 1, 0);
+    let mut waiting = task(&web, 1, TaskState::New, "");
+    waiting.status.get_or_insert_default().err = "network net: 0 of 5 addresses free".into();
+    waiting
+        .spec
+        .get_or_insert_default()
+        .networks
+        .push(NetworkAttachmentConfig {
+            target: "net".into(),
+            ..Default::default()
+        });
+    let fixture = Fixture::new(nodes, vec![web], vec![waiting]).await;
+    let text = fixture.explain_task("web1").await;
+    assert!(
+        text.contains("node rm dead") && !text.contains("alive"),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn only_running_tasks_count_as_sharing_an_address() {
+    let services = ["a", "b", "c", "d"].map(|id| service(id, 1, 0));
+    let tasks = services.iter().zip([
+        (TaskState::Running, "10.0.0.2/24"),
+        (TaskState::Running, "10.0.0.2/24"),
+        (TaskState::Failed, "10.0.0.2/24"),
+        (TaskState::Running, "10.0.0.3/24"),
+    ]);
+    let tasks = Vec::from_iter(tasks.map(|(service, (state, address))| Task {
+        networks: vec![attachment(address)],
+        ..task(service, 1, state, "n1")
+    }));
+    let fixture = Fixture::new(vec![node("n1", 1)], services.into(), tasks).await;
+    let names = fixture
+        .store
+        .view(crate::services::allocator::services_sharing_addresses);
+    assert_eq!(names.unwrap(), ["a", "b"]);
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::pairing::Pairing;
+use crate::api::admin::HostFacts;
 use crate::api::roles::Role;
 use crate::api::types::Peer;
 use crate::docker_api::lifecycle::{Outcome, PAIRING_FAILED, Reply};
@@ -17,9 +18,10 @@ use crate::node::addresses::parse_socket_addr;
 use crate::node::{Node, NodeConfig};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between pairing checks, which detect an Engine that was told, through its own
-/// socket, to leave the swarm. Also caps the retry delay.
+/// socket, to leave the swarm.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The recheck interval in a migration. Only a `swarmd` leader can record the pair, and one may
 /// take over at any time.
@@ -117,6 +119,12 @@ impl StatusTask<'_> {
             let paired = self.pair(pairing).await;
             let error = paired.err().map(|error| format!("{error:#}"));
             self.update_silently(|status| status.pairing_error.clone_from(&error));
+            if let Some(running) = self.node.manager() {
+                *running.host_facts.lock() = HostFacts {
+                    pairing_error: error.clone().unwrap_or_default(),
+                    stale_mounts: self.status.borrow().stale_mounts.clone(),
+                };
+            }
             if let Some(error) = error {
                 failures += 1;
                 tracing::warn!(error, "cannot pair with the Docker Engine");
@@ -124,7 +132,7 @@ impl StatusTask<'_> {
                     let message = format!("cannot pair with the Docker Engine: {error}");
                     self.respond(&mut reply, Err(Error::new(PAIRING_FAILED, message)));
                 }
-                tokio::time::sleep(RECHECK_INTERVAL.min(RETRY_DELAY * failures)).await;
+                tokio::time::sleep(RETRY_DELAY_MAX.min(RETRY_DELAY * failures)).await;
                 continue;
             }
             failures = 0;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::api::admin::{CatchUp, Fault, MemberStatus, StatusResponse};
 use crate::api::types::{Node, NodeRole};
-use crate::api::{naming, time};
+use crate::api::{naming, pair, time};
 use crate::raft::membership::start_mode::OpaquePeer;
 use crate::raft::transport::handshake::{self, PeerDirectory};
 use crate::raft::{Handle, MemberView, Status};
@@ -92,7 +92,13 @@ impl Diagnostics {
         // An unreadable node must not keep the status from reporting the corruption.
         let node = self.store.view(|tx| tx.get::<Node>(&member.node_id));
         let node = node.ok().flatten();
-        let name = node.as_deref().map(naming::node_display_name);
+        // A pair goes by the name of its Engine.
+        let engine_id = node.as_deref().and_then(pair::engine_id);
+        let engine = engine_id.and_then(|id| self.store.view(|tx| tx.get::<Node>(id)).ok()?);
+        let name = engine
+            .as_deref()
+            .or(node.as_deref())
+            .map(naming::node_display_name);
         let demoted = node.filter(|node| node.spec().desired_role() == NodeRole::Worker);
         let demoted_at = demoted.and_then(|node| node.meta().updated_at);
         MemberStatus {

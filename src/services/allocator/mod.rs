@@ -28,6 +28,7 @@ mod state;
 mod tests;
 mod update;
 
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -44,6 +45,8 @@ pub(crate) use self::removal::{NetworkRemover, remove_network};
 use self::state::State;
 use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;
+use crate::api::task::RUNNING;
+use crate::api::types::Service;
 use crate::services::leader::LeaderService;
 use crate::services::leader::reconcile::{Now, Reconciler, control_loop, read, update_in_batches};
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
@@ -75,6 +78,16 @@ impl Allocator {
         *self.host_subnets.lock() = subnets;
     }
 
+    /// Calls [`services_sharing_addresses`] if this leader has inherited duplicates. It never
+    /// creates any, so the scan is normally skipped.
+    pub(crate) fn services_sharing_addresses(&self, store: &Store) -> Vec<String> {
+        let state = self.state.lock().upgrade();
+        if !state.is_some_and(|state| state.lock().had_duplicates) {
+            return Vec::new();
+        }
+        store.view(services_sharing_addresses).unwrap_or_default()
+    }
+
     pub(crate) fn leader_service(&self) -> Arc<dyn LeaderService> {
         let allocator = self.clone();
         control_loop(move |_| {
@@ -88,6 +101,30 @@ impl Allocator {
             reconciler
         })
     }
+}
+
+/// Returns the names of the services that have a running task with the address of another one.
+/// Docker's manager can assign an address twice.
+pub fn services_sharing_addresses(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let (mut holders, mut service_ids) = (HashMap::new(), BTreeSet::new());
+    let is_running = |_, observed| observed == RUNNING;
+    view.each_task_in_states(is_running, |task| {
+        for attachment in &task.networks {
+            for address in &attachment.addresses {
+                let key = (attachment.network().id.clone(), address.clone());
+                if let Some(other) = holders.insert(key, task.service_id.clone()) {
+                    service_ids.extend([other, task.service_id.clone()]);
+                }
+            }
+        }
+    })?;
+    let mut names = Vec::new();
+    for id in &service_ids {
+        let service = view.get::<Service>(id)?;
+        names.extend(service.map(|service| service.spec().annotations().name.clone()));
+    }
+    names.sort();
+    Ok(names)
 }
 
 /// The allocator's reconciler for one leadership term.

@@ -38,6 +38,8 @@ enum ServiceStatus {
 /// The allocator's view of the store. All maps are keyed by object ID.
 #[derive(Debug, Default)]
 pub(super) struct State {
+    /// Whether two objects held the same address or port when the state was loaded.
+    pub had_duplicates: bool,
     ledger: Ledger,
     /// Incremented whenever the addresses, ports or attachments that an object holds change.
     revision: u64,
@@ -174,6 +176,7 @@ impl State {
                     ?claim,
                     "duplicate allocation"
                 );
+                self.had_duplicates = true;
             }
             self.ledger.insert(claim);
         }

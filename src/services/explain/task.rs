@@ -8,7 +8,7 @@ use crate::api::admin::TaskExplanation;
 use crate::api::failures::{self, Failures};
 use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING};
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Node, Service, Task, TaskState, node_status};
+use crate::api::types::{Network, Node, Service, Task, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator;
 use crate::services::control::ControlResult;
@@ -16,6 +16,7 @@ use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::lifecycle::SlotKey;
 use crate::services::orchestrator::stop::{StopReason, reason_of};
 use crate::services::scheduler::requirements::rejection::Reason;
+use crate::storage::By;
 
 /// Time that a starting task may stay in one state before the user is pointed to the node's log.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(60);
@@ -133,8 +134,34 @@ fn explain_allocation(
         explanation.summary = format!("allocation failed: {}", explanation.error);
         let help = allocator::remedy(&explanation.error);
         explanation.help.push(help.to_owned());
+        if allocator::is_address_shortage(&explanation.error) {
+            explanation
+                .help
+                .extend(down_address_holders(context, task)?);
+        }
     }
     Ok(())
+}
+
+/// Suggests the removal of the down nodes that are attached to one of the task's networks. They and
+/// their tasks keep their addresses, because they may still be running.
+fn down_address_holders(context: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<String>> {
+    const NODES_MAX: usize = 5;
+    let is_wanted = |network: &Network| {
+        let mut wanted = task.spec().networks.iter();
+        wanted.any(|config| config.target == network.id)
+            || (network.spec().ingress && !task.endpoint().ports.is_empty())
+    };
+    let mut nodes = context.view.find::<Node>(By::All)?;
+    nodes.retain(|node| {
+        let mut attachments = node.attachments.iter();
+        task::is_down(node) && attachments.any(|attachment| is_wanted(attachment.network()))
+    });
+    let help = |node: &Arc<Node>| {
+        let (name, id) = (naming::node_display_name(node), &node.id);
+        format!("node {name} is down and holds addresses; if it is lost, swarmctl node rm {id}")
+    };
+    Ok(nodes.iter().take(NODES_MAX).map(help).collect())
 }
 
 fn explain_scheduling(

@@ -63,6 +63,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.store();
     for manager in facts.managers() {
         checks.disk(manager);
+        checks.host(manager);
         checks.backups(manager);
     }
     checks.certificates();
@@ -434,6 +435,21 @@ impl Checks<'_> {
         }
     }
 
+    fn host(&mut self, manager: &Manager) {
+        let name = self.facts.node_name(&manager.status.node_id);
+        let error = &manager.host.pairing_error;
+        if !error.is_empty() {
+            let message = format!("manager {name} cannot pair with its Docker Engine: {error}");
+            let fix = "remove that cause there; `journalctl -u swarmd` shows each new attempt";
+            self.add("pairing_failed", CRITICAL, name, message, fix);
+        }
+        for container in &manager.host.stale_mounts {
+            let message = format!("container {container} on {name} mounts a former Docker socket");
+            let fix = "`docker restart` it there, or `docker service update --force` its service";
+            self.add("stale_socket", WARNING, name, message, fix);
+        }
+    }
+
     fn backups(&mut self, manager: &Manager) {
         let Some(backups) = &manager.status.backups else {
             return;
@@ -446,6 +462,12 @@ impl Checks<'_> {
                 backups.error
             );
             self.add("backup_failed", WARNING, name, message, fix);
+        }
+        if backups.outdated {
+            let message = format!(
+                "the last backup of manager {name} predates a rotation of the root CA or unlock key"
+            );
+            self.add("backup_stale", WARNING, name, message, fix);
         }
         let interval = backups.interval_seconds as i64;
         let age = manager
@@ -484,17 +506,26 @@ impl Checks<'_> {
     fn nodes(&mut self) {
         let members = &self.facts.raft_status().members;
         for (id, node) in &self.facts.workload.nodes {
-            let is_unreachable_manager = members
-                .iter()
-                .any(|member| member.node_id == *id && !member.reachable);
-            if node.state == State::Down
-                && node.availability != Availability::Drain
-                && !is_unreachable_manager
-            {
-                let message = format!("node {} is down", node.name);
-                let fix = format!("start it, or remove it with `swarmctl node rm {id}`");
-                self.add("node_down", WARNING, &node.name, message, fix);
+            let member_id = node.swarmd_id.as_ref().unwrap_or(id);
+            let member = members.iter().find(|member| member.node_id == *member_id);
+            if node.state != State::Down || node.availability == Availability::Drain {
+                continue;
             }
+            let (message, fix) = match member {
+                Some(member) if !member.reachable => continue,
+                Some(_) if node.swarmd_id.is_some() => (
+                    format!(
+                        "the Docker Engine of manager {} reaches no manager",
+                        node.name
+                    ),
+                    "run `systemctl start docker` there, or read `journalctl -u docker`".to_owned(),
+                ),
+                _ => (
+                    format!("node {} is down", node.name),
+                    format!("start it, or remove it with `swarmctl node rm {id}`"),
+                ),
+            };
+            self.add("node_down", WARNING, &node.name, message, fix);
         }
     }
 
@@ -508,6 +539,15 @@ impl Checks<'_> {
                 self.add("addresses_low", WARNING, name, message, ADDRESSES_FIX);
             }
         }
+        for name in facts
+            .leader()
+            .iter()
+            .flat_map(|leader| &leader.services_sharing_addresses)
+        {
+            let message = format!("a task of service {name} shares its address with another task");
+            let fix = format!("`swarmctl service update --force {name}`");
+            self.add("address_conflict", WARNING, name, message, fix);
+        }
         let (used, size) = (facts.workload.pool_used, facts.workload.pool_size);
         if used * 10 > size * 9 {
             let message = "over 90% of the default address pool is in use";
@@ -519,8 +559,19 @@ impl Checks<'_> {
 
     fn failures(&mut self, service: &ServiceFacts) {
         let name = service.name();
+        // A task that was rejected, as for a missing image, never ran and has no logs.
+        let last_state = service
+            .scan
+            .last_exit
+            .as_ref()
+            .map(|task| task.status().state());
+        let command = if last_state == Some(TaskState::Rejected) {
+            "explain"
+        } else {
+            "logs"
+        };
         let fix = |action: &str| {
-            format!("find the cause with `swarmctl service logs {name}`, then {action}")
+            format!("find the cause with `swarmctl service {command} {name}`, then {action}")
         };
         let (scan, object) = (&service.scan, &service.service);
         let delay = object.spec().task().restart().delay;

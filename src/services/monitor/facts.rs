@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::workload::Workload;
 use crate::api::admin::{
-    ConsistencyReport, ManagerFacts, MemberStatus, NetworkUsage, StatusResponse, Validity,
+    ConsistencyReport, HostFacts, ManagerFacts, MemberStatus, NetworkUsage, StatusResponse,
+    Validity,
 };
 use crate::services::admin::consistency::Comparison;
 
@@ -31,6 +32,8 @@ pub(super) struct Manager {
     pub root_certificate: Option<Validity>,
     /// The address usage of each network, which only the leader knows.
     pub networks: Vec<NetworkUsage>,
+    pub services_sharing_addresses: Vec<String>,
+    pub host: HostFacts,
 }
 
 impl From<ManagerFacts> for Manager {
@@ -42,6 +45,8 @@ impl From<ManagerFacts> for Manager {
             node_certificate: facts.node_certificate,
             root_certificate: facts.root_certificate,
             networks: facts.networks,
+            services_sharing_addresses: facts.services_sharing_addresses,
+            host: facts.host.unwrap_or_default(),
         }
     }
 }

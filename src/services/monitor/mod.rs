@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
 use super::admin::AdminParts;
@@ -31,8 +32,8 @@ use super::dispatcher::Dispatcher;
 use crate::api::admin::monitoring_client::MonitoringClient;
 use crate::api::admin::monitoring_server::{Monitoring, MonitoringServer};
 use crate::api::admin::{
-    DescribeRequest, DiagnoseRequest, DiagnoseResponse, ManagerFacts, NetworkUsage, StatusResponse,
-    Validity,
+    DescribeRequest, DiagnoseRequest, DiagnoseResponse, HostFacts, ManagerFacts, NetworkUsage,
+    StatusResponse, Validity,
 };
 use crate::api::types::Network;
 use crate::api::{network, time};
@@ -60,6 +61,8 @@ pub(crate) struct FactSources {
 /// The collector of facts, and the `Monitoring` gRPC service.
 pub(crate) struct Collector {
     state: State,
+    /// Set by the node, which owns the pairing.
+    pub host: Arc<Mutex<HostFacts>>,
     manager_facts: Cache<ManagerFacts>,
     workload: Cache<Result<Arc<Workload>, StoreError>>,
     tasks_by_node: Cache<Arc<page::TasksByNode>>,
@@ -84,6 +87,7 @@ impl Collector {
     fn new(state: State) -> Arc<Collector> {
         Arc::new(Collector {
             state,
+            host: Arc::default(),
             manager_facts: Cache::new(),
             workload: Cache::new(),
             tasks_by_node: Cache::new(),
@@ -105,7 +109,9 @@ impl Collector {
         match &self.state {
             State::Running(sources) => {
                 let sources = sources.clone();
-                self.manager_facts.get(move || sources.describe()).await
+                let mut facts = self.manager_facts.get(move || sources.describe()).await;
+                facts.host = Some(self.host.lock().clone());
+                facts
             }
             State::Locked(status) => ManagerFacts {
                 status: Some(StatusResponse::clone(status)),
@@ -188,6 +194,10 @@ impl FactSources {
                 not_after: root.not_after,
             }),
             networks: Vec::from_iter(networks.filter_map(|network| self.ipv4_usage(network))),
+            host: None,
+            services_sharing_addresses: self
+                .allocator
+                .services_sharing_addresses(&self.admin.store),
         }
     }
 
@@ -229,6 +239,8 @@ impl Monitoring for Collector {
             .raft_status()
             .members
             .iter()
+            // A Docker Engine has no such service.
+            .filter(|member| !member.engine)
             .filter(|member| member.reachable && facts.manager(&member.node_id).is_none());
         Ok(Response::new(DiagnoseResponse {
             findings: checks::evaluate(&facts),

@@ -456,3 +456,36 @@ async fn failing_task_changes_exactly_two_gauges() {
         14
     );
 }
+
+#[test]
+fn problems_of_a_host_are_reported() {
+    let found = findings(|facts| {
+        facts.local.host.pairing_error = "it is stopped".into();
+        facts.local.host.stale_mounts.push("traefik".into());
+        facts.local.status.backups.get_or_insert_default().outdated = true;
+        facts.local.services_sharing_addresses.push("web".into());
+    });
+    assert_eq!(
+        found,
+        "critical pairing_failed, warning stale_socket, warning backup_stale, \
+         warning address_conflict"
+    );
+}
+
+#[test]
+fn manager_whose_engine_is_down_is_not_to_be_removed() {
+    let mut facts = healthy();
+    let engine = NodeFacts {
+        state: node_status::State::Down,
+        swarmd_id: Some("m2".into()),
+        ..Default::default()
+    };
+    facts.workload = Arc::new(Workload {
+        nodes: [("e2".to_owned(), engine)].into(),
+        ..Default::default()
+    });
+    assert!(checks::evaluate(&facts)[0].fix.contains("start docker"));
+    // A host that is down as a whole is one finding.
+    facts.local.status.members[1].reachable = false;
+    assert_eq!(checks::evaluate(&facts).len(), 1);
+}

@@ -43,7 +43,7 @@ const REASON_NO_NODE: &str = "no_node";
 pub(super) struct Workload {
     /// The time of the summary.
     pub now: i64,
-    /// By ID.
+    /// By ID. A pair is one node.
     pub nodes: BTreeMap<String, NodeFacts>,
     /// By ID.
     pub services: BTreeMap<String, ServiceFacts>,
@@ -59,8 +59,8 @@ pub(super) struct NodeFacts {
     pub name: String,
     pub state: State,
     pub availability: Availability,
-    /// Whether this `swarmd` node leaves its tasks to the host's Docker Engine (`--pair-engine`).
-    pub has_paired_engine: bool,
+    /// The node ID of the host's `swarmd`, if this is a paired Engine.
+    pub swarmd_id: Option<String>,
 }
 
 #[derive(Default)]
@@ -104,7 +104,7 @@ impl Workload {
             ..Default::default()
         };
         let nodes = Nodes::read(view)?;
-        for node in nodes.iter() {
+        for node in nodes.iter().filter(|node| pair::engine_id(node).is_none()) {
             workload.nodes.insert(node.id.clone(), node_facts(node));
         }
         for service in &view.find::<Service>(By::All)? {
@@ -160,7 +160,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         name: naming::node_display_name(node),
         state: node.status().state(),
         availability: node.spec().availability(),
-        has_paired_engine: pair::engine_id(node).is_some(),
+        swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
     }
 }
 

@@ -21,6 +21,7 @@ use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::identity::{Dek, DekHeaders};
 use swarm_manager::raft::{ForcePlan, replay};
+use swarm_manager::services::allocator::services_sharing_addresses;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
@@ -206,6 +207,12 @@ impl Converter {
             // A takeover is an offline `--force-new-cluster`.
             plan.execute(&mut log, &addr, /* detached */ false)?;
             replay(&log, &store)?;
+        }
+        for name in store.view(services_sharing_addresses)? {
+            source.warnings.push(format!(
+                "a task of service {name} shares its address with another task; to replace it, \
+                 run `docker service update --force {name}`"
+            ));
         }
         store.sync()?;
         store.close();

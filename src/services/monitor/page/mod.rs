@@ -165,11 +165,7 @@ fn service_json(service: &ServiceFacts) -> Value {
 
 fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
     let workload = &facts.workload;
-    let nodes = workload
-        .nodes
-        .iter()
-        .filter(|(_, node)| !node.has_paired_engine);
-    Value::from_iter(nodes.map(|(id, node)| {
+    Value::from_iter(workload.nodes.iter().map(|(id, node)| {
         let groups = tasks_by_node
             .get(id)
             .into_iter()
