@@ -92,9 +92,8 @@ pub fn join_addr(engine: &Node) -> Option<&str> {
 }
 
 /// Returns the address at which a paired Engine reaches the manager of its own host, normally on
-/// loopback. `None` unless that `swarmd` is a manager and the Engine is not.
+/// loopback. `None` until that `swarmd` has run as a manager.
 pub(crate) fn local_addr(engine: &Node) -> Option<SocketAddr> {
-    hidden_swarmd_id(engine).filter(|_| effective_role(engine) == NodeRole::Manager as i32)?;
     entry_value(engine, LOCAL_ADDR_KEY)?.parse().ok()
 }
 

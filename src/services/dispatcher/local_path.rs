@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::api::pair;
-use crate::api::types::{Node, Peer, WeightedPeer};
+use crate::api::types::{Node, NodeRole, Peer, WeightedPeer};
 use crate::identity::Caller;
 
 /// Extra time before an Engine that is turned away is marked down, in which an operator can unlock
@@ -25,22 +25,26 @@ const REMOTE_WEIGHT: i64 = 1;
 pub struct LocalPath<'a> {
     engine_id: &'a str,
     pub manager_id: &'a str,
-    addr: SocketAddr,
+    /// `None` until the manager has reported it.
+    addr: Option<SocketAddr>,
 }
 
 impl LocalPath<'_> {
     /// Returns the path of `node`, if it is an Engine that is paired with a manager.
     pub fn of(node: &Node) -> Option<LocalPath<'_>> {
+        let is_manager = pair::effective_role(node) == NodeRole::Manager as i32;
         Some(LocalPath {
             engine_id: &node.id,
-            manager_id: pair::swarmd_id(node)?,
-            addr: pair::local_addr(node)?,
+            manager_id: pair::hidden_swarmd_id(node).filter(|_| is_manager)?,
+            addr: pair::local_addr(node),
         })
     }
 
     /// Returns whether a call that has reached the leader `leader_id` took this path.
     pub fn carries(&self, caller: &Caller, leader_id: &str) -> bool {
-        let is_local = |from: SocketAddr| from.ip().is_loopback() || from.ip() == self.addr.ip();
+        let is_local = |from: SocketAddr| {
+            from.ip().is_loopback() || self.addr.is_some_and(|addr| addr.ip() == from.ip())
+        };
         caller.forwarded_by.as_deref().unwrap_or(leader_id) == self.manager_id
             && caller.remote_addr.is_some_and(is_local)
     }
@@ -48,6 +52,9 @@ impl LocalPath<'_> {
     /// Replaces the advertised address of the Engine's manager with the local one. The new entry
     /// has the Engine's own ID, which keeps the Engine from using it for gossip.
     pub fn apply(&self, managers: &mut Vec<WeightedPeer>) {
+        let Some(addr) = self.addr else {
+            return;
+        };
         managers.retain(|manager| manager.peer().node_id != self.manager_id);
         for manager in managers.iter_mut() {
             manager.weight = REMOTE_WEIGHT;
@@ -55,7 +62,7 @@ impl LocalPath<'_> {
         managers.push(WeightedPeer {
             peer: Some(Peer {
                 node_id: self.engine_id.to_owned(),
-                addr: self.addr.to_string(),
+                addr: addr.to_string(),
             }),
             weight: super::MANAGER_WEIGHT,
         });

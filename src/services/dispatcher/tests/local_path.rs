@@ -89,3 +89,23 @@ async fn engine_that_waits_for_an_unlock_is_down_only_after_two_minutes() {
         assert_eq!(harness.node_status("e2").0, expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn autolock_ends_an_earlier_session_through_another_manager() {
+    let harness = paired(false).await;
+    let session_id = connect(&harness, "10.0.0.7", None).await.session_id;
+    let heartbeat = || {
+        let session_id = session_id.clone();
+        let request = request_from("e2", HeartbeatRequest { session_id });
+        harness.dispatcher.heartbeat(request)
+    };
+    heartbeat().await.unwrap();
+    let enable = |cluster: &mut Cluster| {
+        let config = &mut cluster.spec.get_or_insert_default().encryption_config;
+        config.get_or_insert_default().auto_lock_managers = true;
+    };
+    harness.change(CLUSTER, enable).await;
+    tokio::time::sleep(seconds(1)).await;
+    assert_eq!(heartbeat().await.unwrap_err().code(), Code::Unavailable);
+    assert_status(heartbeat().await, Code::InvalidArgument, "session invalid");
+}
