@@ -237,13 +237,18 @@ impl Backups {
                 let _ = shared.parts.store.db().verify_tables();
             }
             shared.record_result(&directory, &result);
-            drop(backup_lock);
-            result
+            (result, backup_lock)
         });
         let written = result.map_err(BackupFailure::Thread)?.await;
-        let written = written.map_err(|_| BackupError::Cancelled)??;
-        self.run_command(&written.path).await?;
-        Ok(written)
+        let (written, backup_lock) = written.map_err(|_| BackupError::Cancelled)?;
+        let (written, backups) = (written?, self.clone());
+        // The command continues if the client disconnects. The lock keeps two from overlapping.
+        let finished = tokio::spawn(async move {
+            let result = backups.run_command(&written.path).await;
+            drop(backup_lock);
+            result.map(|()| written)
+        });
+        finished.await.map_err(|_| BackupError::Cancelled)?
     }
 
     /// Runs the configured command, if any, for the backup at `path`.
