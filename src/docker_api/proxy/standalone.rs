@@ -52,9 +52,18 @@ impl Proxy {
         if let Err(error) = self.probe(timeout).await {
             return self.route_without_manager(route, request, error).await;
         }
-        tokio::select! {
+        let (method, uri) = (request.method().clone(), request.uri().to_string());
+        let response = tokio::select! {
             response = self.manager.forward(request) => response,
-            error = self.manager_lost() => Err(error),
+            error = self.manager_lost(timeout) => Err(error),
+        };
+        match response {
+            // A read has no body, and can be repeated.
+            Err(error) if method.is_safe() => {
+                let request = upstream::request(method, &uri, Body::empty())?;
+                self.route_without_manager(route, request, error).await
+            }
+            response => response,
         }
     }
 
@@ -96,10 +105,10 @@ impl Proxy {
     }
 
     /// Waits until a probe fails.
-    async fn manager_lost(&self) -> Error {
+    async fn manager_lost(&self, timeout: Duration) -> Error {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
-            if let Err(error) = self.probe(PROBE_TIMEOUT).await {
+            if let Err(error) = self.probe(timeout).await {
                 return error;
             }
         }
