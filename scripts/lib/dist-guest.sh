@@ -53,13 +53,13 @@ prints plain docker ps -a
 
 step "a TCP listener stops the pairing"
 : >$config
-mkdir -p /run/systemd/system/docker.service.d
-printf '%s\n' '[Service]' ExecStart= 'ExecStart=/usr/sbin/dockerd -H fd:// -H tcp://127.0.0.1:2375' \
-    >/run/systemd/system/docker.service.d/tcp.conf
-systemctl daemon-reload
+echo 'DOCKER_OPTS="-H 127.0.0.1:2375 --tls=false"' >>/etc/default/docker
+systemctl restart docker
 prints "TCP listener" fails swarmd-pair enable
-rm -r /run/systemd/system/docker.service.d
-systemctl daemon-reload
+sed -i '$d' /etc/default/docker
+systemctl restart docker
+docker start plain >/dev/null
+engine=$(property docker MainPID)
 
 step "pairing"
 printf '%s\n' 'listen-metrics = "127.0.0.1:9325"' 'backup-dir = "/var/backups/swarmd"' >$config

@@ -135,13 +135,15 @@ impl Client {
         let config = std::fs::read(path.unwrap_or("/etc/docker/daemon.json")).unwrap_or_default();
         let config: serde_json::Value = serde_json::from_slice(&config).unwrap_or_default();
         let hosts = config["hosts"].as_array().into_iter().flatten();
-        let hosts = flags.chain(hosts.filter_map(serde_json::Value::as_str));
-        Some(
-            hosts
-                .filter(|host| host.contains("tcp://"))
-                .map(str::to_owned)
-                .collect(),
-        )
+        let values = flags.clone().zip(flags.skip(1));
+        let values = values.filter_map(|(flag, value)| match flag {
+            "-H" | "--host" => Some(value),
+            _ => flag.strip_prefix("-H"),
+        });
+        let hosts = values.chain(hosts.filter_map(serde_json::Value::as_str));
+        // An address without a scheme is TCP too.
+        let is_tcp = |host: &&str| !host.starts_with("fd://") && !host.starts_with("unix://");
+        Some(hosts.filter(is_tcp).map(str::to_owned).collect())
     }
 
     /// Lists the IDs of removed nodes, or returns `None` if an Engine serves the request or leads.
