@@ -67,19 +67,24 @@ async fn detached<T: Send + 'static>(
 }
 
 /// Executes a command that starts the node. A new node that cannot be paired leaves again, because
-/// it could run no containers. A recovered one keeps its state and keeps trying.
+/// it could run no containers. A recovered one keeps its state and keeps trying, and so does a
+/// joined one that cannot be demoted: the other managers need its vote.
 async fn start_node(cx: Context, command: Command) -> Result<Outcome> {
-    let is_new_node = !matches!(command, Command::ForceNewCluster(_));
-    match cx.lifecycle.execute(command).await {
-        Err(error) if error.status == PAIRING_FAILED && is_new_node => {
-            cx.lifecycle.execute(Command::Leave { force: true }).await?;
-            Err(Error::internal(error.message))
-        }
-        Err(error) if error.status == PAIRING_FAILED => Err(Error::internal(format!(
-            "recovered the cluster, but {error}"
-        ))),
-        outcome => outcome,
+    let undo = match command {
+        Command::Init(..) => Some(Command::Leave { force: true }),
+        Command::Join { .. } => Some(Command::Leave { force: false }),
+        _ => None,
+    };
+    let error = match cx.lifecycle.execute(command).await {
+        Err(error) if error.status == PAIRING_FAILED => error,
+        outcome => return outcome,
+    };
+    if let Some(undo) = undo
+        && cx.lifecycle.execute(undo).await.is_ok()
+    {
+        return Err(Error::internal(error.message));
     }
+    Err(Error::internal(format!("the node is running, but {error}")))
 }
 
 async fn init(cx: Context, command: Command, body: Value, version: ApiVersion) -> Result<Response> {

@@ -19,6 +19,7 @@ use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_sock
 const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), DEFAULT_REMOTE_PORT);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_JOIN_ADDRS: usize = 5;
 
 /// The parameters of one start of the node. `settings`, which were given through the Docker API,
@@ -113,8 +114,10 @@ impl Launch {
         JoinToken::parse(&token).map_err(|error| Error::internal(error.to_string()))?;
         self.check_monitoring_ports()?;
         self.config.join_token = Some(token);
-        self.silent_managers = managers.to_vec();
-        self.try_managers().await?;
+        match find_manager(managers).await? {
+            Some((manager, source)) => self.use_manager(manager, source)?,
+            None => self.silent_managers = managers.to_vec(),
+        }
         Ok(self)
     }
 
@@ -122,19 +125,20 @@ impl Launch {
     /// no limit: boot scripts join while the network or the manager is still coming up.
     pub async fn wait_for_manager(&mut self) -> Result<()> {
         while !self.silent_managers.is_empty() {
-            self.try_managers().await?;
+            match find_manager(&self.silent_managers).await {
+                Ok(Some((manager, source))) => self.use_manager(manager, source)?,
+                // A host that boots refuses connections before its manager listens.
+                Ok(None) | Err(_) => tokio::time::sleep(JOIN_RETRY_DELAY).await,
+            }
         }
         Ok(())
     }
 
-    async fn try_managers(&mut self) -> Result<()> {
-        if let Some((manager, source)) = find_manager(&self.silent_managers).await? {
-            self.settings.source_addr = Some(source);
-            self.check_advertise_addr()?;
-            self.settings.join_addr = Some(manager);
-            self.silent_managers.clear();
-        }
-        Ok(())
+    fn use_manager(&mut self, manager: String, source: IpAddr) -> Result<()> {
+        self.settings.source_addr = Some(source);
+        self.settings.join_addr = Some(manager);
+        self.silent_managers.clear();
+        self.check_advertise_addr().map(drop)
     }
 
     /// Fails if a port is taken. The manager would notice only after the cluster has admitted it.

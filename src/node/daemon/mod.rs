@@ -318,6 +318,9 @@ impl Daemon {
                 managers,
                 token,
             } => {
+                if let Some(pairing) = &self.pairing {
+                    pairing.check_reachable().await.map_err(unavailable)?;
+                }
                 let launch = launch.join(node, &managers, token).await?;
                 if let Some(pairing) = &self.pairing
                     && pairing.is_manager().await

@@ -46,7 +46,9 @@ pub async fn check(engine: &Upstream, api_socket: Option<&Path>) -> anyhow::Resu
             tracing::warn!(name, "replacing task that mounts a dead Docker socket");
             // After a graceful stop it could exit with status 0, and the `on-failure` restart
             // policy would then not replace it.
-            engine.post(&format!("{uri}/kill"), None).await?;
+            if let Err(error) = engine.post(&format!("{uri}/kill"), None).await {
+                tracing::warn!(name, %error, "cannot kill container");
+            }
         } else {
             names.push(name.to_owned());
         }
