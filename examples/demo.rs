@@ -77,6 +77,8 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<()> {
     say("Lose a second manager, and with it the quorum");
     demo.kill(second, "KILL", Signal::KILL).await?;
     demo.wait_for_voters(1).await?;
+    let has_stepped_down = |status: Value| (status["isLeader"] != true).then_some(());
+    demo.poll("cluster status", has_stepped_down).await?;
     demo.run("swarmctl cluster status").await?;
 
     say("Recover from the last manager");
