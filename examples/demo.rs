@@ -51,13 +51,15 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<()> {
     demo.wait_for_ready(&[&MANAGERS[..], &WORKERS].concat())
         .await?;
     demo.wait_for_voters(3).await?;
+    // A worker that is silent for three heartbeats loses its tasks. Allow for a busy machine.
+    demo.run("swarmctl cluster update --dispatcher-heartbeat 30s")
+        .await?;
     demo.run("swarmctl node ls").await?;
 
     say("Run a service");
-    demo.run(
-        "swarmctl service create --name web --replicas 2 --update-monitor 1s host sleep 86400",
-    )
-    .await?;
+    demo.run("swarmctl service create -d --name web --update-monitor 1s host sleep 86400")
+        .await?;
+    demo.run("swarmctl service scale web=2").await?;
     demo.run("swarmctl service ps web").await?;
     let mut tasks = BTreeMap::new();
     demo.check_tasks(&mut tasks, 2).await?;
@@ -97,6 +99,8 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<()> {
     let backup = demo.run("swarmctl backup create --dir backups").await?;
     demo.run(&format!("swarmctl backup verify {}", backup.trim()))
         .await?;
+
+    demo.check_tasks(&mut tasks, 6).await?;
 
     say("Stop the manager and inspect its state offline");
     demo.kill(survivor, "TERM", Signal::TERM).await?;

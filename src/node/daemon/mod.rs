@@ -487,7 +487,7 @@ impl Daemon {
     }
 
     /// Fails if the disk is too full to start the node. RocksDB may abort the process if it runs
-    /// out of space while it opens the agent's database.
+    /// out of space while it opens a database, and a worker may be promoted at any time.
     fn check_free_space(&self) -> anyhow::Result<()> {
         let free_bytes = || self.state_dir.free_bytes().unwrap_or(u64::MAX);
         if free_bytes() < OPEN_BYTES_MIN {
