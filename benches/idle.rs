@@ -22,13 +22,7 @@ fn spawn_manager(dir: &Path) -> Child {
     Command::new(env!("CARGO_BIN_EXE_swarmd"))
         .arg("--state-dir")
         .arg(dir.join("state"))
-        .args([
-            "--listen-addr",
-            "127.0.0.1:0",
-            "--executor",
-            "none",
-            "--listen-control-api",
-        ])
+        .args(["--listen-addr", "127.0.0.1:0", "--listen-control-api"])
         .arg(dir.join("control.sock"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())

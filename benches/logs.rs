@@ -71,11 +71,7 @@ async fn measure(batch_lines: usize) -> Result<()> {
     let socket = dir.path().join("control.sock");
     let log = dir.path().join("log");
     let manager = Command::new(env!("CARGO_BIN_EXE_swarmd"))
-        .args([
-            "--executor=none",
-            "--listen-addr=127.0.0.1:0",
-            "--state-dir",
-        ])
+        .args(["--listen-addr=127.0.0.1:0", "--state-dir"])
         .arg(dir.path().join("state"))
         .arg("--listen-control-api")
         .arg(&socket)

@@ -16,7 +16,7 @@ fn worker_uses_attachable_and_predefined_networks() {
     }
     let lan = Lan::new();
     let hosts = [lan.add_host(), lan.add_host()];
-    let manager = Swarmd::start_on(&hosts[0], &["--executor", "none"]);
+    let manager = Swarmd::start_on(&hosts[0], &[]);
     let engine = Engine::start_on(&hosts[1]);
     engine.join(&manager);
     let ctl = |command: &str| manager.ctl(&words(command));

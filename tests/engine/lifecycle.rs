@@ -9,7 +9,7 @@ const COUNT_MANAGERS: &str = "docker node ls --format {{.ManagerStatus}} | grep 
 
 /// Starts a node that is not part of a swarm and waits for `init` or `join`.
 fn inactive_node() -> Swarmd {
-    let mut node = Swarmd::prepare(&["--executor", "none"]);
+    let mut node = Swarmd::prepare(&[]);
     configure_wait_for_init(&mut node);
     spawn(&mut node);
     node

@@ -11,7 +11,7 @@ fn global_service_runs_on_every_engine_and_job_completes() {
         return;
     }
     // The manager's node cannot run containers, so it gets no task.
-    let manager = Swarmd::start(&["--executor", "none"]);
+    let manager = Swarmd::start(&[]);
     let engines = [Engine::start(), Engine::start()];
     let token = manager.token("worker");
     for (engine, addr) in engines.iter().zip(["127.0.0.1", "127.0.0.2"]) {

@@ -189,7 +189,7 @@ fn pairing_completes_after_a_crash() {
         return;
     }
     let lan = Lan::new();
-    let leader = Swarmd::start_on(&lan.add_host(), &["--executor", "none"]);
+    let leader = Swarmd::start_on(&lan.add_host(), &[]);
     let create = ["service", "create", "--name", "workers", "-d"];
     leader.ctl(
         &[

@@ -3,7 +3,7 @@
 
 use crate::harness::engine::Engine;
 use crate::harness::lan::Lan;
-use crate::harness::members::{NO_EXECUTOR, clone_node, id_of, rejoin};
+use crate::harness::members::{clone_node, id_of, rejoin};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
@@ -70,7 +70,7 @@ fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
         &token,
     ];
     let spawn_held_at = |failpoint| {
-        let mut node = Swarmd::prepare_on(&lan.add_host(), &[NO_EXECUTOR, &flags].concat());
+        let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
         node.hold_at(failpoint);
         node.spawn();
         node
@@ -142,7 +142,7 @@ fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
         "--join-token",
         &token,
     ];
-    let mut node = Swarmd::prepare_on(&lan.add_host(), &[NO_EXECUTOR, &flags].concat());
+    let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
     node.hold_at("join::responded");
     node.spawn();
     // The Engine has added the blocked joiner as a voter, and so loses its quorum.

@@ -62,7 +62,7 @@ fn rollouts_are_safe_and_report_their_state() {
         return;
     }
     let lan = Lan::new();
-    let manager = Swarmd::start_on(&lan.add_host(), &["--executor", "none"]);
+    let manager = Swarmd::start_on(&lan.add_host(), &[]);
     let cluster = Cluster {
         engine: Engine::start_on(&lan.add_host()),
         ok_file: manager.dir.path().join("ok"),

@@ -2,7 +2,7 @@
 
 use super::failover::{NodeMonitor, container_states, node_version, wait_ready, wait_reregistered};
 use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::members::{NO_EXECUTOR, leader_of, start_managers, wait_converged};
+use crate::harness::members::{leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, scale, wait_for};
 use std::time::{Duration, Instant};
@@ -232,7 +232,7 @@ fn an_engine_renews_by_itself() {
     if scale() < 1.0 || !engine_available() {
         return;
     }
-    let managers = [Swarmd::start(NO_EXECUTOR)];
+    let managers = [Swarmd::start(&[])];
     managers[0].ctl(&["ca", "set", "--cert-expiry", "1h"]);
     let (engines, ids) = two_engines(&managers[0]);
     let before = engines.each_ref().map(container_states);

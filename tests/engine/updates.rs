@@ -61,7 +61,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     if !engine_available() {
         return;
     }
-    let manager = Swarmd::start(&["--executor", "none"]);
+    let manager = Swarmd::start(&[]);
     let engine = Engine::start();
     let token = manager.token("worker");
     engine.docker(&["swarm", "join", "--token", &token, &manager.remote()]);
@@ -106,7 +106,7 @@ fn containers_are_updated_and_rolled_back() {
     if !engine_available() {
         return;
     }
-    let manager = Swarmd::start(&["--executor", "none"]);
+    let manager = Swarmd::start(&[]);
     let engine = Engine::start();
     engine.docker(&["tag", IMAGE, NEXT_IMAGE]);
     let token = manager.token("worker");

@@ -41,7 +41,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
     if !engine_available() {
         return;
     }
-    let manager = Swarmd::start(&["--executor", "none"]);
+    let manager = Swarmd::start(&[]);
     let engine = Engine::start();
     // A single-use token that labels the node.
     let created_token = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
@@ -99,7 +99,7 @@ fn containers_survive_a_manager_crash() {
     if !engine_available() {
         return;
     }
-    let mut manager = Swarmd::start(&["--executor", "none"]);
+    let mut manager = Swarmd::start(&[]);
     let engine = Engine::start();
     join_with_token(&manager.token("worker"), &manager, &engine);
     // Together, the six configs exceed gRPC's default message limit of 4 MiB. They arrive in

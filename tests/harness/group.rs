@@ -1,6 +1,5 @@
 //! A group of `swarmd` managers on this machine.
 
-use super::members::NO_EXECUTOR;
 use super::network::Network;
 use super::swarmd::Swarmd;
 use super::{TIMEOUT, eventually};
@@ -78,7 +77,7 @@ impl Group {
 
     /// Configures a manager without join flags. It is neither started nor added to `nodes`.
     pub fn prepare(&self) -> Swarmd {
-        let mut node = Swarmd::prepare(NO_EXECUTOR);
+        let mut node = Swarmd::prepare(&[]);
         node.flags.extend(self.flags.iter().cloned());
         node.enable_test_clock();
         if let Some(network) = &self.network {

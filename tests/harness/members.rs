@@ -8,21 +8,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, ListConfigsRequest};
 
-/// Flags of a node that runs no tasks.
-pub const NO_EXECUTOR: &[&str] = &["--executor", "none"];
-
 /// Flags of a node that runs tasks with the image `host` as its child processes.
 pub const PROCESS_EXECUTOR: &[&str] = &["--executor=process"];
 
 /// Starts a cluster of `count` managers. A later restart of one of them omits its join flags.
 pub fn start_managers(count: usize) -> Vec<Swarmd> {
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     let token = first.token("manager");
     let address = first.remote();
     let mut nodes = vec![first];
     for _ in 1..count {
-        let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-        flags.extend_from_slice(NO_EXECUTOR);
+        let flags = ["--join-addr", &address, "--join-token", &token];
         let mut node = Swarmd::start(&flags);
         node.remove_join_flags();
         nodes.push(node);
@@ -39,7 +35,7 @@ pub fn start_joiner(manager: &Swarmd, role: &str, flags: &[&str]) -> Swarmd {
 
 /// Prepares a node with a copy of the state directory of `node`.
 pub fn clone_node(node: &Swarmd) -> Swarmd {
-    let copy = Swarmd::prepare(NO_EXECUTOR);
+    let copy = Swarmd::prepare(&[]);
     let copied = Command::new("cp")
         .arg("-a")
         .arg(node.state_dir())

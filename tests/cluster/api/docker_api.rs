@@ -20,7 +20,7 @@ use crate::harness::group::Group;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 
-const MANAGER_FLAGS: &[&str] = &["--executor", "none", "--hostname", "node1"];
+const MANAGER_FLAGS: &[&str] = &["--hostname", "node1"];
 
 /// A blocking client of an API handler that is connected to one manager.
 struct Client {

@@ -7,9 +7,7 @@ use std::net::TcpStream;
 use serde_json::Value;
 use swarm_manager::api::types::ListServiceStatusesRequest;
 
-use crate::harness::members::{
-    NO_EXECUTOR, PROCESS_EXECUTOR, id_of, kill_together, wait_converged,
-};
+use crate::harness::members::{PROCESS_EXECUTOR, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, free_port, wait_for};
@@ -34,7 +32,6 @@ fn prepare(flags: &[&str]) -> Swarmd {
 
 fn prepare_joiner(first: &Swarmd) -> Swarmd {
     prepare(&[
-        "--executor=none",
         "--join-addr",
         &first.remote(),
         "--join-token",
@@ -114,7 +111,7 @@ fn wait_no_findings(node: &Swarmd) {
 
 #[test]
 fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
-    let mut nodes = vec![start(NO_EXECUTOR)];
+    let mut nodes = vec![start(&[])];
     nodes.push(prepare_joiner(&nodes[0]));
     nodes[1].start_and_wait_ready();
     wait_converged(&nodes);
@@ -182,7 +179,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
 
 #[test]
 fn doctor_reports_low_disk_of_another_manager() {
-    let first = start(NO_EXECUTOR);
+    let first = start(&[]);
     let mut second = prepare_joiner(&first);
     let Some(disk) = SmallDisk::mount(&second.state_dir(), "2g") else {
         return;
@@ -209,7 +206,7 @@ fn doctor_reports_low_disk_of_another_manager() {
 fn doctor_reports_stale_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (backups, moved) = (dir.path().join("backups"), dir.path().join("moved"));
-    let node = start(&["--executor=none", "--backup-dir", backups.to_str().unwrap()]);
+    let node = start(&["--backup-dir", backups.to_str().unwrap()]);
     // Retry, because `backup create` is rejected while a scheduled backup runs.
     let back_up = || {
         wait_for("a backup succeeds", TIMEOUT, || {
@@ -375,7 +372,7 @@ fn status_page_requires_loopback() {
 
 #[test]
 fn exported_metrics_match_the_documentation() {
-    let node = start(NO_EXECUTOR);
+    let node = start(&[]);
     ctl(&node, "secret ls");
     let labels = "grpc_method=\"ListSecrets\",grpc_service=\"docker.swarmkit.v1.Control\",\
                   grpc_type=\"unary\"";
@@ -413,7 +410,7 @@ fn exported_metrics_match_the_documentation() {
 
 #[test]
 fn restart_is_quiet_and_keeps_the_heartbeat_period() {
-    let mut node = start(NO_EXECUTOR);
+    let mut node = start(&[]);
     ctl(&node, "cluster update --dispatcher-heartbeat 30s");
     ctl(&node, "cluster update --task-history-limit 3");
     node.stop();

@@ -124,7 +124,7 @@ async fn attachment_churn_leaks_nothing() {
 
 #[tokio::test]
 async fn ipam_status_is_reported_in_engine_format() {
-    let manager = Swarmd::start(&words("--executor none"));
+    let manager = Swarmd::start(&[]);
     // Network, broadcast, gateway and node addresses.
     let ingress = wait_addresses_used(&manager, "ingress", 4);
     let mut control = manager.control().await;

@@ -32,7 +32,7 @@ fn invalid_flag_is_named_in_error() {
 
 #[test]
 fn unknown_objects_and_invalid_specs_print_one_line_errors() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     for (args, expected) in [
         (
             vec!["service", "inspect", "ghost"],
@@ -82,7 +82,7 @@ fn unknown_objects_and_invalid_specs_print_one_line_errors() {
 
 #[tokio::test]
 async fn configs_can_be_listed_without_data() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     node.ctl(&["config", "create", "version", "/proc/version"]);
     let mut request = tonic::Request::new(ListConfigsRequest::default());
     request.metadata_mut().insert(METADATA_OMIT_DATA, 1.into());
@@ -99,7 +99,7 @@ async fn configs_can_be_listed_without_data() {
 
 #[test]
 fn renew_certs_as_wrong_user_names_the_directory_owner() {
-    let mut node = Swarmd::start(&["--executor", "none"]);
+    let mut node = Swarmd::start(&[]);
     node.kill();
     if std::os::unix::fs::chown(node.state_dir(), Some(4242), None).is_err() {
         return crate::harness::mounts::skip("changing the owner needs root");
@@ -111,7 +111,7 @@ fn renew_certs_as_wrong_user_names_the_directory_owner() {
 
 #[test]
 fn lists_print_tables_and_json() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let table = node.ctl(&["node", "ls"]);
     assert!(table.starts_with("ID"), "{table}");
     let json = node.ctl_json(&["node", "ls"]);

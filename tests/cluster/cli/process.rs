@@ -40,7 +40,7 @@ fn graceful_shutdown_is_fast_and_replaces_no_task() {
 
 #[test]
 fn a_second_process_on_the_same_directory_is_refused() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let measure_refused_start = |_| {
         let started = Instant::now();
         let output = node
@@ -62,7 +62,7 @@ fn a_second_process_on_the_same_directory_is_refused() {
 
 #[test]
 fn state_is_readable_only_by_owner() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let mode = |path: &std::path::Path| {
         std::fs::metadata(path)
             .expect("stat the path")

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::harness::members::{NO_EXECUTOR, PROCESS_EXECUTOR, id_of, start_joiner, start_managers};
+use crate::harness::members::{PROCESS_EXECUTOR, id_of, start_joiner, start_managers};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 
@@ -30,7 +30,7 @@ fn assert_stderr(node: &Swarmd, line: &str, code: i32, expected: &str) {
 
 #[test]
 fn misleading_input_is_rejected_or_warned_about() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let typo = "service create -d --name web --constraint node.label.zone==a app";
     assert_stderr(&node, typo, 0, "did you mean node.labels.zone?");
     let typo = "service update -d --constraint-add node.hostnme==a web";
@@ -66,7 +66,7 @@ fn misleading_input_is_rejected_or_warned_about() {
 
 #[test]
 fn repeated_updates_succeed_and_keep_the_previous_spec() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     run_ok(
         &node,
         "service create --name web --replicas 0 -e A=1 -e B=2 app",
@@ -96,7 +96,7 @@ fn repeated_updates_succeed_and_keep_the_previous_spec() {
 
 #[test]
 fn concurrent_updates_are_all_applied() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     run_ok(&node, "service create --name web --replicas 0 app");
     let socket = &node.socket();
     std::thread::scope(|scope| {
@@ -304,7 +304,7 @@ fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
 
 #[test]
 fn demotion_overrides_a_promotion_in_progress() {
-    let node = Swarmd::start(NO_EXECUTOR);
+    let node = Swarmd::start(&[]);
     let mut worker = Swarmd::start(&[
         "--join-addr",
         &node.remote(),

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 
 use crate::harness::TIMEOUT;
-use crate::harness::members::{NO_EXECUTOR, kill_together, start_managers, status};
+use crate::harness::members::{kill_together, start_managers, status};
 use crate::harness::pair::{api_socket, configure_wait_for_init};
 use crate::harness::swarmd::Swarmd;
 
@@ -40,7 +40,7 @@ fn manager_without_a_quorum_reports_readiness() {
 
 #[test]
 fn locked_manager_reports_readiness() {
-    let mut node = Swarmd::start(NO_EXECUTOR);
+    let mut node = Swarmd::start(&[]);
     crate::security::autolock::enable_autolock(std::slice::from_ref(&node));
     node.kill();
     assert!(start_and_wait_notified(&mut node).contains("swarmctl unlock"));
@@ -49,7 +49,7 @@ fn locked_manager_reports_readiness() {
 
 #[test]
 fn inherited_socket_serves_requests_sent_before_the_start() {
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     configure_wait_for_init(&mut node);
     let listener = UnixListener::bind(api_socket(&node)).unwrap();
     // Clear close-on-exec, so that `swarmd` inherits the socket.
@@ -91,7 +91,7 @@ fn failures_that_must_not_be_retried_exit_with_2() {
         ("availability = 'x'", "invalid --availability"),
         ("force-new-cluster = true", "can only be given as a flag"),
     ] {
-        let mut node = Swarmd::prepare(NO_EXECUTOR);
+        let mut node = Swarmd::prepare(&[]);
         let path = node.dir.path().join("swarmd.toml");
         std::fs::write(&path, setting).unwrap();
         node.flags.push(format!("--config={}", path.display()));

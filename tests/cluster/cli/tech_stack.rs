@@ -132,7 +132,7 @@ fn secret(name: String) -> CreateSecretRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_async_worker_waits_for_the_disk() {
-    let mut node = Swarmd::prepare(&["--executor", "none"]);
+    let mut node = Swarmd::prepare(&[]);
     node.dir = crate::harness::cleanup::directory_on_disk();
     node.start_and_wait_ready();
     let control = node.control().await;

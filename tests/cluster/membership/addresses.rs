@@ -1,7 +1,7 @@
 //! Advertised addresses, address changes and port forwarding.
 
 use crate::harness::group::Group;
-use crate::harness::members::{NO_EXECUTOR, create_config, id_of, start_managers, status};
+use crate::harness::members::{create_config, id_of, start_managers, status};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, failure_stderr, free_port, wait_for};
@@ -38,7 +38,7 @@ async fn observed_address_never_replaces_advertised_address() {
 /// `--advertise-addr`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_manager_drops_stale_address() {
-    let mut old = Swarmd::start(NO_EXECUTOR);
+    let mut old = Swarmd::start(&[]);
     create_config(&old, "kept").await;
     let backups = old.dir.path().join("backups");
     old.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
@@ -46,7 +46,7 @@ async fn restored_manager_drops_stale_address() {
     let entries = std::fs::read_dir(&backups).expect("a directory").flatten();
     let mut paths = entries.map(|entry| entry.path());
     let backup = paths.find(|path| path.join("BACKUP").exists());
-    let new = Swarmd::prepare(NO_EXECUTOR);
+    let new = Swarmd::prepare(&[]);
     let restored = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("restore")
         .arg(backup.expect("a backup"))
@@ -94,14 +94,14 @@ async fn restored_manager_drops_stale_address() {
 /// reconnects to that address when the forwarded port no longer works.
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_behind_forwarded_port_reconnects() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(&[]);
     let network = Network::new();
     let worker_index = 1;
     let target = manager.remote().parse().expect("an address");
     let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     let token = manager.token("worker");
     let flags = ["--join-addr", &proxy_addr, "--join-token", &token];
-    let mut worker = Swarmd::prepare(&[&flags[..], NO_EXECUTOR].concat());
+    let mut worker = Swarmd::prepare(&flags);
     let worker_addr = worker.remote().parse().expect("an address");
     network.add(&worker.state_dir(), worker_addr);
     worker.spawn();
@@ -144,7 +144,7 @@ async fn worker_behind_forwarded_port_reconnects() {
 #[test]
 fn non_local_address_is_reported_at_startup() {
     let non_local_addr = format!("192.0.2.1:{}", free_port());
-    let mut node = Swarmd::prepare(&[NO_EXECUTOR, &["--advertise-addr", &non_local_addr]].concat());
+    let mut node = Swarmd::prepare(&["--advertise-addr", &non_local_addr]);
     node.spawn();
     node.wait_line("no interface of this machine has the advertised address 192.0.2.1;");
     node.wait_ready();

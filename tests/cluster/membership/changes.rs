@@ -2,7 +2,7 @@
 //! between Raft and node objects.
 
 use crate::harness::members::{
-    NO_EXECUTOR, config_count, config_spec, create_config, id_of, raft_ids, rejoin, start_joiner,
+    config_count, config_spec, create_config, id_of, raft_ids, rejoin, start_joiner,
     start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
@@ -21,7 +21,7 @@ const JOIN_ONE_WITHIN: Duration = Duration::from_secs(30);
 const JOIN_FOUR_WITHIN: Duration = Duration::from_secs(60);
 
 fn join(manager: &Swarmd, role: &str) -> Swarmd {
-    let mut node = start_joiner(manager, role, NO_EXECUTOR);
+    let mut node = start_joiner(manager, role, &[]);
     // Later starts must find the cluster without join flags.
     node.remove_join_flags();
     node
@@ -132,7 +132,7 @@ async fn create_large_configs(node: &Swarmd, count: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn four_workers_are_promoted_at_once() {
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     create_large_configs(&first, scaled(100)).await;
     let mut nodes = vec![first];
     for _ in 0..4 {
@@ -239,11 +239,11 @@ async fn rolled_back_disk_causes_no_disruption() {
 #[test]
 fn failed_join_and_recovery_never_bootstrap_a_cluster() {
     let dead_addr = format!("127.0.0.1:{}", crate::harness::free_port());
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     let token = first.token("manager");
     let join_flags = ["--join-addr", &dead_addr, "--join-token", &token];
     for flags in [&join_flags[..], &["--force-new-cluster"]] {
-        let mut node = Swarmd::prepare(NO_EXECUTOR);
+        let mut node = Swarmd::prepare(&[]);
         node.flags
             .extend(flags.iter().map(|flag| (*flag).to_owned()));
         node.spawn();

@@ -2,7 +2,6 @@
 //! skew.
 
 use crate::harness::group::Group;
-use crate::harness::members::NO_EXECUTOR;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 use crate::membership::failover::{config_names, try_create_config};
@@ -67,7 +66,7 @@ async fn clock_jumps_cause_no_disruption() {
         group.nodes[skewed].set_clock(offset_secs);
         // A certificate issued now is immediately valid on nodes with a correct clock.
         workers.push(tokio::task::block_in_place(|| {
-            join_worker(&group.nodes[skewed], NO_EXECUTOR)
+            join_worker(&group.nodes[skewed], &[])
         }));
         wait_for("all nodes are ready", TIMEOUT, || {
             match node_states(&group.nodes[follower]) {

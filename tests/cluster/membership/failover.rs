@@ -1,8 +1,8 @@
 //! Killing or stopping managers under load loses no acknowledged write, and the cluster recovers.
 
 use crate::harness::members::{
-    NO_EXECUTOR, PROCESS_EXECUTOR, config_spec, id_of, kill_together, leader_of, reachable_voters,
-    start_joiner, status, wait_acknowledged, wait_converged,
+    PROCESS_EXECUTOR, config_spec, id_of, kill_together, leader_of, reachable_voters, start_joiner,
+    status, wait_acknowledged, wait_converged,
 };
 use crate::harness::swarmd::{EXIT_NO_LEADER, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, eventually, pace_writer, scaled, wait_for};
@@ -17,13 +17,12 @@ use tonic::transport::Channel;
 
 /// Starts three managers. Unlike with `start_managers`, they keep their join flags for restarts.
 fn three_managers() -> Vec<Swarmd> {
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     let token = first.token("manager");
     let address = first.remote();
     let mut nodes = vec![first];
     for _ in 0..2 {
-        let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-        flags.extend_from_slice(NO_EXECUTOR);
+        let flags = ["--join-addr", &address, "--join-token", &token];
         nodes.push(Swarmd::start(&flags));
     }
     wait_converged(&nodes);
@@ -316,7 +315,7 @@ async fn last_survivor_forces_new_cluster() {
     );
 
     // A newly joined manager remains a member although the flag is still set.
-    let joiner = start_joiner(&survivor, "manager", NO_EXECUTOR);
+    let joiner = start_joiner(&survivor, "manager", &[]);
     wait_reachable_voters("two managers", &joiner, 2);
     survivor.kill();
     survivor.start_and_wait_ready();

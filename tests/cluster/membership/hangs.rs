@@ -1,9 +1,7 @@
 //! A leader that stalls but keeps sending raft heartbeats is replaced, and reports the stalled
 //! component.
 
-use crate::harness::members::{
-    NO_EXECUTOR, create_config, leader_of, status, wait_applied, wait_converged,
-};
+use crate::harness::members::{create_config, leader_of, status, wait_applied, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, free_port, wait_for};
 use std::io::{Read as _, Write as _};
@@ -19,7 +17,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn prepare_manager(flags: &[&str]) -> Swarmd {
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     node.flags.extend(flags.iter().map(|flag| flag.to_string()));
     let threshold_ms = STALL_THRESHOLD.as_millis().to_string();
     node.env

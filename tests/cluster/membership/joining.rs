@@ -5,8 +5,8 @@ use std::process::Command;
 
 use crate::harness::group::Group;
 use crate::harness::members::{
-    NO_EXECUTOR, create_config, kill_together, rejoin, salvage, start_managers, status,
-    wait_applied, wait_converged,
+    create_config, kill_together, rejoin, salvage, start_managers, status, wait_applied,
+    wait_converged,
 };
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
@@ -139,7 +139,7 @@ async fn corrupt_snapshot_is_sent_again() {
         }
     });
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     let flags = ["--join-addr", &address, "--join-token", &token];
     node.flags.extend(flags.map(str::to_owned));
     node.hold_at("snapshot::after_accept");

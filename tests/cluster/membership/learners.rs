@@ -4,7 +4,7 @@
 use std::os::unix::fs::FileExt as _;
 
 use crate::harness::group::Group;
-use crate::harness::members::{NO_EXECUTOR, config_count, create_config, status, wait_converged};
+use crate::harness::members::{config_count, create_config, status, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
@@ -12,7 +12,7 @@ use crate::harness::{TIMEOUT, stdout, wait_for};
 
 fn prepare_joiner(leader: &Swarmd) -> Swarmd {
     let (addr, token) = (leader.remote(), leader.token("manager"));
-    Swarmd::prepare(&[NO_EXECUTOR, &["--join-addr", &addr, "--join-token", &token]].concat())
+    Swarmd::prepare(&["--join-addr", &addr, "--join-token", &token])
 }
 
 /// Creates `count` incompressible configs of 200 kB.
@@ -47,7 +47,7 @@ fn wait_for_status(node: &Swarmd, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_without_disk_space_is_promoted_once_it_has_space() {
-    let leader = Swarmd::start(NO_EXECUTOR);
+    let leader = Swarmd::start(&[]);
     let mut joiner = prepare_joiner(&leader);
     let Some(disk) = SmallDisk::mount(joiner.dir.path(), "256m") else {
         return;
@@ -68,7 +68,7 @@ async fn learner_without_disk_space_is_promoted_once_it_has_space() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_learner_is_removed_and_joins_again() {
-    let mut leader = Swarmd::prepare(NO_EXECUTOR);
+    let mut leader = Swarmd::prepare(&[]);
     leader
         .env
         .push(("SWARM_TEST_LEARNER_TIMEOUT_MS".into(), "4000".into()));
@@ -86,7 +86,7 @@ async fn stalled_learner_is_removed_and_joins_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
-    let mut leader = Swarmd::start(NO_EXECUTOR);
+    let mut leader = Swarmd::start(&[]);
     create_large_configs(&leader, 10);
     leader.kill();
     let files = std::fs::read_dir(leader.state_dir().join("raft/log")).unwrap();
@@ -151,7 +151,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_snapshot_transfers_do_not_delay_another() {
-    let mut leader = Swarmd::prepare(NO_EXECUTOR);
+    let mut leader = Swarmd::prepare(&[]);
     // Keep the leader from removing the stalled learners during the test.
     leader
         .env

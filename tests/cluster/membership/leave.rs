@@ -30,7 +30,7 @@ fn remaining_files(node: &Swarmd) -> Vec<String> {
 
 #[test]
 fn leaving_worker_stops_its_tasks_and_erases_its_state() {
-    let manager = Swarmd::start(&["--executor", "none"]);
+    let manager = Swarmd::start(&[]);
     let (address, token) = (manager.remote(), manager.token("worker"));
     let flags = [
         "--join-addr",
@@ -81,7 +81,7 @@ fn leaving_worker_stops_its_tasks_and_erases_its_state() {
 
 #[test]
 fn the_last_manager_leaves_only_by_force() {
-    let mut manager = Swarmd::start(&["--executor", "none"]);
+    let mut manager = Swarmd::start(&[]);
     let text = failure_stderr(&leave(&manager, &[]));
     assert!(text.contains("last manager"), "{text}");
     assert!(text.contains("--force"), "{text}");

@@ -1,8 +1,7 @@
 //! Node status across leader changes, network faults and node failures.
 
 use crate::harness::members::{
-    NO_EXECUTOR, PROCESS_EXECUTOR, id_of, leader_of, start_joiner, start_managers, status,
-    wait_converged,
+    PROCESS_EXECUTOR, id_of, leader_of, start_joiner, start_managers, status, wait_converged,
 };
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
@@ -172,7 +171,7 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
 #[test]
 fn a_worker_outlives_the_manager_it_joined_through() {
     let mut managers = start_managers(3);
-    let mut worker = join_worker(&managers[2], NO_EXECUTOR);
+    let mut worker = join_worker(&managers[2], &[]);
     let state_file = worker.state_dir().join("state.json");
     wait_for("all managers are remembered", TIMEOUT, || {
         let manager_list =
@@ -196,7 +195,7 @@ fn frozen_leader_marks_no_node_down() {
     managers[0].ctl(&set_heartbeat);
     let workers = [
         join_worker(&managers[1], PROCESS_EXECUTOR),
-        join_worker(&managers[2], NO_EXECUTOR),
+        join_worker(&managers[2], &[]),
     ];
     create_sleep_service(&managers[0], "5");
     let list_tasks = ["service", "ps", "web", "--quiet"];
@@ -256,7 +255,7 @@ fn frozen_leader_marks_no_node_down() {
 /// that a new node has the same hostname. The down node can be found by ID prefix, and pruned.
 #[test]
 fn down_node_is_flagged_and_pruned() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(&[]);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let flags = ["--hostname=duplicate", "--executor=process"];
     let mut dead_worker = join_worker(&manager, &flags);
@@ -354,7 +353,7 @@ fn down_node_is_flagged_and_pruned() {
 #[tokio::test(flavor = "multi_thread")]
 async fn short_outage_replaces_no_task() {
     let network = Network::new();
-    let mut manager = Swarmd::prepare(NO_EXECUTOR);
+    let mut manager = Swarmd::prepare(&[]);
     let target = manager.remote().parse().expect("the address is valid");
     let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     manager

@@ -1,8 +1,8 @@
 //! Concurrent promotions, including unreachable nodes.
 
 use crate::harness::members::{
-    NO_EXECUTOR, create_config, id_of, leader_of, reachable_voters, start_joiner, start_managers,
-    status, wait_converged,
+    create_config, id_of, leader_of, reachable_voters, start_joiner, start_managers, status,
+    wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, free_port, wait_for};
@@ -10,14 +10,14 @@ use crate::membership::failover::{Writer, wait_next_write};
 use std::time::Instant;
 
 fn join_worker(manager: &Swarmd, extra_flags: &[&str]) -> Swarmd {
-    start_joiner(manager, "worker", &[NO_EXECUTOR, extra_flags].concat())
+    start_joiner(manager, "worker", extra_flags)
 }
 
 /// Reachable nodes join one at a time. Unreachable ones are reported and never count toward quorum,
 /// so writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_nodes_do_not_become_voters() {
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     let reachable_nodes: Vec<Swarmd> = (0..2).map(|_| join_worker(&first, &[])).collect();
     let mut unreachable_nodes: Vec<Swarmd> = (0..2)
         .map(|_| {
@@ -73,7 +73,7 @@ async fn unreachable_nodes_do_not_become_voters() {
 async fn metrics_port_conflict_does_not_lose_quorum() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let metrics_addr = listener.local_addr().unwrap().to_string();
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     let mut second = join_worker(&first, &["--listen-metrics", &metrics_addr]);
     first.ctl(&["node", "promote", &id_of(&second)]);
     second.wait_line("for metrics");
@@ -93,7 +93,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
     let mut nodes = start_managers(3);
     let mut returning_member = nodes.pop().expect("there are three managers");
     returning_member.kill();
-    let joiner = start_joiner(&nodes[0], "manager", NO_EXECUTOR);
+    let joiner = start_joiner(&nodes[0], "manager", &[]);
     nodes.push(joiner);
     // Stop each leader gracefully until the new member, `nodes[2]`, leads.
     for _ in 0..50 {

@@ -2,7 +2,7 @@
 
 use crate::harness::authority::Authority;
 use crate::harness::members::{
-    NO_EXECUTOR, PROCESS_EXECUTOR, config_spec, id_of, leader_of, raft_ids, start_joiner,
+    PROCESS_EXECUTOR, config_spec, id_of, leader_of, raft_ids, start_joiner,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for, wait_for_file};
@@ -14,9 +14,9 @@ use swarm_manager::api::types::CreateConfigRequest;
 use swarm_manager::api::types::control_client::ControlClient;
 
 fn three_managers() -> [Swarmd; 3] {
-    let first = Swarmd::start(NO_EXECUTOR);
-    let second = start_joiner(&first, "manager", NO_EXECUTOR);
-    let third = start_joiner(&first, "manager", NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
+    let second = start_joiner(&first, "manager", &[]);
+    let third = start_joiner(&first, "manager", &[]);
     for node in [&first, &second, &third] {
         wait_managers(node, 3);
     }
@@ -97,12 +97,12 @@ fn is_alive(pid_file: &Path) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn managers_join_and_forward_calls() {
     let authority = Authority::new();
-    let mut first = Swarmd::prepare(NO_EXECUTOR);
+    let mut first = Swarmd::prepare(&[]);
     authority.install(&first.state_dir());
     first.spawn();
     first.wait_ready();
-    let mut second = start_joiner(&first, "manager", NO_EXECUTOR);
-    let third = start_joiner(&second, "manager", NO_EXECUTOR);
+    let mut second = start_joiner(&first, "manager", &[]);
+    let third = start_joiner(&second, "manager", &[]);
     for node in [&first, &second, &third] {
         wait_managers(node, 3);
     }
@@ -152,8 +152,8 @@ async fn managers_join_and_forward_calls() {
 
 #[test]
 fn promotion_and_demotion_do_not_restart_tasks() {
-    let first = Swarmd::start(NO_EXECUTOR);
-    let second = start_joiner(&first, "manager", NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
+    let second = start_joiner(&first, "manager", &[]);
     let worker = start_joiner(&first, "worker", PROCESS_EXECUTOR);
     let id = id_of(&worker);
     let pid_file = worker.dir.path().join("pid");
@@ -283,7 +283,7 @@ fn manager_is_found_at_new_address() {
     third.start_and_wait_for_socket();
     wait_address(&third, &second);
     // A single manager updates its own address.
-    let mut sole_manager = Swarmd::start(NO_EXECUTOR);
+    let mut sole_manager = Swarmd::start(&[]);
     sole_manager.kill();
     sole_manager.port = crate::harness::free_port();
     sole_manager.start_and_wait_for_socket();
@@ -293,14 +293,14 @@ fn manager_is_found_at_new_address() {
 #[test]
 fn worker_fails_over_to_another_manager() {
     let [mut first, second, third] = three_managers();
-    let worker = start_joiner(&first, "worker", NO_EXECUTOR);
+    let worker = start_joiner(&first, "worker", &[]);
     let id = id_of(&worker);
     wait_node_ready(&third, &id);
     first.kill();
     wait_managers(&second, 2);
     wait_node_ready(&second, &id);
     // A new worker can join through a surviving manager.
-    let new_worker = start_joiner(&third, "worker", NO_EXECUTOR);
+    let new_worker = start_joiner(&third, "worker", &[]);
     wait_node_ready(&second, &id_of(&new_worker));
     first.start_and_wait_for_socket();
     wait_managers(&third, 3);
@@ -360,7 +360,7 @@ async fn create_configs(node: &Swarmd, from: u64, to: u64) {
 /// A new member and a returning one both need entries that have been compacted.
 #[tokio::test(flavor = "multi_thread")]
 async fn lagging_members_receive_a_snapshot() {
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     first.compact_often().await;
     create_configs(&first, 0, 60).await;
     wait_for(
@@ -371,8 +371,8 @@ async fn lagging_members_receive_a_snapshot() {
             index => Err(format!("{index:?}")),
         },
     );
-    let mut second = start_joiner(&first, "manager", NO_EXECUTOR);
-    let third = start_joiner(&first, "manager", NO_EXECUTOR);
+    let mut second = start_joiner(&first, "manager", &[]);
+    let third = start_joiner(&first, "manager", &[]);
     for node in [&second, &third] {
         wait_managers(node, 3);
         wait_configs(node, 60);

@@ -133,7 +133,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_under_load_restores_as_separate_cluster() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
     load.wait_for_writes(200).await;
@@ -154,7 +154,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let status = node.ctl_json(&["cluster", "status"]);
 
     // Restore while the original cluster is still running.
-    let mut restored = Swarmd::prepare(&["--executor", "none"]);
+    let mut restored = Swarmd::prepare(&[]);
     restore(&backup, &restored, &[]);
     let output = restored.command().output().expect("swarmd runs");
     assert!(!output.status.success());
@@ -224,7 +224,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
 /// A backup must capture the data keys and the database at the same instant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_stay_readable_during_data_key_rotation() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
     load.wait_for_writes(100).await;
@@ -250,7 +250,7 @@ async fn backups_stay_readable_during_data_key_rotation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
-    let mut node = Swarmd::start(&["--executor", "none"]);
+    let mut node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
     let mut client = node.control().await;
     for number in 0..50 {
@@ -323,7 +323,7 @@ fn verify_all(node: &Swarmd, backups: &Path, reported_backups: &BTreeSet<PathBuf
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_backup_disk_is_reported_and_harmless() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let mut client = node.control().await;
     for number in 0..300 {
         try_create_config(&mut client, &format!("c{number}"))
@@ -366,7 +366,7 @@ async fn full_backup_disk_is_reported_and_harmless() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schedule_creates_encrypts_prunes_and_reports_failures() {
-    let mut node = Swarmd::prepare(&["--executor", "none"]);
+    let mut node = Swarmd::prepare(&[]);
     let backups = node.dir.path().join("backups");
     let passphrase = node.dir.path().join("passphrase");
     std::fs::write(&passphrase, "correct horse battery\n").expect("write the file");
@@ -437,7 +437,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     let info = node.ctl_json(&["backup", "create"]);
     assert_eq!(info["sealed"], true, "{info}");
     let backup = info["path"].as_str().expect("path is a string");
-    let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
+    let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
     let no_passphrase = swarm_db(&["restore", backup, path_text(&restored.state_dir())]);
     assert_contains(&output_text(&no_passphrase), "passphrase");
     assert!(!restored.state_dir().exists());
@@ -461,7 +461,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
 
 #[test]
 fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
-    let mut node = Swarmd::prepare(&["--executor", "none", "--autolock"]);
+    let mut node = Swarmd::prepare(&["--autolock"]);
     let (backups, copies) = (
         node.dir.path().join("backups"),
         node.dir.path().join("copies"),
@@ -499,7 +499,7 @@ fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
 
 #[test]
 fn invalid_backup_directory_is_rejected() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let inside = node.state_dir().join("backups");
     let output = node.ctl_output(&["backup", "create", "--dir", path_text(&inside)]);
     assert_contains(&output_text(&output), "state directory");
@@ -515,14 +515,14 @@ fn invalid_backup_directory_is_rejected() {
 /// Forcing a new cluster is atomic across a crash.
 #[test]
 fn restored_manager_retries_force_new_cluster_after_crash() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
     let backup = create_backup(&node, &backups);
     let backup = backup["path"].as_str().expect("path is a string");
     let original_raft_id = node.ctl_json(&["cluster", "status"])["raftId"].clone();
     let mut raft_ids = BTreeSet::from([original_raft_id.to_string()]);
     for round in 0..scaled(20) {
-        let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
+        let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
         restore(backup, &restored, &[]);
         // Kill the manager at varying times within the first 200 ms of its start.
         for attempt in 0..3 {
@@ -559,16 +559,9 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn managers_join_cluster_restored_from_follower_backup() {
-    let first = Swarmd::start(&["--executor", "none"]);
+    let first = Swarmd::start(&[]);
     let (address, token) = (first.remote(), first.token("manager"));
-    let join = [
-        "--executor",
-        "none",
-        "--join-addr",
-        &address,
-        "--join-token",
-        &token,
-    ];
+    let join = ["--join-addr", &address, "--join-token", &token];
     let second = Swarmd::start(&join);
     wait_for("two managers", TIMEOUT, || {
         let status = second.ctl_json(&["cluster", "status"]);
@@ -591,7 +584,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         },
     );
     let backup = create_backup(&second, &second.dir.path().join("backups"));
-    let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
+    let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
     restore(
         backup["path"].as_str().expect("path is a string"),
         &restored,
@@ -614,14 +607,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
             .expect("create a config");
     }
     let (address, token) = (restored.remote(), restored.token("manager"));
-    let mut third = Swarmd::start(&[
-        "--executor",
-        "none",
-        "--join-addr",
-        &address,
-        "--join-token",
-        &token,
-    ]);
+    let mut third = Swarmd::start(&["--join-addr", &address, "--join-token", &token]);
     wait_for("two managers again", TIMEOUT, || {
         let status = members::status(&third);
         match status["members"].as_array().map(Vec::len) {

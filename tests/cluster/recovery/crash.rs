@@ -59,7 +59,7 @@ async fn create_until_error(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_creates_survive_a_kill() {
     let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-    let mut node = Swarmd::start(&["--executor", "none"]);
+    let mut node = Swarmd::start(&[]);
     for round in 0..scaled(20) {
         let count_before_round = acknowledged.lock().unwrap().len();
         let client = node.control().await;

@@ -1,8 +1,6 @@
 //! Managers on a full disk reject writes, serve reads, and resume when space is freed.
 
-use crate::harness::members::{
-    NO_EXECUTOR, config_spec, kill_together, start_joiner, wait_converged,
-};
+use crate::harness::members::{config_spec, kill_together, start_joiner, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, wait_for};
@@ -68,7 +66,7 @@ fn use_up_ballast(node: &Swarmd) {
 }
 
 fn prepare_on_small_disk() -> Option<(Swarmd, SmallDisk)> {
-    let node = Swarmd::prepare(&["--executor", "none"]);
+    let node = Swarmd::prepare(&[]);
     let disk = SmallDisk::mount(&node.state_dir(), DISK_SIZE)?;
     Some((node, disk))
 }
@@ -151,7 +149,7 @@ fn manager_waiting_for_disk_space_is_not_mistaken_for_lost() {
         return;
     };
     full.start_and_wait_ready();
-    let other = start_joiner(&full, "manager", NO_EXECUTOR);
+    let other = start_joiner(&full, "manager", &[]);
     let mut nodes = [full, other];
     wait_converged(&nodes);
     kill_together(&mut nodes);

@@ -38,10 +38,7 @@ fn recipe_commands(name: &str) -> String {
 
 /// Returns the recipes' `$FLAGS` for a node, except for its listen address.
 fn flags_without_address(node: &Swarmd) -> String {
-    format!(
-        "--listen-control-api {} --executor none",
-        node.socket().display()
-    )
+    format!("--listen-control-api {}", node.socket().display())
 }
 
 /// Runs a recipe with the paths and flags of `node`.
@@ -136,7 +133,7 @@ async fn recover_from_a_lost_quorum() {
     }
     let [survivor, mut new_manager, mut returning] = all;
     // Later starts need no extra flags.
-    new_manager.flags = vec!["--executor".to_owned(), "none".to_owned()];
+    new_manager.flags = Vec::new();
     returning.flags = new_manager.flags.clone();
     restart_in_harness(&mut new_manager, new_manager_jobs);
     restart_in_harness(&mut returning, returning_jobs);
@@ -290,7 +287,7 @@ async fn restore_a_backup_at_a_new_address() {
 
 #[test]
 fn change_passphrase_and_show_unlock_key() {
-    let mut node = Swarmd::prepare(&["--executor", "none"]);
+    let mut node = Swarmd::prepare(&[]);
     let secrets = node.dir.path().to_owned();
     for (variable, file, content) in [
         ("SWARM_ROOT_CA_PASSPHRASE_FILE", "current", "one\n"),

@@ -134,7 +134,7 @@ struct CrashTarget {
 
 impl CrashTarget {
     async fn start() -> CrashTarget {
-        let node = Swarmd::start(&["--executor", "none"]);
+        let node = Swarmd::start(&[]);
         node.compact_often().await;
         let acknowledged = Arc::default();
         CrashTarget { node, acknowledged }
@@ -206,21 +206,14 @@ impl CrashTarget {
 async fn crash_during_snapshot_install_recovers() {
     for round in 0..scaled(20).min(2 * INSTALL_POINTS.len()) {
         let point = INSTALL_POINTS[round % INSTALL_POINTS.len()];
-        let first = Swarmd::start(&["--executor", "none"]);
+        let first = Swarmd::start(&[]);
         first.compact_often().await;
         let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
         let load = create_until_error(first.control().await, 200, "c".into(), acknowledged.clone());
         load.await;
         wait_compacted(&first, point);
         let (remote, token) = (first.remote(), first.token("manager"));
-        let flags = [
-            "--executor",
-            "none",
-            "--join-addr",
-            &remote,
-            "--join-token",
-            &token,
-        ];
+        let flags = ["--join-addr", &remote, "--join-token", &token];
         let mut joiner = Swarmd::prepare(&flags);
         kill_at_failpoint(&mut joiner, point, 1);
         joiner.spawn();

@@ -1,6 +1,6 @@
 //! On-disk compatibility with the state directory and backup in `tests/data/recovered`.
 
-use crate::harness::members::{NO_EXECUTOR, config_count, create_config, status};
+use crate::harness::members::{config_count, create_config, status};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{assert_contains, stdout};
 use crate::recovery::mistakes::{FORCE, quarantined_copies, swarm_db};
@@ -12,7 +12,7 @@ const WRITTEN_AT_UNIX_SECS: i64 = 1_798_266_963;
 const EPOCH: &str = "10189293447242451809";
 
 fn unpack() -> Swarmd {
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     node.enable_test_clock();
     node.set_clock(WRITTEN_AT_UNIX_SECS - Clock::system().unix_secs());
     node.flags.push(FORCE.to_owned());

@@ -1,9 +1,8 @@
 //! Forced recovery (`--force-new-cluster`), and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
-    NO_EXECUTOR, config_count, config_spec, create_config, id_of, kill_together, leader_of,
-    read_files, rejoin, start_joiner, start_managers, status, wait_acknowledged, wait_applied,
-    wait_converged,
+    config_count, config_spec, create_config, id_of, kill_together, leader_of, read_files, rejoin,
+    start_joiner, start_managers, status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, assert_within, free_port, scaled, wait_for};
@@ -114,7 +113,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     }
     survivor.start_and_wait_ready();
     assert_eq!(object_counts(&survivor).await, [3, 3, 1]);
-    let joiner = start_joiner(&survivor, "manager", NO_EXECUTOR);
+    let joiner = start_joiner(&survivor, "manager", &[]);
     wait_converged(&[survivor, joiner]);
 }
 
@@ -191,7 +190,7 @@ fn demotion_that_breaks_quorum_needs_force() {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn recovery_accepts_and_renews_an_expired_certificate() {
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     node.enable_test_clock();
     // The certificate is valid for 90 days from this time.
     node.set_clock(0);

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::harness::members::{
-    NO_EXECUTOR, config_count, create_config, id_of, kill_together, raft_ids, rejoin,
-    start_managers, status, wait_applied, wait_converged,
+    config_count, create_config, id_of, kill_together, raft_ids, rejoin, start_managers, status,
+    wait_applied, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -19,13 +19,9 @@ use swarm_manager::storage::dir::files::disk_usage;
 
 pub const FORCE: &str = "--force-new-cluster";
 
-/// Replaces the node's flags with `flags` and `--executor none`.
+/// Replaces the node's flags with `flags`.
 pub fn set_flags(node: &mut Swarmd, flags: &[&str]) {
-    node.flags = NO_EXECUTOR
-        .iter()
-        .chain(flags)
-        .map(|flag| flag.to_string())
-        .collect();
+    node.flags = flags.iter().map(|flag| flag.to_string()).collect();
 }
 
 /// Replaces the node's flags with those for joining through `manager` as a `worker` or `manager`.
@@ -145,7 +141,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn used_force_flag_is_still_ignored_after_demotion() {
-    let mut first = Swarmd::start(NO_EXECUTOR);
+    let mut first = Swarmd::start(&[]);
     first.kill();
     set_flags(&mut first, &[FORCE]);
     first.start_and_wait_ready();
@@ -235,7 +231,7 @@ async fn one_known_address_is_enough_after_all_managers_move() {
 
 #[test]
 fn removed_node_with_an_outdated_token_creates_no_cluster() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(&[]);
     let mut removed_node = join(&manager, "worker");
     removed_node.kill();
     let manager_id = id_of(&manager);
@@ -321,7 +317,7 @@ async fn forcing_a_restored_backup_is_refused_while_the_majority_runs() {
 
 #[test]
 fn manager_added_after_the_backup_rejoins_with_a_token() {
-    let mut first = Swarmd::start(NO_EXECUTOR);
+    let mut first = Swarmd::start(&[]);
     let backup = back_up(&first);
     let mut late_manager = join(&first, "manager");
     let id = id_of(&late_manager);
@@ -351,7 +347,7 @@ fn manager_added_after_the_backup_rejoins_with_a_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn contradictory_identities_never_erase_data() {
-    let (other, mut node) = (Swarmd::start(NO_EXECUTOR), Swarmd::start(NO_EXECUTOR));
+    let (other, mut node) = (Swarmd::start(&[]), Swarmd::start(&[]));
     create_config(&node, "acknowledged").await;
     node.kill();
     set_join_flags(&mut node, &other, "manager");
@@ -393,7 +389,7 @@ async fn contradictory_identities_never_erase_data() {
 
 #[test]
 fn raft_directory_may_be_a_mount_point() {
-    let first = Swarmd::start(NO_EXECUTOR);
+    let first = Swarmd::start(&[]);
     let mut node = Swarmd::prepare(&[]);
     let raft = node.state_dir().join("raft");
     let Some(_disk) = SmallDisk::mount(&raft, "256m") else {
@@ -460,7 +456,7 @@ fn backup_without_a_quorum_warns_before_the_election_timeout() {
 
 #[test]
 fn verify_rejects_what_a_start_rejects() {
-    let (mut node, other) = (Swarmd::start(NO_EXECUTOR), Swarmd::start(NO_EXECUTOR));
+    let (mut node, other) = (Swarmd::start(&[]), Swarmd::start(&[]));
     node.kill();
     let dir = node.state_dir();
     let (root, certificate) = (
@@ -519,7 +515,7 @@ fn verify_rejects_what_a_start_rejects() {
 
 #[test]
 fn backup_commands_name_the_missing_keys() {
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     node.env
         .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "secret".into()));
     node.start_and_wait_ready();
@@ -547,7 +543,7 @@ fn backup_commands_name_the_missing_keys() {
 
 #[test]
 fn rotated_token_is_reported_as_replaced() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(&[]);
     let mut worker = Swarmd::prepare(&[]);
     set_join_flags(&mut worker, &manager, "worker");
     manager.ctl(&["cluster", "update", "--rotate-join-token", "worker"]);
@@ -557,7 +553,7 @@ fn rotated_token_is_reported_as_replaced() {
 
 #[test]
 fn deny_list_entry_outlives_replaced_certificates() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(&[]);
     let worker = join(&manager, "worker");
     let id = id_of(&worker);
     let expiry = || {
@@ -583,7 +579,7 @@ fn deny_list_entry_outlives_replaced_certificates() {
 
 #[test]
 fn certificate_expiry_of_a_down_node_is_reported() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(&[]);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     join(&manager, "worker").kill();
     // The "2" is the first digit of a timestamp.
@@ -635,7 +631,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
 
 #[test]
 fn deleted_objects_free_their_space() {
-    let node = Swarmd::start(NO_EXECUTOR);
+    let node = Swarmd::start(&[]);
     let names: Vec<_> = (0..scaled(600).max(80)).map(|n| format!("c{n}")).collect();
     for name in &names {
         create_large_config(&node, name);

@@ -109,7 +109,7 @@ fn swarm_db(args: &[String]) -> Output {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subcommands_do_not_modify_crashed_state() {
-    let mut node = Swarmd::start(&["--executor", "none"]);
+    let mut node = Swarmd::start(&[]);
     kill_under_load(&mut node).await;
     let state = node.state_dir();
     let dir = state.to_str().expect("a UTF-8 path");
@@ -144,7 +144,7 @@ async fn subcommands_do_not_modify_crashed_state() {
 
 #[test]
 fn subcommands_refuse_a_running_node() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let state = node.state_dir();
     let dir = state.to_str().expect("a UTF-8 path");
     let out = tempfile::tempdir().expect("create the output directory");

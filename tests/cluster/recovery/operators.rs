@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use crate::harness::members::{
-    NO_EXECUTOR, clone_node, config_count, config_spec, create_config, id_of, kill_together,
-    leader_of, read_files, rejoin, salvage, start_managers, status, wait_acknowledged,
-    wait_converged,
+    clone_node, config_count, config_spec, create_config, id_of, kill_together, leader_of,
+    read_files, rejoin, salvage, start_managers, status, wait_acknowledged, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -162,7 +161,7 @@ async fn dry_runs_rank_a_deposed_leader_below_a_shorter_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn advised_command_works_at_every_loss_of_quorum() {
-    let mut node = Swarmd::start(NO_EXECUTOR);
+    let mut node = Swarmd::start(&[]);
     node.kill();
     set_flags(&mut node, &[FORCE]);
     node.start_and_wait_ready();
@@ -179,7 +178,7 @@ async fn advised_command_works_at_every_loss_of_quorum() {
 
 #[test]
 fn start_drops_corrupt_applied_entries() {
-    let mut node = Swarmd::start(NO_EXECUTOR);
+    let mut node = Swarmd::start(&[]);
     for name in ["c1", "c2"] {
         create_large_config(&node, name);
     }
@@ -195,7 +194,7 @@ fn start_drops_corrupt_applied_entries() {
 
 #[test]
 fn manager_that_restarts_on_a_full_disk_accepts_deletions() {
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     let Some(disk) = SmallDisk::mount(&node.state_dir(), "200m") else {
         return;
     };
@@ -239,7 +238,7 @@ async fn raft_data_beside_a_worker_certificate_is_salvaged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn salvage_says_what_is_lost_and_keeps_the_original() {
-    let mut node = Swarmd::start(NO_EXECUTOR);
+    let mut node = Swarmd::start(&[]);
     node.compact_often().await;
     for number in 0..5 {
         create_large_config(&node, &format!("large-{number}"));
@@ -304,7 +303,7 @@ async fn salvage_loses_nothing_while_the_log_or_the_database_is_intact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_command_on_the_wrong_node_changes_nothing() {
-    let mut manager = Swarmd::start(NO_EXECUTOR);
+    let mut manager = Swarmd::start(&[]);
     create_config(&manager, "acknowledged").await;
     let mut worker = join(&manager, "worker");
     let refusal = failure_stderr(&worker.ctl_output(&["cluster", "recover"]));
@@ -351,7 +350,7 @@ async fn recovery_command_on_the_wrong_node_changes_nothing() {
 /// A unit cannot be given a flag for one start, so it waits for the command instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_manager_under_systemd_waits_for_the_recover_command() {
-    let mut node = Swarmd::start(NO_EXECUTOR);
+    let mut node = Swarmd::start(&[]);
     create_config(&node, "acknowledged").await;
     let backup = back_up(&node);
     node.kill();

@@ -5,8 +5,8 @@
 //! as after restoring a VM snapshot.
 
 use crate::harness::members::{
-    NO_EXECUTOR, clone_node, config_count, create_config, id_of, kill_together, raft_ids,
-    read_files, rejoin, start_managers, status, wait_acknowledged, wait_applied, wait_converged,
+    clone_node, config_count, create_config, id_of, kill_together, raft_ids, read_files, rejoin,
+    start_managers, status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, output_text, scaled, wait_for};
@@ -190,11 +190,7 @@ async fn manager_rolled_back_to_a_group_of_one_stops_leading() {
     let state_as_sole_manager = clone_node(&nodes[0]);
     nodes[0].start_and_wait_ready();
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
-    let flags = [
-        &["--join-addr", &address, "--join-token", &token],
-        NO_EXECUTOR,
-    ]
-    .concat();
+    let flags = ["--join-addr", &address, "--join-token", &token];
     nodes.extend([Swarmd::start(&flags), Swarmd::start(&flags)]);
     wait_converged(&nodes);
     create_config(&nodes[0], "kept").await;

@@ -8,8 +8,7 @@ use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 
 use crate::harness::members::{
-    NO_EXECUTOR, clone_node, create_config, id_of, kill_together, rejoin, start_managers, status,
-    wait_converged,
+    clone_node, create_config, id_of, kill_together, rejoin, start_managers, status, wait_converged,
 };
 use crate::harness::pair::{api_socket, configure_wait_for_init};
 use crate::harness::swarmd::Swarmd;
@@ -36,7 +35,7 @@ async fn split_cluster() -> (Vec<Swarmd>, Swarmd) {
 
 /// Returns a running manager that has used `--force-new-cluster` and still has the flag set.
 fn recovered_manager() -> Swarmd {
-    let mut node = Swarmd::start(NO_EXECUTOR);
+    let mut node = Swarmd::start(&[]);
     node.kill();
     set_flags(&mut node, &[FORCE]);
     configure_wait_for_init(&mut node);
@@ -68,7 +67,7 @@ async fn other_epoch_cannot_demote_through_a_certificate_renewal() {
 
 #[test]
 fn used_force_flag_is_still_ignored_after_leaving() {
-    let mut nodes = [recovered_manager(), Swarmd::start(NO_EXECUTOR)];
+    let mut nodes = [recovered_manager(), Swarmd::start(&[])];
     let [node, other] = &mut nodes;
     assert!(leave(node, &["--force"]).status.success());
     node.kill();
@@ -156,7 +155,7 @@ async fn forced_start_is_refused_if_tls_with_a_peer_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_copied_before_other_managers_joined_is_refused() {
-    let mut first = Swarmd::start(NO_EXECUTOR);
+    let mut first = Swarmd::start(&[]);
     first.kill();
     let earlier = clone_node(&first);
     first.start_and_wait_ready();

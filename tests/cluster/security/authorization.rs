@@ -50,7 +50,7 @@ struct Manager {
 impl Manager {
     async fn start() -> Manager {
         let authority = Authority::new();
-        let mut node = Swarmd::prepare(&["--executor", "none"]);
+        let mut node = Swarmd::prepare(&[]);
         authority.install(&node.state_dir());
         node.spawn();
         node.wait_ready();

@@ -1,7 +1,7 @@
 //! Autolock: starting locked managers, unlocking them, and rotating the unlock key.
 
 use crate::harness::members::{
-    NO_EXECUTOR, create_config, id_of, rejoin, start_managers, status, wait_converged,
+    create_config, id_of, rejoin, start_managers, status, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, failure_stderr, scaled, wait_for};
@@ -132,7 +132,7 @@ impl SecretPatterns {
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_manager_lifecycle_logs_no_secrets() {
     let passphrase = "needle-of-the-root";
-    let mut node = Swarmd::prepare(&["--executor", "none", "--log-level", "trace"]);
+    let mut node = Swarmd::prepare(&["--log-level", "trace"]);
     let variables = [("SWARM_ROOT_CA_PASSPHRASE", passphrase)];
     node.env = variables.map(|(a, b)| (a.to_owned(), b.to_owned())).into();
     node.spawn();
@@ -235,7 +235,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     // The CA still issues certificates.
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
-    let worker = Swarmd::start(&[&join[..], NO_EXECUTOR].concat());
+    let worker = Swarmd::start(&join);
     assert!(!is_key_file_encrypted(&worker));
 
     // Disabling autolock keeps the data key. A leftover unlock key is ignored.
@@ -264,13 +264,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     let first_key = enable_autolock(&nodes);
     // A joining manager never stores its key in plaintext.
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
-    let mut third = Swarmd::prepare(
-        &[
-            &["--join-addr", &address, "--join-token", &token][..],
-            NO_EXECUTOR,
-        ]
-        .concat(),
-    );
+    let mut third = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
     third.spawn();
     let path: PathBuf = third.state_dir().join("certificates/swarm-node.key");
     let first_key_file = wait_for("a first node key", TIMEOUT, || {
@@ -373,7 +367,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         .expect("a backup")
         .expect("read the entry")
         .path();
-    let mut restored = Swarmd::prepare(NO_EXECUTOR);
+    let mut restored = Swarmd::prepare(&[]);
     let restore = |flags: &[String]| {
         Command::new(env!("CARGO_BIN_EXE_swarm-db"))
             .arg("restore")
@@ -411,7 +405,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
 /// leave while stopped.
 #[test]
 fn stopped_locked_manager_leaves_and_stays_decryptable() {
-    let mut nodes = vec![Swarmd::start(NO_EXECUTOR)];
+    let mut nodes = vec![Swarmd::start(&[])];
     let key = enable_autolock(&nodes);
     let node = &mut nodes[0];
     node.stop();
@@ -438,12 +432,12 @@ fn stopped_locked_manager_leaves_and_stays_decryptable() {
 /// switches to the new key.
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_during_unlock_key_rotation() {
-    let mut nodes = vec![Swarmd::start(NO_EXECUTOR)];
+    let mut nodes = vec![Swarmd::start(&[])];
     let mut old_key = enable_autolock(&nodes);
     let node = &mut nodes[0];
     for round in 0..scaled(100) {
         let flags = write_unlock_key(node, &old_key);
-        node.flags.truncate(NO_EXECUTOR.len());
+        node.flags.clear();
         node.flags.extend(flags);
         let new_key = fetch_unlock_key(node, &["--rotate"]);
         // Vary the moment of the crash between 0 and 99 ms.
@@ -466,7 +460,7 @@ async fn crash_during_unlock_key_rotation() {
 
 #[test]
 fn update_prints_both_a_new_unlock_key_and_new_tokens() {
-    let node = Swarmd::start(NO_EXECUTOR);
+    let node = Swarmd::start(&[]);
     let update = |flag| ["cluster", "update", "--rotate-join-token=worker", flag];
     let text = node.ctl(&update("--autolock"));
     assert!(text.starts_with("Unlock key: "), "{text}");
@@ -479,7 +473,7 @@ fn update_prints_both_a_new_unlock_key_and_new_tokens() {
 
 #[test]
 fn restore_with_a_rotated_key_identifies_the_key_of_the_backup() {
-    let mut nodes = [Swarmd::start(NO_EXECUTOR)];
+    let mut nodes = [Swarmd::start(&[])];
     let old_key = enable_autolock(&nodes);
     let node = &mut nodes[0];
     let backups = node.dir.path().join("backups").display().to_string();

@@ -58,7 +58,7 @@ async fn assert_configs_intact(node: &Swarmd) {
 
 #[tokio::test]
 async fn data_key_rotates_on_request() {
-    let mut node = Swarmd::start(&["--executor", "none"]);
+    let mut node = Swarmd::start(&[]);
     let mut client = node.control().await;
     for number in 0..CONFIG_COUNT {
         let spec = config_spec(&format!("config{number}"), b"data".to_vec());
@@ -104,7 +104,7 @@ async fn data_key_rotates_on_request() {
 /// The manager reports the error and keeps serving.
 #[tokio::test]
 async fn rotation_retries_when_key_file_is_unwritable() {
-    let mut node = Swarmd::start(&["--executor", "none"]);
+    let mut node = Swarmd::start(&[]);
     let initial_headers = key_headers(&node);
     let (status, _) = node.stop();
     assert!(status.success());

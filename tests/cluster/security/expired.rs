@@ -2,7 +2,7 @@
 //! from `docs/operations.md`.
 
 use crate::harness::group::Group;
-use crate::harness::members::{NO_EXECUTOR, config_count, create_config, id_of};
+use crate::harness::members::{config_count, create_config, id_of};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, failure_stderr};
 use crate::membership::nodes::{join_worker, wait_state};
@@ -26,7 +26,7 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn manager_reissues_its_own_certificate() {
-    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    let mut node = Swarmd::prepare(&[]);
     node.enable_test_clock();
     node.set_clock(0);
     let passphrase = ("SWARM_ROOT_CA_PASSPHRASE".to_owned(), "secret".to_owned());
@@ -87,8 +87,8 @@ async fn manager_reissues_its_own_certificate() {
 /// A worker that was removed by mistake reconnects automatically once readmitted.
 #[test]
 fn removed_worker_is_readmitted() {
-    let manager = Swarmd::start(NO_EXECUTOR);
-    let mut worker = join_worker(&manager, NO_EXECUTOR);
+    let manager = Swarmd::start(&[]);
+    let mut worker = join_worker(&manager, &[]);
     let id = id_of(&worker);
     manager.ctl(&["node", "update", &id, "--label-add", "zone=a"]);
     manager.ctl(&["node", "rm", "--force", &id]);
@@ -112,7 +112,7 @@ fn removed_worker_is_readmitted() {
 fn start_worker(manager: &Swarmd, token: &str, offset_secs: i64) -> Swarmd {
     let address = manager.remote();
     let join = ["--join-addr", &address, "--join-token", token];
-    let mut node = Swarmd::prepare(&[NO_EXECUTOR, &join].concat());
+    let mut node = Swarmd::prepare(&join);
     node.enable_test_clock();
     node.set_clock(offset_secs);
     node.start_and_wait_ready();

@@ -1,7 +1,7 @@
 //! No node is locked out when tokens, keys, certificates and the root CA rotate in random order
 //! while nodes are killed.
 
-use crate::harness::members::{NO_EXECUTOR, start_managers, wait_converged};
+use crate::harness::members::{start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, scaled, wait_for};
 use crate::membership::nodes::{join_worker, wait_all_ready};
@@ -44,7 +44,7 @@ fn unlock_key(manager: &Swarmd) -> String {
 #[test]
 fn rotations_and_kills_in_any_order() {
     let mut nodes = start_managers(MANAGERS);
-    nodes.push(join_worker(&nodes[0], NO_EXECUTOR));
+    nodes.push(join_worker(&nodes[0], &[]));
     for manager in &mut nodes[..MANAGERS] {
         let file = manager.dir.path().join("unlock.keys");
         std::fs::write(&file, "").expect("write the unlock keys");
@@ -79,7 +79,7 @@ fn rotations_and_kills_in_any_order() {
         wait_ready(&nodes);
     }
     nodes[0].ctl(&["ca", "wait", "--timeout", "60s"]);
-    let joiner = join_worker(&nodes[1], NO_EXECUTOR);
+    let joiner = join_worker(&nodes[1], &[]);
     nodes.push(joiner);
     wait_ready(&nodes);
 }

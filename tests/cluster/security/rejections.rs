@@ -9,7 +9,7 @@ use swarm_manager::api::types::*;
 
 #[test]
 fn garbage_on_the_port_is_harmless() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     // Plain HTTP, zeros, and the header of an oversized TLS record.
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -30,7 +30,7 @@ fn garbage_on_the_port_is_harmless() {
 
 #[tokio::test]
 async fn an_oversized_message_is_refused_and_nothing_is_written() {
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let mut control = node.control().await;
     let request = CreateSecretRequest {
         spec: Some(SecretSpec {
@@ -79,7 +79,7 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
 
 #[test]
 fn a_worker_with_a_wrong_token_is_refused_and_leaves_no_node() {
-    let manager = Swarmd::start(&["--executor", "none"]);
+    let manager = Swarmd::start(&[]);
     let valid_token = manager.token("worker");
     let (prefix, secret) = valid_token.rsplit_once('-').expect("split the token");
     let wrong_token = format!("{prefix}-{}", secret.chars().rev().collect::<String>());
@@ -99,7 +99,7 @@ fn a_worker_with_a_wrong_token_is_refused_and_leaves_no_node() {
 
 #[test]
 fn worker_with_valid_token_joins_and_runs_tasks() {
-    let manager = Swarmd::start(&["--executor", "none"]);
+    let manager = Swarmd::start(&[]);
     let mut worker = Swarmd::prepare(&[
         "--join-addr",
         &manager.remote(),

@@ -1,6 +1,6 @@
 //! Root CA rotation with failing managers and an offline node.
 
-use crate::harness::members::{NO_EXECUTOR, id_of, leader_of, start_managers, wait_converged};
+use crate::harness::members::{id_of, leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for};
 use crate::membership::nodes::wait_all_ready;
@@ -16,7 +16,7 @@ fn trusted_root_pem(node: &Swarmd) -> Vec<u8> {
 fn join_worker(manager: &Swarmd) -> Swarmd {
     let (address, token) = (manager.remote(), manager.ctl(&["token", "create"]));
     let join = ["--join-addr", &address, "--join-token", token.trim()];
-    Swarmd::start(&[NO_EXECUTOR, &join].concat())
+    Swarmd::start(&join)
 }
 
 /// Waits until only `count` nodes have yet to switch to the new root.

@@ -97,7 +97,7 @@ async fn control_api_matches_docker_engine() {
     if !engine_available() {
         return;
     }
-    let node = Swarmd::start(&["--executor", "none"]);
+    let node = Swarmd::start(&[]);
     let engine = Engine::start();
     let listen = format!("127.0.0.1:{}", free_port());
     engine.docker(&[

@@ -20,7 +20,7 @@ struct Client {
 
 impl Client {
     fn start(program: &'static str) -> Client {
-        let mut manager = Swarmd::prepare(&["--executor", "none"]);
+        let mut manager = Swarmd::prepare(&[]);
         let listen = format!("--listen-docker-api={}", api_socket(&manager).display());
         manager.flags.push(listen);
         manager.start_and_wait_ready();

@@ -91,7 +91,6 @@ impl Manager {
             format!("--listen-addr={addr}"),
             format!("--listen-metrics={metrics_addr}"),
             format!("--listen-control-api={}", control_socket.display()),
-            "--executor=none".to_owned(),
         ];
         if let Some(JoinTarget { addr, token }) = join {
             flags.extend([
