@@ -79,7 +79,9 @@ impl Broker {
         &self.remotes
     }
 
-    /// Connects to the local manager if it is serving, and otherwise to a remote one.
+    /// Connects to the local manager if it is serving, and otherwise to a remote one. Tries each
+    /// remote manager once: with a backoff after every dead one, a node could miss the only
+    /// survivor of a recovery until it is marked down.
     pub async fn connect(&self) -> Result<Connection, ConnectError> {
         let local = self.local.borrow().clone();
         if let Some(channel) = local {
@@ -89,7 +91,23 @@ impl Broker {
                 epoch: None,
             });
         }
-        let remote = self.remotes.select(&[])?;
+        let mut remote = self.remotes.select(&[])?;
+        let mut failed = Vec::new();
+        loop {
+            let error = match self.dial(remote.clone()).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => error,
+            };
+            failed.push(remote.addr);
+            let excludes: Vec<&str> = failed.iter().map(String::as_str).collect();
+            match self.remotes.select(&excludes) {
+                Ok(next) if self.local.borrow().is_none() => remote = next,
+                _ => return Err(error),
+            }
+        }
+    }
+
+    async fn dial(&self, remote: Remote) -> Result<Connection, ConnectError> {
         let channel = tokio::time::timeout(DIAL_TIMEOUT, self.dialer.dial(&remote.addr))
             .await
             .unwrap_or_else(|_| {

@@ -699,6 +699,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn dead_managers_are_skipped_without_backoff() {
+        let mut fixture = Fixture::new();
+        let dead = (0..20).map(|number| remote("", &format!("dead:{number}")));
+        fixture.remotes = SharedRemotes::new(dead.chain([remote("", "manager:1")]));
+        let started_at = Instant::now();
+        fixture.start().ready().await.unwrap();
+        assert!(started_at.elapsed() < Duration::from_millis(20));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn waits_while_no_manager_is_known() {
         let fixture = Fixture::new();
         let config = AgentConfig {
