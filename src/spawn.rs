@@ -30,14 +30,12 @@ pub fn raise_open_files_limit() {
     }
 }
 
-/// Returns a command with an empty environment, no standard input, its own process group and the
-/// umask 022.
+/// Returns a command with an empty environment, no standard input and its own process group.
 pub(crate) fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.env_clear().stdin(Stdio::null()).process_group(0);
     let nofile_limit = ORIGINAL_NOFILE_LIMIT.get().copied();
     let setup = move || {
-        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         close_on_exec_above_stdio()?;
         if let Some(limit) = nofile_limit {
             rustix::process::setrlimit(Resource::Nofile, limit)?;
@@ -108,9 +106,6 @@ mod tests {
 
     #[test]
     fn environment_is_not_inherited() {
-        assert_eq!(
-            shell("echo ${CARGO_PKG_NAME-unset}; umask"),
-            "unset\n0022\n"
-        );
+        assert_eq!(shell("echo ${CARGO_PKG_NAME-unset}"), "unset\n");
     }
 }

@@ -60,9 +60,9 @@ impl Upstream {
     }
 
     async fn check_started(&self, unit: &str) -> Result<()> {
-        let mut systemctl = tokio::process::Command::new("systemctl");
+        let mut systemctl = tokio::process::Command::from(crate::spawn::command("systemctl"));
         systemctl.args(["is-active", "--", unit]).kill_on_drop(true);
-        systemctl.env_remove("NOTIFY_SOCKET");
+        systemctl.envs(std::env::vars_os().filter(|(name, _)| name != "NOTIFY_SOCKET"));
         let output = tokio::time::timeout(CALL_TIMEOUT, systemctl.output()).await;
         let output = output.map_err(io::Error::from).flatten();
         let output = output.map_err(|error| self.unreachable(format!("systemctl: {error}")))?;

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
+
+use crate::spawn;
 
 /// Bounds the delay of the next scheduled backup.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -26,15 +27,12 @@ impl Drop for Shell {
 
 /// Runs `script` with the backup's path in `$BACKUP`. Its output goes to this process's log.
 pub async fn run(script: &str, backup: &Path) -> io::Result<()> {
-    let mut command = Command::new("/bin/sh");
-    command.args(["-c", script]).env("BACKUP", backup);
-    // These hold join tokens, unlock keys and passphrases.
-    for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"SWARM_") {
-            command.env_remove(name);
-        }
-    }
-    let mut shell = Shell(command.stdin(Stdio::null()).process_group(0).spawn()?);
+    let mut command = Command::from(spawn::command("/bin/sh"));
+    // Our own variables hold join tokens, unlock keys and passphrases.
+    let env =
+        std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"SWARM_"));
+    command.args(["-c", script]).envs(env).env("BACKUP", backup);
+    let mut shell = Shell(command.spawn()?);
     let status = tokio::time::timeout(TIMEOUT, shell.0.wait()).await??;
     if status.success() {
         Ok(())
