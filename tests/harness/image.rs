@@ -10,6 +10,7 @@ pub fn write_tar(dir: &Path) -> std::path::PathBuf {
     let root = dir.join("image-root");
     let bin = root.join("bin");
     std::fs::create_dir_all(&bin).expect("create the bin directory");
+    std::fs::create_dir_all(root.join("tmp")).expect("create the tmp directory");
     std::fs::copy(which("busybox").expect("find busybox"), bin.join("busybox"))
         .expect("busybox is copied");
     let list = Command::new("busybox").arg("--list").output();
