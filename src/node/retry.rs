@@ -16,6 +16,7 @@ use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::OPEN_BYTES_MIN;
 
 /// A failure after which a node or its manager is started again.
+#[derive(Clone)]
 pub(super) struct StartFailure {
     pub message: String,
     /// Whether the start may succeed once disk space is freed.

@@ -89,6 +89,8 @@ enum Phase {
     Starting(Box<StartRequest>),
     /// The start to retry, and the error to show meanwhile.
     Failed(Box<Launch>, StartFailure),
+    /// A preview of a recovery while `Failed`, and the client that requested it.
+    Previewing(Box<Launch>, StartFailure, Reply),
     /// A forced `leave` while no node runs, and the client that requested it.
     Leaving(Reply),
     Exit,
@@ -241,6 +243,10 @@ impl Daemon {
                 Phase::Locked(launch, flag) => self.while_locked(*launch, flag).await?,
                 Phase::Starting(start) => self.while_starting(*start).await?,
                 Phase::Failed(launch, failure) => self.while_failed(*launch, failure).await,
+                Phase::Previewing(launch, failure, reply) => {
+                    self.preview(&launch, reply).await;
+                    Phase::Failed(launch, failure)
+                }
                 Phase::Leaving(reply) => self.leave_while_stopped(reply).await?,
             };
         }
@@ -516,6 +522,7 @@ impl Daemon {
 
     async fn while_failed(&self, launch: Launch, failure: StartFailure) -> Phase {
         self.set_state(NodeState::Failed(failure.message.clone()));
+        // The retry drops this future, so it leaves all slow work to the next phase.
         let commands = async {
             while let Some((command, reply)) = self.next_command().await {
                 let error = match command {
@@ -525,8 +532,7 @@ impl Daemon {
                         Err(error) => error,
                     },
                     Command::PreviewRecovery => {
-                        self.preview(&launch, reply).await;
-                        continue;
+                        return Phase::Previewing(launch.clone().into(), failure.clone(), reply);
                     }
                     command => self.rejection(&command),
                 };
