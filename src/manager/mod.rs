@@ -108,11 +108,12 @@ impl Manager {
             "stall detector",
             async move { handle.detect_stalls().await },
         );
+        let managers = wiring::watch_managers(&config, &member, &mut tasks);
         if config.gossip {
-            tasks.spawn_abortable("gossip", wiring::rendezvous(&config, &member, &store).run());
+            let rendezvous = wiring::rendezvous(&config, &store, managers.clone());
+            tasks.spawn_abortable("gossip", rendezvous.run());
         }
         let local = LocalServices::start(&config, &member, &store, &directory, &mut tasks);
-        let managers = wiring::watch_managers(&config, &member);
         let services = Services::new(
             &config, &member, &store, &local, started_at, managers, incoming,
         );

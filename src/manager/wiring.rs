@@ -317,11 +317,15 @@ impl Services {
 
 /// Returns the gossip member through which Docker Engines find each other. It listens on the same
 /// IP address as the remote port.
-pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store) -> Rendezvous {
+pub(super) fn rendezvous(
+    config: &ManagerConfig,
+    store: &Store,
+    managers: watch::Receiver<Vec<WeightedPeer>>,
+) -> Rendezvous {
     Rendezvous {
         store: store.clone(),
         cluster_id: config.security.current().cluster_id().to_owned(),
-        managers: watch_managers(config, member),
+        managers,
         listen: config.remote.local_addr().unwrap_or(config.advertise).ip(),
         advertise: config.advertise.ip(),
     }
@@ -341,6 +345,7 @@ pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync 
 pub(super) fn watch_managers(
     config: &ManagerConfig,
     member: &Handle,
+    tasks: &mut TaskSet,
 ) -> watch::Receiver<Vec<WeightedPeer>> {
     let (own_id, own_addr) = (member.raft_id(), config.advertise.to_string());
     let to_peers = move |members: &Members| -> Vec<WeightedPeer> {
@@ -359,12 +364,8 @@ pub(super) fn watch_managers(
     };
     let mut configuration = member.watch_configuration();
     let (list, receiver) = watch::channel(to_peers(&configuration.borrow_and_update()));
-    tokio::spawn(async move {
-        loop {
-            tokio::select! {
-                () = list.closed() => return,
-                Ok(()) = configuration.changed() => {}
-            }
+    tasks.spawn_abortable("manager list", async move {
+        while configuration.changed().await.is_ok() {
             list.send_replace(to_peers(&configuration.borrow_and_update()));
         }
     });

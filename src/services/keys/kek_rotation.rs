@@ -34,7 +34,7 @@ pub struct Autolock {
 }
 
 impl Autolock {
-    /// Runs until `stop` is cancelled.
+    /// Runs until the store is closed.
     pub async fn run(self) {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let interest = [Interest::Object(Table::Cluster, cluster_id.clone())];
