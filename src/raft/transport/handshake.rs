@@ -30,7 +30,7 @@ pub use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 /// The feature level of this release. It rises with features that all managers must support.
 pub const FEATURE_LEVEL: u32 = 2;
 /// The feature level that every release supports.
-pub const FEATURE_LEVEL_MIN: u32 = 1;
+pub const FEATURE_LEVEL_MIN: u32 = 2;
 /// The name of the raft member in the health service.
 pub const HEALTH_SERVICE: &str = "Raft";
 /// The error text for a manager whose raft member is unhealthy.

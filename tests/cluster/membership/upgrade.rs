@@ -10,8 +10,8 @@ use swarm_manager::api::types::node_status::State;
 
 /// Releases, as `version:feature level`. A release raises the level when it adds a feature that all
 /// managers must support.
-const OLD_RELEASE: &str = "0.1.0:1";
-const NEW_RELEASE: &str = "0.2.0:2";
+const OLD_RELEASE: &str = "0.1.0:2";
+const NEW_RELEASE: &str = "0.2.0:3";
 /// The environment variable that makes a `swarmd` built with failpoints report another release.
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
 /// The limit on the median convergence time. Single rounds may take longer on a loaded machine.
@@ -108,17 +108,17 @@ async fn oldest_release_limits_feature_level() {
     println!("{rounds} changes of leader took {terms} terms; agreed after {agreement_times:?}");
     agreement_times.sort();
     assert_within(agreement_times[rounds / 2], AGREE_WITHIN);
-    assert_eq!(levels, BTreeSet::from([1]), "feature levels");
+    assert_eq!(levels, BTreeSet::from([2]), "feature levels");
     let text = group.nodes[1].ctl(&["cluster", "status"]);
     let line = text.lines().find(|line| line.starts_with("Upgrade:"));
     let line = line.unwrap_or_else(|| panic!("{text}"));
-    for part in ["in progress: 0.1.0 on ", "0.2.0 on ", "feature level 1 "] {
+    for part in ["in progress: 0.1.0 on ", "0.2.0 on ", "feature level 2 "] {
         assert!(line.contains(part), "{part}: {text}");
     }
 
     restart_as(&mut group, 0, NEW_RELEASE);
     let (active_level, _) = wait_for_agreement(&group, &mut levels).await;
-    assert_eq!(active_level, 2);
+    assert_eq!(active_level, 3);
     let text = group.nodes[1].ctl(&["cluster", "status"]);
     assert!(!text.contains("Upgrade:"), "{text}");
     let (written, _) = writer.finish().await;
