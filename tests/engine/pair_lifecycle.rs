@@ -90,9 +90,13 @@ fn engine_follows_its_manager_to_a_new_address() {
          docker node update --label-add zone=a host1
          ip addr add 192.0.2.4/24 dev eth0
          docker swarm init --force-new-cluster --advertise-addr 192.0.2.4");
+    let describe = "docker node inspect -f '{{.Status.State}} {{.Spec.Labels}} {{.ManagerStatus.Addr}}' \
+         $(docker -H $ENGINE info -f '{{.Swarm.NodeID}}')";
+    machine.wait_output(describe, "ready map[zone:a] 192.0.2.4:2377");
+    // The session has replaced the address through which the Engine joined.
     machine.wait_output(
-        "docker -H $ENGINE info -f '{{.Swarm.RemoteManagers}}' | grep -o '192[0-9.:]*'",
-        "192.0.2.4:2377",
+        "docker -H $ENGINE info -f '{{range .Swarm.RemoteManagers}}{{.Addr}}{{end}}'",
+        "127.0.0.1:2377",
     );
 
     // An Engine that has lost its manager is reported, and joins again with its labels.
@@ -101,9 +105,5 @@ fn engine_follows_its_manager_to_a_new_address() {
     let warnings = machine.sh("docker info -f '{{.Swarm.Warnings}}'");
     assert_contains(&warnings, "former manager address");
     machine.sh("docker -H $ENGINE swarm leave");
-    machine.wait_output(
-        "docker node inspect -f '{{.Status.State}} {{.Spec.Labels}} {{.ManagerStatus.Addr}}' \
-         $(docker -H $ENGINE info -f '{{.Swarm.NodeID}}')",
-        "ready map[zone:a] 192.0.2.4:2400",
-    );
+    machine.wait_output(describe, "ready map[zone:a] 192.0.2.4:2400");
 }
