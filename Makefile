@@ -73,7 +73,7 @@ soak: deps-test churn
 churn: release
 	$(BINARIES)/swarm-bench churn --dir $(TARGET_DIR)
 
-# The swarm-bench commands behind the comparison in the README.
+# The swarm-bench commands that run against both managers.
 WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3" \
 	"orchestrate --work create --nodes 100 --tasks 5000" \
 	"orchestrate --work create --nodes 1000 --tasks 20000"
