@@ -16,6 +16,7 @@ use prost_types::Timestamp;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
+use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
     Node, Resources, Service, Task, TaskState, TaskStatus, Version, node_status,
 };
@@ -299,7 +300,6 @@ pub(crate) fn backoff(task: &Task) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::update_status::UpdateState;
     use crate::api::types::{NodeSpec, NodeStatus, RestartPolicy, TaskStatus};
 
     #[test]
