@@ -160,7 +160,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     assert!(!output.status.success());
     let error = output_text(&output);
     assert!(
-        error.contains("--force-new-cluster") && error.contains("backup"),
+        error.contains("--force-new-cluster") && error.contains("restored"),
         "{error}"
     );
     let unforced_flags = restored.flags.clone();
