@@ -5,9 +5,9 @@
 
 use crate::api::constraint::{self, Constraint};
 use crate::api::naming::is_host_image;
+use crate::api::task;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, TaskSpec, node_status};
-use crate::api::{pair, task};
 
 /// The plugin type through which a node advertises its executor.
 const EXECUTOR_PLUGIN: &str = "Executor";
@@ -83,7 +83,7 @@ pub(crate) fn is_process(spec: &TaskSpec) -> bool {
 /// nothing, and one that advertises no executor runs only containers.
 pub(crate) fn has_executor(node: &Node, is_process: bool) -> bool {
     // The executor of a node that has not described itself is unknown.
-    if node.description.is_none() || pair::engine_id(node).is_some() {
+    if node.description.is_none() {
         return false;
     }
     let engine = node.description().engine.as_ref();

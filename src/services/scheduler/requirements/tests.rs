@@ -176,7 +176,7 @@ fn plugin_filter_requires_named_volume_and_log_drivers() {
     undescribed.description = None;
     assert_eq!(
         rejecting_filter(&volume(mount::Type::Volume, "vol"), &undescribed),
-        None
+        Some(Filter::Executor)
     );
 }
 
