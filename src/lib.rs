@@ -15,6 +15,8 @@
 //! - [`node`] – one node, supervising its agent and its manager
 //! - [`cli`] – helpers for the command-line tools: the control socket, tables, JSON, units
 
+#![warn(unreachable_pub)]
+
 pub mod agent;
 pub mod api;
 pub mod cli;

@@ -35,7 +35,7 @@ pub(crate) struct TaskSet {
 
 impl TaskSet {
     /// Spawns a task that cleans up and returns once its token is cancelled.
-    pub fn spawn<F>(&mut self, name: &'static str, task: impl FnOnce(CancellationToken) -> F)
+    pub(crate) fn spawn<F>(&mut self, name: &'static str, task: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -44,24 +44,28 @@ impl TaskSet {
     }
 
     /// Spawns a task that needs no cleanup, and is dropped when the set is cancelled.
-    pub fn spawn_abortable(&mut self, name: &'static str, task: impl Future + Send + 'static) {
+    pub(crate) fn spawn_abortable(
+        &mut self,
+        name: &'static str,
+        task: impl Future + Send + 'static,
+    ) {
         self.spawn(name, |stop| async move {
             stop.run_until_cancelled(task).await;
         });
     }
 
     /// Returns the token that the tasks get.
-    pub fn stop_token(&self) -> CancellationToken {
+    pub(crate) fn stop_token(&self) -> CancellationToken {
         self.stop.clone()
     }
 
     /// Tells the tasks to stop, without waiting for them.
-    pub fn cancel(&self) {
+    pub(crate) fn cancel(&self) {
         self.stop.cancel();
     }
 
     /// Tells the tasks to stop, and waits for all of them. A panic is logged.
-    pub async fn shutdown(self) {
+    pub(crate) async fn shutdown(self) {
         self.cancel();
         for (task, handle) in self.tasks {
             if let Err(error) = handle.await {
@@ -73,13 +77,13 @@ impl TaskSet {
 
 /// An endless series of retry delays that double from `min` to `max`.
 #[derive(Debug)]
-pub struct Backoff {
+pub(crate) struct Backoff {
     builder: ExponentialBuilder,
     delays: ExponentialBackoff,
 }
 
 impl Backoff {
-    pub fn new(min: Duration, max: Duration) -> Backoff {
+    pub(crate) fn new(min: Duration, max: Duration) -> Backoff {
         let builder = ExponentialBuilder::new()
             .with_min_delay(min)
             .with_max_delay(max)
@@ -88,11 +92,11 @@ impl Backoff {
         Backoff { builder, delays }
     }
 
-    pub fn next_delay(&mut self) -> Duration {
+    pub(crate) fn next_delay(&mut self) -> Duration {
         self.delays.next().unwrap_or_default()
     }
 
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.delays = self.builder.build();
     }
 }

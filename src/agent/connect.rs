@@ -71,7 +71,7 @@ impl Broker {
     }
 
     /// Creates a broker for a node that is never a manager.
-    pub fn remote_only(remotes: SharedRemotes, dialer: Arc<dyn Dialer>) -> Broker {
+    pub(crate) fn remote_only(remotes: SharedRemotes, dialer: Arc<dyn Dialer>) -> Broker {
         Broker::new(remotes, dialer, watch::Sender::new(None).subscribe())
     }
 
@@ -126,7 +126,7 @@ impl Broker {
 
     /// Waits until the local manager starts serving. If it is already serving, waits for its next
     /// start.
-    pub async fn wait_for_local_manager(&self) {
+    pub(crate) async fn wait_for_local_manager(&self) {
         let mut local = self.local.clone();
         local.mark_unchanged();
         while local.changed().await.is_ok() {
@@ -157,7 +157,7 @@ impl Connection {
     }
 
     /// Makes this connection's manager less likely to be selected again.
-    pub fn record_failure(&self, remotes: &SharedRemotes) {
+    pub(crate) fn record_failure(&self, remotes: &SharedRemotes) {
         if let Some(remote) = &self.remote {
             remotes.observe_if_exists(remote, -SUCCESS_WEIGHT);
         }

@@ -117,7 +117,7 @@ impl StatusQueue {
 
 /// The session through which statuses are reported.
 #[derive(Clone)]
-pub struct ReportChannel {
+pub(crate) struct ReportChannel {
     pub client: DispatcherClient<Channel>,
     pub session_id: String,
     /// Receives the error that ends the session.
@@ -126,19 +126,19 @@ pub struct ReportChannel {
 
 /// The sender of task statuses, which outlives individual sessions.
 #[derive(Default)]
-pub struct Reporter {
+pub(crate) struct Reporter {
     pending: Mutex<StatusQueue>,
     wake: Notify,
     channel: watch::Sender<Option<ReportChannel>>,
 }
 
 impl Reporter {
-    pub fn new() -> Arc<Reporter> {
+    pub(crate) fn new() -> Arc<Reporter> {
         Arc::default()
     }
 
     /// Queues a status.
-    pub fn put(&self, id: &str, status: &TaskStatus) {
+    pub(crate) fn put(&self, id: &str, status: &TaskStatus) {
         let mut status = status.clone();
         // These fields are set by managers.
         status.applied_by.clear();
@@ -148,24 +148,28 @@ impl Reporter {
     }
 
     /// Drops the state of a removed task.
-    pub fn forget(&self, id: &str) {
+    pub(crate) fn forget(&self, id: &str) {
         self.pending.lock().forget(id);
     }
 
     /// Switches to a new session and resends `statuses`.
-    pub fn session_started(&self, channel: ReportChannel, statuses: Vec<(String, TaskStatus)>) {
+    pub(crate) fn session_started(
+        &self,
+        channel: ReportChannel,
+        statuses: Vec<(String, TaskStatus)>,
+    ) {
         self.pending.lock().reset(statuses);
         self.channel.send_replace(Some(channel));
         self.wake.notify_one();
     }
 
     /// Pauses reporting until the next session.
-    pub fn session_ended(&self) {
+    pub(crate) fn session_ended(&self) {
         self.channel.send_replace(None);
     }
 
     /// Sends statuses until the future is dropped.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         let mut channel = self.channel.subscribe();
         loop {
             let current = channel.borrow_and_update().clone();

@@ -13,7 +13,7 @@ use crate::api::types::{Certificate, Node, NodeRole, SessionMessage};
 
 /// The latest session state. It is empty before the first session.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ClusterView {
+pub(crate) struct ClusterView {
     /// This node's object.
     pub node: Option<Arc<Node>>,
     /// PEM of the roots to trust, exactly as sent; empty while unknown.

@@ -61,7 +61,7 @@ pub(crate) fn is_worker(node: &Node) -> bool {
 
 /// Returns the [`NodeRole`] used for placement: a paired Engine that is a worker has the role of
 /// its `swarmd`. Certificates and authorization use `node.role` instead.
-pub fn effective_role(node: &Node) -> i32 {
+pub(crate) fn effective_role(node: &Node) -> i32 {
     let inherited = entry_value(node, ROLE_KEY).and_then(NodeRole::from_str_name);
     inherited
         .filter(|_| node.role() == NodeRole::Worker)

@@ -22,7 +22,7 @@ use crate::api::types::{
 };
 use crate::api::{defaults, time};
 
-pub const NEW: i32 = TaskState::New as i32;
+pub(crate) const NEW: i32 = TaskState::New as i32;
 pub(crate) const PENDING: i32 = TaskState::Pending as i32;
 pub(crate) const ASSIGNED: i32 = TaskState::Assigned as i32;
 pub(crate) const READY: i32 = TaskState::Ready as i32;
@@ -31,11 +31,11 @@ pub(crate) const COMPLETE: i32 = TaskState::Complete as i32;
 pub(crate) const SHUTDOWN: i32 = TaskState::Shutdown as i32;
 pub(crate) const FAILED: i32 = TaskState::Failed as i32;
 pub(crate) const REJECTED: i32 = TaskState::Rejected as i32;
-pub const REMOVE: i32 = TaskState::Remove as i32;
+pub(crate) const REMOVE: i32 = TaskState::Remove as i32;
 pub(crate) const ORPHANED: i32 = TaskState::Orphaned as i32;
 
 /// Returns the last reported state.
-pub fn observed_state(task: &Task) -> i32 {
+pub(crate) fn observed_state(task: &Task) -> i32 {
     task.status.as_ref().map_or(NEW, |status| status.state)
 }
 
@@ -49,7 +49,7 @@ pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
 /// Returns true if the constraint enforcer evicted the task because it no longer fits its node. An
 /// eviction does not count as a failure.
-pub fn was_evicted(task: &Task) -> bool {
+pub(crate) fn was_evicted(task: &Task) -> bool {
     observed_state(task) == REJECTED && task.status().message == EVICTED_MESSAGE
 }
 
@@ -99,7 +99,7 @@ pub fn is_placed(task: &Task) -> bool {
 }
 
 /// Returns the time of the last status as a sort key, in Unix nanoseconds.
-pub fn status_time_key(task: &Task) -> Option<i128> {
+pub(crate) fn status_time_key(task: &Task) -> Option<i128> {
     status_time(task).as_ref().map(time::timestamp_nanos)
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn status_time(task: &Task) -> Option<Timestamp> {
 }
 
 /// Returns the time since the last status, or zero if clock skew puts it in the future.
-pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
+pub(crate) fn time_in_state(task: &Task, now: Timestamp) -> Duration {
     let since = status_time(task).unwrap_or_default();
     time::to_std(&time::between(&since, &now)).unwrap_or_default()
 }
@@ -201,7 +201,7 @@ pub fn iteration(service: &Service) -> Option<Version> {
 }
 
 /// Returns true if the task does not belong to its job's current iteration.
-pub fn is_stale_iteration(task: &Task, service: &Service) -> bool {
+pub(crate) fn is_stale_iteration(task: &Task, service: &Service) -> bool {
     task.job_iteration != iteration(service)
 }
 

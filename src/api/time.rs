@@ -93,7 +93,7 @@ pub fn add(time: &Timestamp, duration: &Duration) -> Timestamp {
 }
 
 /// Returns `later - earlier`, which may be negative.
-pub fn between(earlier: &Timestamp, later: &Timestamp) -> Duration {
+pub(crate) fn between(earlier: &Timestamp, later: &Timestamp) -> Duration {
     duration_from_nanos(timestamp_nanos(later) - timestamp_nanos(earlier))
 }
 

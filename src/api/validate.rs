@@ -25,7 +25,7 @@ const SECRET_NAME_BYTES_MAX: usize = 64;
 const DURATION_NANOS_MAX: i32 = 999_999_999;
 
 /// Validates a service or network name: alphanumeric, with inner `-` and `_`.
-pub fn dns_name(name: &str) -> Result<(), Invalid> {
+pub(crate) fn dns_name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::new("meta: name must be provided"));
     }
@@ -54,7 +54,7 @@ pub fn secret_name(name: &str) -> Result<(), Invalid> {
 
 /// Validates a duration and returns its nanoseconds. It must be within 292 years and its seconds
 /// and nanoseconds must have the same sign. `field` is used in the error message.
-pub fn duration_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
+pub(crate) fn duration_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
     let in_range = (-DURATION_SECONDS_MAX..=DURATION_SECONDS_MAX).contains(&duration.seconds)
         && (-DURATION_NANOS_MAX..=DURATION_NANOS_MAX).contains(&duration.nanos);
     let same_sign = duration.seconds == 0
@@ -85,7 +85,10 @@ pub(crate) fn duration_label(
 }
 
 /// Validates a non-negative duration and returns its nanoseconds, or 0 if it is absent.
-pub fn non_negative_duration(field: &str, duration: Option<&Duration>) -> Result<i128, Invalid> {
+pub(crate) fn non_negative_duration(
+    field: &str,
+    duration: Option<&Duration>,
+) -> Result<i128, Invalid> {
     let nanos = duration.map_or(Ok(0), |duration| duration_nanos(field, duration))?;
     if nanos < 0 {
         return Err(Invalid(format!("{field} cannot be negative")));

@@ -147,7 +147,7 @@ impl Client {
     }
 
     /// Returns the manager nodes, and the number of all nodes.
-    pub async fn managers_and_node_count(&self) -> Result<(Vec<Node>, usize)> {
+    pub(crate) async fn managers_and_node_count(&self) -> Result<(Vec<Node>, usize)> {
         let (mut managers, mut node_count) = (Vec::new(), 0);
         let mut pages = self.pages(ListNodesRequest::default()).await?;
         while let Some(page) = pages.try_next().await? {

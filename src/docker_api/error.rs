@@ -24,7 +24,7 @@ impl Error {
     }
 
     /// Creates an error with status 400.
-    pub fn invalid(message: impl Into<String>) -> Error {
+    pub(crate) fn invalid(message: impl Into<String>) -> Error {
         Error::new(StatusCode::BAD_REQUEST, message)
     }
 
@@ -32,7 +32,7 @@ impl Error {
         Error::new(StatusCode::FORBIDDEN, message)
     }
 
-    pub fn not_found(message: impl Into<String>) -> Error {
+    pub(crate) fn not_found(message: impl Into<String>) -> Error {
         Error::new(StatusCode::NOT_FOUND, message)
     }
 
@@ -50,7 +50,7 @@ impl Error {
         Error::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
-    pub fn unavailable(message: impl Into<String>) -> Error {
+    pub(crate) fn unavailable(message: impl Into<String>) -> Error {
         Error::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 }

@@ -19,7 +19,7 @@ const BODY_READ_BYTES: usize = 64 << 10;
 const UNKNOWN_LENGTH: u64 = u64::MAX;
 
 /// Wraps a server's connection.
-pub fn request_lines(stream: impl AsyncRead + AsyncWrite) -> impl AsyncRead + AsyncWrite {
+pub(crate) fn request_lines(stream: impl AsyncRead + AsyncWrite) -> impl AsyncRead + AsyncWrite {
     let (reader, writer) = tokio::io::split(stream);
     let escaped = FramedRead::new(reader, Position::RequestLine);
     tokio::io::join(StreamReader::new(escaped), writer)

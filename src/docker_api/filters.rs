@@ -48,7 +48,7 @@ impl Filters {
     }
 
     /// Returns whether the key is unset or has a value that satisfies `predicate`.
-    pub fn unset_or_any(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn unset_or_any(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
         let values = self.get(key);
         values.is_empty() || values.iter().any(|value| predicate(value))
     }
@@ -59,7 +59,7 @@ impl Filters {
     }
 
     /// Returns whether objects of the given runtime are listed. By default only containers are.
-    pub fn allows_runtime(&self, runtime: &str) -> bool {
+    pub(crate) fn allows_runtime(&self, runtime: &str) -> bool {
         if self.get("runtime").is_empty() {
             runtime == "container"
         } else {
@@ -68,7 +68,7 @@ impl Filters {
     }
 
     /// Returns whether `labels` satisfies every `name` or `name=value` filter under `key`.
-    pub fn labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub(crate) fn labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.get(key)
             .iter()
             .all(|requested| match requested.split_once('=') {
@@ -89,7 +89,11 @@ impl Filters {
     }
 
     /// Converts the values of a key to enum numbers.
-    pub fn enum_numbers(&self, key: &str, parse: fn(&str) -> Option<i32>) -> Result<Vec<i32>> {
+    pub(crate) fn enum_numbers(
+        &self,
+        key: &str,
+        parse: fn(&str) -> Option<i32>,
+    ) -> Result<Vec<i32>> {
         let invalid = |value| Error::internal(format!("Invalid {key} filter: '{value}'"));
         self.get(key)
             .iter()

@@ -68,7 +68,7 @@ impl Api {
         self.context.node.borrow().state.clone()
     }
 
-    pub fn router(self) -> Router {
+    pub(crate) fn router(self) -> Router {
         Router::new().fallback(move |request: Request| async move { self.handle(request).await })
     }
 

@@ -55,7 +55,7 @@ impl fmt::Display for ApiVersion {
 }
 
 /// Returns the API version of a request, and its percent-decoded path without the version prefix.
-pub fn decode_path(uri: &http::Uri) -> (ApiVersion, String) {
+pub(crate) fn decode_path(uri: &http::Uri) -> (ApiVersion, String) {
     let (version, path) = ApiVersion::split_path(uri.path());
     let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     (version, path.into_owned())
@@ -112,7 +112,7 @@ impl Call {
     }
 
     /// Parses a boolean parameter in Docker's lenient way: an unrecognized value is true.
-    pub fn flag(&self, name: &str) -> bool {
+    pub(crate) fn flag(&self, name: &str) -> bool {
         let value = self.param(name).trim().to_lowercase();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
@@ -163,7 +163,7 @@ impl Call {
 }
 
 /// Parses seconds since 1970 with an optional decimal fraction.
-pub fn parse_unix_time(text: &str) -> Option<Timestamp> {
+pub(crate) fn parse_unix_time(text: &str) -> Option<Timestamp> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let nanos: u32 = format!("{fraction:0<9.9}").parse().ok()?; // Pad or cut to nine digits.
     Some(Timestamp {

@@ -46,7 +46,7 @@ pub enum NodeState {
 
 impl NodeState {
     /// Returns the value of the `Swarm` header of `/_ping`.
-    pub fn swarm_header(&self) -> &'static str {
+    pub(crate) fn swarm_header(&self) -> &'static str {
         match self {
             NodeState::Inactive => "inactive",
             NodeState::Pending => "pending",

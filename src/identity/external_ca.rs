@@ -81,7 +81,7 @@ pub enum ExternalErrorKind {
 impl ExternalErrorKind {
     /// Returns whether a retry may succeed. A failure is permanent only if the CA processed the
     /// request, that is, responded with status 200 and valid JSON.
-    pub fn is_retryable(&self) -> bool {
+    pub(crate) fn is_retryable(&self) -> bool {
         use ExternalErrorKind::{Failed, InvalidCertificateType, InvalidResultType, Rejected};
         !matches!(
             self,
@@ -146,7 +146,7 @@ impl ExternalCa {
     }
 
     /// Checks that at least one URL completes a TLS handshake. Otherwise returns every failure.
-    pub async fn probe(&self) -> Result<(), Vec<ExternalError>> {
+    pub(crate) async fn probe(&self) -> Result<(), Vec<ExternalError>> {
         let mut failures = Vec::new();
         for url in self.urls.iter() {
             match with_timeout(async { self.connect(&Address::parse(url)?).await }).await {
@@ -259,7 +259,7 @@ impl Address {
 }
 
 /// Returns whether `url` is an HTTPS URL without credentials.
-pub fn is_usable_url(url: &str) -> bool {
+pub(crate) fn is_usable_url(url: &str) -> bool {
     Address::parse(url).is_ok()
 }
 

@@ -11,10 +11,10 @@ use zeroize::Zeroizing;
 
 use crate::storage::dir::files;
 
-pub const PRIVATE_DIR_MODE: u32 = 0o700;
-pub const PUBLIC_DIR_MODE: u32 = 0o755;
-pub const PRIVATE_FILE_MODE: u32 = 0o600;
-pub const PUBLIC_FILE_MODE: u32 = 0o644;
+pub(crate) const PRIVATE_DIR_MODE: u32 = 0o700;
+pub(crate) const PUBLIC_DIR_MODE: u32 = 0o755;
+pub(crate) const PRIVATE_FILE_MODE: u32 = 0o600;
+pub(crate) const PUBLIC_FILE_MODE: u32 = 0o644;
 
 /// Maximum size of a passphrase or unlock key file.
 const SECRET_BYTES_MAX: u64 = 4096;
@@ -29,7 +29,7 @@ pub struct FileError {
 }
 
 impl FileError {
-    pub fn is_missing(&self) -> bool {
+    pub(crate) fn is_missing(&self) -> bool {
         self.source.kind() == io::ErrorKind::NotFound
     }
 }
@@ -66,7 +66,7 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
 }
 
 /// Reads a small secret, such as a passphrase, and strips one trailing line ending.
-pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
+pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     let mut secret = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX as usize + 1));
     fs::File::open(path)
         .and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut secret))
@@ -83,17 +83,17 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     Ok(secret)
 }
 
-pub fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
+pub(crate) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     files::if_exists(fs::read(path)).map_err(file_error("read", path))
 }
 
 /// Creates a directory and its missing parents with `mode`. Existing ones are unchanged.
-pub fn ensure_dir(path: &Path, mode: u32) -> Result<(), FileError> {
+pub(crate) fn ensure_dir(path: &Path, mode: u32) -> Result<(), FileError> {
     files::create_directory(path, mode).map_err(file_error("create directory", path))
 }
 
 /// Removes temporary files left by interrupted writes.
-pub fn remove_temp_files(dir: &Path) {
+pub(crate) fn remove_temp_files(dir: &Path) {
     let Ok(entries) = fs::read_dir(dir) else {
         return;
     };
@@ -107,6 +107,6 @@ pub fn remove_temp_files(dir: &Path) {
 }
 
 /// Returns whether the file has any group or world permissions.
-pub fn is_accessible_to_others(path: &Path) -> bool {
+pub(crate) fn is_accessible_to_others(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
 }

@@ -89,7 +89,7 @@ impl ManagerError {
     }
 
     /// Returns whether the start can succeed once disk space is freed.
-    pub fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.storage_failure() == Some(FailureKind::NoSpace)
     }
 

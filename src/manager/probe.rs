@@ -28,7 +28,7 @@ enum Response {
 }
 
 /// Probes `addrs` concurrently, and returns the managers that respond within `timeout`.
-pub async fn probe_all(
+pub(crate) async fn probe_all(
     security: &SecurityConfig,
     hello: &Hello,
     addrs: &BTreeSet<String>,
@@ -51,7 +51,7 @@ pub async fn probe_all(
 }
 
 /// Runs `probes` concurrently, and returns the `Some` results that arrive within `timeout`.
-pub async fn collect_within<T>(
+pub(crate) async fn collect_within<T>(
     timeout: Duration,
     probes: Vec<impl Future<Output = Option<T>>>,
 ) -> Vec<T> {

@@ -222,7 +222,7 @@ impl Services {
 
     /// Returns the leader services in start order. They stop in reverse. The dispatcher is last:
     /// until the others have restored their state, it could send incomplete assignment sets.
-    pub fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
+    pub(crate) fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
         let scheduler = self.scheduler.clone();
         vec![
             Arc::new(self.migration.clone()),
@@ -256,7 +256,7 @@ impl Services {
     }
 
     /// Returns the routes of the remote port. `stop` closes the raft peer and Watch streams.
-    pub fn remote_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
+    pub(crate) fn remote_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
         let (node_id, member) = (self.node_id.clone(), self.member.clone());
         let capabilities = move || {
             let status = member.status();
@@ -290,7 +290,11 @@ impl Services {
     }
 
     /// Returns the routes of the control socket.
-    pub fn control_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
+    pub(crate) fn control_routes(
+        &self,
+        health: &HealthService,
+        stop: &CancellationToken,
+    ) -> Routes {
         self.shared_routes(health, stop)
             .add_service(self.admin.server())
             .add_service(self.migration.server())

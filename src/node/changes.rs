@@ -14,14 +14,14 @@ use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::identity::{RootCa, SecurityConfig};
 
 /// Applies the changes that the agent receives from the managers.
-pub struct ChangeHandler {
+pub(crate) struct ChangeHandler {
     pub security: Arc<SecurityConfig>,
     pub renew: RenewalTrigger,
 }
 
 impl ChangeHandler {
     /// Runs until the agent stops or `cancel` fires.
-    pub async fn run(self, mut changes: NodeChanges, cancel: CancellationToken) {
+    pub(crate) async fn run(self, mut changes: NodeChanges, cancel: CancellationToken) {
         let mut credentials = self.security.subscribe();
         let mut desired = None;
         loop {

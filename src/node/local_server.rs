@@ -19,14 +19,18 @@ use crate::services::server::{self, Listener};
 /// The time allowed for in-flight responses at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub struct LocalServer {
+pub(crate) struct LocalServer {
     /// Cancelled by [`LocalServer::stop`].
     pub stopping: CancellationToken,
     serving: JoinHandle<()>,
 }
 
 impl LocalServer {
-    pub fn start(socket: ControlSocket, security: Arc<SecurityConfig>, routes: Routes) -> Self {
+    pub(crate) fn start(
+        socket: ControlSocket,
+        security: Arc<SecurityConfig>,
+        routes: Routes,
+    ) -> Self {
         let stopping = CancellationToken::new();
         let serving = tokio::spawn(server::serve(
             Listener::Control(socket),
@@ -40,13 +44,13 @@ impl LocalServer {
     }
 
     /// Finishes in-flight responses and stops.
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         server::shutdown(self.serving, &self.stopping, DRAIN_TIMEOUT).await;
     }
 }
 
 /// Generates in-memory credentials for a [`LocalServer`].
-pub fn ephemeral_credentials() -> anyhow::Result<Arc<SecurityConfig>> {
+pub(crate) fn ephemeral_credentials() -> anyhow::Result<Arc<SecurityConfig>> {
     let now = Clock::system().now();
     let root = RootCa::generate(now)?;
     let names = NodeNames {

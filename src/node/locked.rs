@@ -126,7 +126,7 @@ pub(super) struct LockedServer {
 }
 
 impl LockedServer {
-    pub fn start(
+    pub(crate) fn start(
         config: &NodeConfig,
         remote: SocketAddr,
         dir: &StateDir,
@@ -169,12 +169,12 @@ impl LockedServer {
     }
 
     /// Waits for a client to send the correct key.
-    pub async fn wait_for_key(&mut self) -> Option<UnlockKey> {
+    pub(crate) async fn wait_for_key(&mut self) -> Option<UnlockKey> {
         self.keys.recv().await
     }
 
     /// Releases the socket and the ports, which the manager binds next.
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         self.control.stop().await;
         let _ = self.monitoring.await;
         let _ = self.remote.await;

@@ -59,7 +59,7 @@ pub enum PreflightError {
 
 /// The state of a node's identity after [`check_join_flags`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum IdentityState {
+pub(crate) enum IdentityState {
     Kept,
     /// The node was removed from the cluster and must join with the token.
     Quarantined,
@@ -67,7 +67,7 @@ pub enum IdentityState {
 
 /// Locks the state directory of a node that is about to start. Refuses a quarantined copy: the node
 /// that made it erases it, and every write since, when newer copies displace it.
-pub fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
+pub(crate) fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
     if quarantine::is_quarantined_copy(path) {
         return Err(PreflightError::QuarantinedCopy(path.to_owned()));
     }
@@ -75,7 +75,7 @@ pub fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
 }
 
 /// Fails unless the node is a manager, which alone can be recovered.
-pub fn check_recoverable(dir: &StateDir) -> Result<(), PreflightError> {
+pub(crate) fn check_recoverable(dir: &StateDir) -> Result<(), PreflightError> {
     let has_copy = dir.has_raft_data() || !quarantine::list(&dir.quarantine())?.is_empty();
     match super::locked::subject(dir.path()) {
         None if !dir.has_raft_data() => Err(PreflightError::NoIdentity(dir.path().to_owned())),
@@ -95,7 +95,7 @@ pub fn check_recoverable(dir: &StateDir) -> Result<(), PreflightError> {
 /// These flags stay in unit files for years, so an unreachable address or an outdated token is
 /// not an error. If the cluster has removed this node, its identity is quarantined so that it can
 /// join as a new node.
-pub async fn check_join_flags(
+pub(crate) async fn check_join_flags(
     dir: &StateDir,
     security: &SecurityConfig,
     addr: &str,

@@ -15,7 +15,7 @@ use crate::identity::enroll::join::{Managers, Scope};
 use crate::identity::tls::connect::{Address, connect_manager};
 
 /// The managers that can renew this node's certificate. The local one is preferred.
-pub struct NodeManagers {
+pub(crate) struct NodeManagers {
     pub node_id: String,
     pub remotes: SharedRemotes,
     pub local: watch::Receiver<Option<RunningManager>>,
@@ -24,7 +24,7 @@ pub struct NodeManagers {
 
 impl NodeManagers {
     /// Returns the managers for a node that has no ID and no local manager yet.
-    pub fn remote_only(remotes: SharedRemotes) -> NodeManagers {
+    pub(crate) fn remote_only(remotes: SharedRemotes) -> NodeManagers {
         let (_, no_local_manager) = watch::channel(None);
         NodeManagers {
             node_id: String::new(),
@@ -65,7 +65,7 @@ impl Managers for NodeManagers {
 }
 
 /// Dials managers with this node's certificate.
-pub struct NodeDialer(pub Arc<SecurityConfig>);
+pub(crate) struct NodeDialer(pub Arc<SecurityConfig>);
 
 impl Dialer for NodeDialer {
     fn epoch(&self) -> Option<u64> {

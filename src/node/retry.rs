@@ -28,7 +28,7 @@ pub(super) struct StartFailure {
 }
 
 impl StartFailure {
-    pub fn new(error: &anyhow::Error, dir: &StateDir) -> StartFailure {
+    pub(crate) fn new(error: &anyhow::Error, dir: &StateDir) -> StartFailure {
         let is_disk_full =
             matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_disk_full());
         StartFailure {
@@ -42,7 +42,7 @@ impl StartFailure {
 
     /// Waits for `delay`, or returns the output of `interrupt` if it comes first. Meanwhile, a
     /// manager whose disk is full says so on its control socket and on the port `remote`.
-    pub async fn wait_to_retry<T>(
+    pub(crate) async fn wait_to_retry<T>(
         &self,
         config: &NodeConfig,
         remote: SocketAddr,

@@ -152,7 +152,7 @@ impl Node {
     }
 
     /// Waits until the agent or the manager fails.
-    pub async fn failed(&self) -> NodeError {
+    pub(crate) async fn failed(&self) -> NodeError {
         let mut failed = self.failed.clone();
         let manager = async { failed.wait_for(Option::is_some).await.ok()?.clone() };
         tokio::select! {

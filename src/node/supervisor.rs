@@ -116,7 +116,7 @@ impl Supervisor {
     ///
     /// Erases the data key. Raft data that is still in place is quarantined: this member's removal
     /// was never confirmed, so the group may lack some of that data.
-    pub async fn quarantine_raft_data_if_worker(&self) -> Result<(), NodeError> {
+    pub(crate) async fn quarantine_raft_data_if_worker(&self) -> Result<(), NodeError> {
         if self.security.current().role() != Role::Worker {
             return Ok(());
         }
@@ -135,7 +135,7 @@ impl Supervisor {
     }
 
     /// Starts the manager when the node starts, unless the node turns out to be demoted.
-    pub async fn start_initial_manager(
+    pub(crate) async fn start_initial_manager(
         &self,
         request: Option<RecoveryRequest>,
     ) -> Result<Option<Manager>, NodeError> {

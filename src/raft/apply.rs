@@ -74,7 +74,7 @@ pub enum InstallOutcome {
 }
 
 /// A committed entry and, for a configuration change, the resulting membership.
-pub struct ApplyEntry {
+pub(crate) struct ApplyEntry {
     pub entry: Entry,
     pub membership: Option<Membership>,
 }
@@ -101,7 +101,7 @@ fn memory_bytes(entries: &[ApplyEntry]) -> u64 {
 }
 
 /// A unit of work for the applier; see the matching method of [`StateMachine`].
-pub enum ApplyTask {
+pub(crate) enum ApplyTask {
     Entries(Vec<ApplyEntry>),
     BeginTerm(u64),
     EndTerm(ProposeError),
@@ -162,7 +162,7 @@ impl TaskChannel {
 }
 
 /// The raft loop's end of the queue. It never blocks.
-pub struct ApplyQueue {
+pub(crate) struct ApplyQueue {
     channel: Arc<TaskChannel>,
     accepts_snapshots: bool,
     /// The last index sent to the applier, and the total size of the entries sent so far.
@@ -175,7 +175,7 @@ pub struct ApplyQueue {
 
 impl ApplyQueue {
     /// Creates a queue and its applier, which reports its progress to `inbox`.
-    pub fn new<M: StateMachine>(
+    pub(crate) fn new<M: StateMachine>(
         machine: M,
         verify: Arc<Verify>,
         inbox: Arc<Inbox>,
@@ -204,33 +204,33 @@ impl ApplyQueue {
         )
     }
 
-    pub fn accepts_snapshots(&self) -> bool {
+    pub(crate) fn accepts_snapshots(&self) -> bool {
         self.accepts_snapshots
     }
 
     /// Returns the last index sent to the applier.
-    pub fn dispatched_index(&self) -> u64 {
+    pub(crate) fn dispatched_index(&self) -> u64 {
         self.dispatched
     }
 
     /// Returns the last index that the applier has reported.
-    pub fn applied(&self) -> u64 {
+    pub(crate) fn applied(&self) -> u64 {
         self.applied
     }
 
     /// Returns whether more entries may be dispatched.
-    pub fn has_capacity(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.dispatched_bytes - self.applied_bytes < BACKLOG_BYTES_MAX
             && self.channel.state.lock().tasks.len() < BACKLOG_TASKS_MAX
     }
 
     /// Records the applier's report. Returns whether the applied index advanced.
-    pub fn advance(&mut self, progress: &ApplyProgress) -> bool {
+    pub(crate) fn advance(&mut self, progress: &ApplyProgress) -> bool {
         self.applied_bytes = progress.applied_bytes;
         std::mem::replace(&mut self.applied, progress.applied) < progress.applied
     }
 
-    pub fn dispatch(&mut self, entries: Vec<ApplyEntry>) -> Result<(), Fatal> {
+    pub(crate) fn dispatch(&mut self, entries: Vec<ApplyEntry>) -> Result<(), Fatal> {
         let Some(last) = entries.last() else {
             return Ok(());
         };
@@ -240,19 +240,19 @@ impl ApplyQueue {
     }
 
     /// Queues the installation of a snapshot and returns the receiver of its result.
-    pub fn install(&self, index: u64, term: u64) -> Result<Receiver<InstallOutcome>, Fatal> {
+    pub(crate) fn install(&self, index: u64, term: u64) -> Result<Receiver<InstallOutcome>, Fatal> {
         let (reply, result) = crossbeam_channel::bounded(1);
         self.send(ApplyTask::Install { index, term, reply })?;
         Ok(result)
     }
 
     /// Queues the last step of an installation. The log must already have been reset to `index`.
-    pub fn finish_install(&mut self, index: u64) -> Result<(), Fatal> {
+    pub(crate) fn finish_install(&mut self, index: u64) -> Result<(), Fatal> {
         self.dispatched = index;
         self.send(ApplyTask::FinishInstall)
     }
 
-    pub fn send(&self, task: ApplyTask) -> Result<(), Fatal> {
+    pub(crate) fn send(&self, task: ApplyTask) -> Result<(), Fatal> {
         let mut state = self.channel.state.lock();
         if state.closed {
             return Err(Fatal::ThreadGone("apply"));
@@ -415,7 +415,7 @@ impl<M> Drop for Applier<M> {
 }
 
 /// The object store as a state machine.
-pub struct StoreMachine {
+pub(crate) struct StoreMachine {
     store: Store,
     /// The receiver of snapshots. `None` if this member does not accept any.
     incoming: Option<Arc<Incoming>>,
@@ -426,7 +426,7 @@ pub struct StoreMachine {
 }
 
 impl StoreMachine {
-    pub fn new(store: Store, incoming: Option<Arc<Incoming>>) -> StoreMachine {
+    pub(crate) fn new(store: Store, incoming: Option<Arc<Incoming>>) -> StoreMachine {
         let (retention, cluster_events) = watch_retention(&store);
         StoreMachine {
             store,

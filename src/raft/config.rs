@@ -115,7 +115,7 @@ impl Config {
 }
 
 /// Returns how long a component with pending work may make no progress before it counts as wedged.
-pub fn wedge_timeout() -> Duration {
+pub(crate) fn wedge_timeout() -> Duration {
     #[cfg(feature = "failpoints")]
     if let Some(timeout) = test_override("SWARM_TEST_WEDGED_AFTER_MS") {
         return timeout;

@@ -194,7 +194,7 @@ impl Shared {
     }
 
     /// Returns whether the member's node is being demoted by force.
-    pub fn is_removal_forced(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_removal_forced(&self, raft_id: u64) -> bool {
         let members = self.members.borrow();
         let member = members.member(raft_id);
         member.is_some_and(|member| self.forced_demotions.lock().contains(&member.node_id))
@@ -220,7 +220,7 @@ impl Handle {
     }
 
     /// Returns the tick interval.
-    pub fn tick(&self) -> Duration {
+    pub(crate) fn tick(&self) -> Duration {
         self.shared.tick
     }
 

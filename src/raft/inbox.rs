@@ -35,7 +35,7 @@ const BATCH_MESSAGES_MAX: usize = 1024;
 const REQUESTS_MAX: usize = 4096;
 
 /// A limit on new proposals while disk space is short.
-pub struct Restriction {
+pub(crate) struct Restriction {
     pub error: ProposeError,
     /// Whether deletions are exempt. They free space, so they may use the disk's reserve.
     pub allows_deletions: bool,
@@ -118,7 +118,7 @@ pub struct InboxBatch {
 
 /// The inputs that wake the raft loop, in addition to requests and a stop.
 #[derive(Debug, Clone, Copy)]
-pub struct WakeOn {
+pub(crate) struct WakeOn {
     /// Take proposals. False while too much is uncommitted or unapplied.
     pub proposals: bool,
     /// Wake on a report from the applier. Every batch includes the latest report regardless.
@@ -149,13 +149,13 @@ struct State {
 
 /// The input queues of one member.
 #[derive(Default)]
-pub struct Inbox {
+pub(crate) struct Inbox {
     state: Mutex<State>,
     wake: Condvar,
 }
 
 impl Inbox {
-    pub fn new(progress: ApplyProgress) -> Inbox {
+    pub(crate) fn new(progress: ApplyProgress) -> Inbox {
         let state = State {
             progress,
             ..State::default()
@@ -167,7 +167,7 @@ impl Inbox {
     }
 
     /// Queues a proposal of the accepted term.
-    pub fn propose(&self, proposal: Proposal) -> Result<(), ProposeError> {
+    pub(crate) fn propose(&self, proposal: Proposal) -> Result<(), ProposeError> {
         if proposal.data.len() > MAX_REQUEST_BYTES {
             return Err(ProposeError::TooLarge(proposal.data.len()));
         }
@@ -194,7 +194,7 @@ impl Inbox {
     }
 
     /// Queues a peer's message. Returns false if it was dropped.
-    pub fn push_message(&self, message: Message) -> bool {
+    pub(crate) fn push_message(&self, message: Message) -> bool {
         let mut state = self.state.lock();
         if state.closed || state.messages.len() >= MESSAGES_MAX {
             return false;
@@ -206,7 +206,7 @@ impl Inbox {
 
     /// Queues a request. If the inbox is full or closed, drops it with its reply channel and
     /// returns false.
-    pub fn push_request(&self, request: Request) -> bool {
+    pub(crate) fn push_request(&self, request: Request) -> bool {
         let mut state = self.state.lock();
         if state.closed || state.requests.len() >= REQUESTS_MAX {
             return false;
@@ -217,7 +217,7 @@ impl Inbox {
     }
 
     /// Requests a graceful stop. New proposals are rejected; queued ones are still processed.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let mut state = self.state.lock();
         state.has_new_stop = true;
         state.stopping = true;
@@ -225,7 +225,7 @@ impl Inbox {
     }
 
     /// Updates the applier's report.
-    pub fn report(&self, change: impl FnOnce(&mut ApplyProgress)) {
+    pub(crate) fn report(&self, change: impl FnOnce(&mut ApplyProgress)) {
         let mut state = self.state.lock();
         change(&mut state.progress);
         state.has_new_report = true;
@@ -233,7 +233,7 @@ impl Inbox {
     }
 
     /// Accepts only proposals of `term`. `None` rejects all and drops those that are queued.
-    pub fn set_accepted_term(&self, term: Option<u64>) {
+    pub(crate) fn set_accepted_term(&self, term: Option<u64>) {
         let mut state = self.state.lock();
         state.term = term;
         if term.is_none() {
@@ -243,24 +243,24 @@ impl Inbox {
     }
 
     /// Sets or lifts the restriction on new proposals.
-    pub fn restrict(&self, restriction: Option<Restriction>) {
+    pub(crate) fn restrict(&self, restriction: Option<Restriction>) {
         self.state.lock().restriction = restriction;
     }
 
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.state.lock().stopping
     }
 
-    pub fn retention(&self) -> Retention {
+    pub(crate) fn retention(&self) -> Retention {
         self.state.lock().progress.retention
     }
 
-    pub fn has_proposals(&self) -> bool {
+    pub(crate) fn has_proposals(&self) -> bool {
         !self.state.lock().proposals.is_empty()
     }
 
     /// Takes a batch as soon as `wake_on` is satisfied, or at `deadline`.
-    pub fn wait(&self, wake_on: WakeOn, deadline: Instant) -> InboxBatch {
+    pub(crate) fn wait(&self, wake_on: WakeOn, deadline: Instant) -> InboxBatch {
         let mut state = self.state.lock();
         while !state.satisfies(wake_on) {
             state.sleeping_on = Some(wake_on);
@@ -275,13 +275,13 @@ impl Inbox {
 
     /// Takes a batch if [`Inbox::wait`] would return now.
     #[cfg(test)]
-    pub fn poll(&self, wake_on: WakeOn, deadline_passed: bool) -> Option<InboxBatch> {
+    pub(crate) fn poll(&self, wake_on: WakeOn, deadline_passed: bool) -> Option<InboxBatch> {
         let mut state = self.state.lock();
         (deadline_passed || state.satisfies(wake_on)).then(|| state.take(wake_on))
     }
 
     /// Drops all queued inputs and rejects new ones.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         let progress = state.progress.clone();
         *state = State {

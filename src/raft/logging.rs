@@ -10,11 +10,11 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A rate limiter for one recurring log message.
 #[derive(Debug, Default)]
-pub struct LogRateLimiter(Option<Instant>);
+pub(crate) struct LogRateLimiter(Option<Instant>);
 
 impl LogRateLimiter {
     /// Returns whether the message may be logged now, and if so starts a new interval.
-    pub fn allow(&mut self, now: Instant) -> bool {
+    pub(crate) fn allow(&mut self, now: Instant) -> bool {
         let is_due = self.0.is_none_or(|last| now - last >= REPEAT_INTERVAL);
         if is_due {
             self.0 = Some(now);
@@ -25,7 +25,7 @@ impl LogRateLimiter {
 
 /// Returns the logger for raft-rs. Debug records, one per raft message, are dropped unformatted.
 /// Info records, which dump internal state, are logged at debug level.
-pub fn logger() -> slog::Logger {
+pub(crate) fn logger() -> slog::Logger {
     slog::Logger::root(TracingBridge, slog::o!())
 }
 

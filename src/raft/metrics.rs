@@ -7,14 +7,14 @@ use prometheus::IntCounter;
 use crate::storage::metrics::{LatencyHistogram, histogram, registered};
 
 /// The number of raft terms in which this member saw a leader.
-pub static LEADER_CHANGES: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
+pub(crate) static LEADER_CHANGES: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_raft_leader_changes_total",
         "Number of leader changes seen by this manager"
     ))
 });
 
-pub static LOG_WRITE_LATENCY: LatencyHistogram = LazyLock::new(|| {
+pub(crate) static LOG_WRITE_LATENCY: LatencyHistogram = LazyLock::new(|| {
     registered(prometheus::register_histogram!(
         "swarm_raft_log_write_seconds",
         "Latency of raft log writes, including fsync"
@@ -22,7 +22,7 @@ pub static LOG_WRITE_LATENCY: LatencyHistogram = LazyLock::new(|| {
 });
 
 /// The number of times the raft log was compacted to drop a corrupt entry that was already applied.
-pub static LOG_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
+pub(crate) static LOG_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_raft_log_repairs_total",
         "Number of times a corrupt applied entry was dropped from the raft log"

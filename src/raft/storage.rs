@@ -15,7 +15,7 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::log::{self, LogPosition, RaftLog};
 use crate::storage::store::proposal::HistoryError;
 
-pub const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The size of the entry cache.
 const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The memory used by an entry besides its data.
@@ -178,7 +178,7 @@ fn raft_id_prefix(log: &RaftLog) -> String {
 }
 
 /// The cause of a failed log read. raft-rs then panics, and this text replaces the panic message.
-pub type ReadFailure = Arc<Mutex<Option<String>>>;
+pub(crate) type ReadFailure = Arc<Mutex<Option<String>>>;
 
 /// The result of [`LogView::history`].
 pub struct HistoryPart {
@@ -220,25 +220,25 @@ impl<L: LogStore> LogView<L> {
         &self.log
     }
 
-    pub fn log_mut(&mut self) -> &mut L {
+    pub(crate) fn log_mut(&mut self) -> &mut L {
         &mut self.log
     }
 
-    pub fn read_failure(&self) -> ReadFailure {
+    pub(crate) fn read_failure(&self) -> ReadFailure {
         self.failure.clone()
     }
 
-    pub fn set_applied(&mut self, applied: u64) {
+    pub(crate) fn set_applied(&mut self, applied: u64) {
         self.applied = applied;
     }
 
     /// Sets whether raft-rs is denied committed entries to apply. Replication is unaffected.
-    pub fn withhold_committed(&mut self, withhold: bool) {
+    pub(crate) fn withhold_committed(&mut self, withhold: bool) {
         self.withhold_committed = withhold;
     }
 
     /// Takes the latest error from reading an applied entry. Compacting the entry repairs the log.
-    pub fn take_corruption(&self) -> Option<String> {
+    pub(crate) fn take_corruption(&self) -> Option<String> {
         self.corruption.take()
     }
 
@@ -517,6 +517,6 @@ impl Cache {
     }
 }
 
-pub fn entry_memory_bytes(entry: &Entry) -> u64 {
+pub(crate) fn entry_memory_bytes(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }

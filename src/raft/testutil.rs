@@ -33,7 +33,7 @@ impl<T> Watched<T> {
     }
 
     /// Calls `f` on the value, then wakes all waiters.
-    pub fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R {
+    pub(crate) fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R {
         let result = f(&mut self.value.lock());
         self.changed.notify_all();
         result
@@ -55,7 +55,7 @@ impl<T> Watched<T> {
 
 /// The content of a [`MemLog`].
 #[derive(Default)]
-pub struct MemLogState {
+pub(crate) struct MemLogState {
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
     /// The index and term of the last compacted entry.
@@ -77,10 +77,10 @@ pub struct MemLogState {
 
 /// A log in memory.
 #[derive(Clone)]
-pub struct MemLog(pub Arc<Watched<MemLogState>>);
+pub(crate) struct MemLog(pub Arc<Watched<MemLogState>>);
 
 impl MemLog {
-    pub fn new(hard_state: HardState, entries: Vec<Entry>) -> MemLog {
+    pub(crate) fn new(hard_state: HardState, entries: Vec<Entry>) -> MemLog {
         MemLog(Watched::new(MemLogState {
             entries,
             hard_state,
@@ -252,7 +252,7 @@ impl RecordingMachine {
     }
 
     /// Waits until this call is recorded.
-    pub fn wait_for_call(&self, expected: &Call) {
+    pub(crate) fn wait_for_call(&self, expected: &Call) {
         self.0.wait(&format!("{expected:?}"), |recording| {
             recording.calls.contains(expected).then_some(())
         });

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// The delay before a local fault causes another leadership transfer. The next leader may have the
 /// same fault and transfer leadership back.
-pub const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
+pub(crate) const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Consecutive polls that may find the raft thread in the same iteration. Polls are counted rather
 /// than timed, so that a pause of the whole process is not mistaken for a stall.
@@ -23,22 +23,22 @@ pub(super) struct StallDetector {
 }
 
 impl StallDetector {
-    pub fn begin_iteration(&mut self) {
+    pub(crate) fn begin_iteration(&mut self) {
         self.polls_since_iteration = 0;
     }
 
     /// Returns whether the thread has stalled. Call it once per election timeout.
-    pub fn poll(&mut self) -> bool {
+    pub(crate) fn poll(&mut self) -> bool {
         self.polls_since_iteration = self.polls_since_iteration.saturating_add(1);
         self.polls_since_iteration > POLLS_PER_ITERATION_MAX
     }
 
     /// Records that the end of leadership was announced on the raft thread's behalf.
-    pub fn mark_resigned(&mut self) {
+    pub(crate) fn mark_resigned(&mut self) {
         self.resigned = true;
     }
 
-    pub fn take_resigned(&mut self) -> bool {
+    pub(crate) fn take_resigned(&mut self) -> bool {
         std::mem::take(&mut self.resigned)
     }
 }
@@ -55,7 +55,7 @@ pub(super) struct ApplyWatchdog {
 }
 
 impl ApplyWatchdog {
-    pub fn new(threshold: Duration, applied: u64, now: Instant) -> ApplyWatchdog {
+    pub(crate) fn new(threshold: Duration, applied: u64, now: Instant) -> ApplyWatchdog {
         ApplyWatchdog {
             threshold,
             applied,
@@ -67,7 +67,7 @@ impl ApplyWatchdog {
 
     /// Records the last index dispatched to the applier and the last that it applied. Returns
     /// whether to transfer leadership now.
-    pub fn observe(
+    pub(crate) fn observe(
         &mut self,
         dispatched: u64,
         applied: u64,
@@ -85,7 +85,7 @@ impl ApplyWatchdog {
         is_due
     }
 
-    pub fn is_wedged(&self) -> bool {
+    pub(crate) fn is_wedged(&self) -> bool {
         self.wedged
     }
 }

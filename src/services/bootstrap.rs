@@ -21,7 +21,7 @@ use crate::services::keys::{kek_rotation, network};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Name of the one cluster object.
-pub const DEFAULT_CLUSTER: &str = "default";
+pub(crate) const DEFAULT_CLUSTER: &str = "default";
 
 /// Finished tasks kept per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
@@ -33,7 +33,7 @@ const SNAPSHOT_INTERVAL: u64 = 10_000;
 const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
 
 /// The settings of a new cluster.
-pub struct BootstrapConfig {
+pub(crate) struct BootstrapConfig {
     /// This node's credentials, which include the CA key on the first manager.
     pub credentials: Arc<Credentials>,
     /// The initial availability of this node.
@@ -50,7 +50,7 @@ pub struct BootstrapConfig {
 
 /// An error creating the initial objects.
 #[derive(Debug, thiserror::Error)]
-pub enum BootstrapError {
+pub(crate) enum BootstrapError {
     #[error("cannot create the initial cluster objects: {0}")]
     Store(#[from] StoreError),
     #[error("cannot generate join tokens: {0}")]
@@ -69,7 +69,7 @@ pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError
 /// Creates the cluster object, its network keys, this node and the `bridge` and `host` networks if
 /// they are missing. Only a new cluster gets an ingress network. Returns whether the cluster is
 /// new.
-pub async fn ensure_initial_objects(
+pub(crate) async fn ensure_initial_objects(
     store: &Store,
     config: &BootstrapConfig,
 ) -> Result<bool, BootstrapError> {

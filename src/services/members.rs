@@ -26,7 +26,7 @@ const SUBNETS_TIMEOUT: Duration = Duration::from_secs(1);
 pub const METADATA_READ: &str = "swarm-read";
 /// Response metadata of a write that a follower rejected before starting it. It is safe to retry on
 /// the leader.
-pub const METADATA_RETRY_SAFE: &str = "swarm-retry-safe";
+pub(crate) const METADATA_RETRY_SAFE: &str = "swarm-retry-safe";
 
 /// The source of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,7 +148,7 @@ impl Group for Handle {
 }
 
 /// Checks that a quorum would remain after removing the member.
-pub fn check_removal(members: &[MemberView], raft_id: u64) -> Result<(), QuorumShortage> {
+pub(crate) fn check_removal(members: &[MemberView], raft_id: u64) -> Result<(), QuorumShortage> {
     let voters = members
         .iter()
         .filter(|member| !member.learner)

@@ -50,7 +50,7 @@ impl Nodes {
         self.by_id.values().map(AsRef::as_ref)
     }
 
-    pub fn of_task(&self, task: &Task) -> Option<&Node> {
+    pub(crate) fn of_task(&self, task: &Task) -> Option<&Node> {
         self.by_id.get(&task.node_id).map(AsRef::as_ref)
     }
 
@@ -124,7 +124,7 @@ impl Progress {
 
     /// Returns the number of desired tasks that do not exist: they are being created, or the
     /// restart policy leaves their slots empty.
-    pub fn unfilled(self) -> u64 {
+    pub(crate) fn unfilled(self) -> u64 {
         self.desired.saturating_sub(self.active)
     }
 }
@@ -156,7 +156,7 @@ fn fills_slot(task: &Task) -> bool {
 /// The state of a service's tasks, with one example of each reason for a delay. A task is *current*
 /// if it is active and has the service's spec.
 #[derive(Default)]
-pub struct TaskScan {
+pub(crate) struct TaskScan {
     /// Current tasks that are running.
     pub updated: u64,
     /// The IDs of the paused nodes on which a global service has an active task. Updates skip them,
@@ -184,7 +184,7 @@ pub struct TaskScan {
 
 impl TaskScan {
     /// Scans a service's tasks. A task is *stable* once it has been running for `stable_after`.
-    pub fn read(
+    pub(crate) fn read(
         view: &ReadTx,
         service: &Service,
         nodes: &Nodes,
@@ -259,7 +259,7 @@ impl TaskScan {
 
     /// Returns `ended` if it had the current spec and exited by itself, so that it is the restart
     /// policy that leaves its slot empty.
-    pub fn abandoned(&self, service: &Service) -> Option<&Task> {
+    pub(crate) fn abandoned(&self, service: &Service) -> Option<&Task> {
         let ended = self.ended.as_deref();
         ended.filter(|task| has_exited(task) && !is_outdated(service, task, None))
     }

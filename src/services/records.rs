@@ -13,7 +13,7 @@ use crate::storage::{By, StoreError, Tx};
 const RESERVED_KIND_PREFIX: &str = "swarmmanager.";
 
 /// Returns whether a resource kind is reserved for internal records.
-pub fn is_reserved(kind: &str) -> bool {
+pub(crate) fn is_reserved(kind: &str) -> bool {
     kind.starts_with(RESERVED_KIND_PREFIX)
 }
 
@@ -57,7 +57,7 @@ pub fn resource<R: Record>(id: &str, record: &R) -> Resource {
 }
 
 /// Creates the extension that declares the kind of `R` if it does not exist.
-pub fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
+pub(crate) fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
     if tx.count::<Extension>(By::Name(R::KIND.to_owned()))? == 0 {
         tx.create(Extension {
             id: ids::new_id(),
@@ -87,7 +87,7 @@ pub fn put<R: Record>(tx: &mut Tx, id: &str, record: &R) -> Result<(), StoreErro
 }
 
 /// Deletes the record with this ID, if it exists and has the kind of `R`.
-pub fn delete<R: Record>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+pub(crate) fn delete<R: Record>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Resource>(id)? {
         Some(resource) if resource.kind == R::KIND => tx.delete::<Resource>(id),
         _ => Ok(()),

@@ -20,7 +20,7 @@ use crate::api::naming::task_name;
 use crate::api::types::{SecretSpec, Task};
 
 /// Exclusive upper bound on the size of a secret's value.
-pub const SECRET_BYTES_LIMIT: usize = 500 * 1024;
+pub(crate) const SECRET_BYTES_LIMIT: usize = 500 * 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
@@ -40,7 +40,7 @@ fn failed(error: impl ToString) -> DriverError {
 }
 
 /// A secret's value as returned by a plugin.
-pub struct SecretValue {
+pub(crate) struct SecretValue {
     pub data: Vec<u8>,
     /// Whether the value is valid for the requesting task only.
     pub task_specific: bool,
@@ -85,7 +85,7 @@ impl SecretDrivers {
     }
 
     /// Fetches the value of a secret for a task.
-    pub async fn fetch(
+    pub(crate) async fn fetch(
         &self,
         secret: &SecretSpec,
         task: &Task,

@@ -4,7 +4,7 @@ use super::db::DbError;
 use super::failure::FailureKind;
 
 /// Maximum encoded request size: 1.5 MiB, as in SwarmKit.
-pub const MAX_REQUEST_BYTES: usize = 1_572_864;
+pub(crate) const MAX_REQUEST_BYTES: usize = 1_572_864;
 
 /// A read or transaction error. The messages of the variants from `Exist` through `NoKind` match
 /// SwarmKit's and must not change.

@@ -45,7 +45,7 @@ pub(crate) fn histogram(name: &str, help: &str) -> Option<Histogram> {
 }
 
 /// Returns the metric, or logs why its registration failed. A missing metric is not fatal.
-pub fn registered<T>(metric: prometheus::Result<T>) -> Option<T> {
+pub(crate) fn registered<T>(metric: prometheus::Result<T>) -> Option<T> {
     metric
         .inspect_err(|error| tracing::warn!(%error, "cannot register metric"))
         .ok()

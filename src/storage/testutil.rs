@@ -20,10 +20,10 @@ use super::store::{Inner, Store};
 use super::{ProposeError, StoreError};
 
 /// The index increment per proposal.
-pub const INDEX_STEP: u64 = 3;
+pub(crate) const INDEX_STEP: u64 = 3;
 
 /// A temporary store that dereferences to [`Store`].
-pub struct TestStore {
+pub(crate) struct TestStore {
     store: Store,
     proposer: Arc<TestProposer>,
     path: PathBuf,
@@ -32,7 +32,7 @@ pub struct TestStore {
 
 impl TestStore {
     /// Creates an empty store that is the leader in term 1.
-    pub fn new() -> TestStore {
+    pub(crate) fn new() -> TestStore {
         let store = TestStore::without_proposer();
         store.proposer.lead(1);
         store.store.set_proposer(store.proposer.clone());
@@ -40,7 +40,7 @@ impl TestStore {
     }
 
     /// Creates an empty store that applies transactions directly, without setting object versions.
-    pub fn without_proposer() -> TestStore {
+    pub(crate) fn without_proposer() -> TestStore {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("db");
         let db = Db::create(&path, &ring(), &DbOptions::default()).expect("empty database");
@@ -62,7 +62,7 @@ impl TestStore {
 
     /// Simulates a restart as leader of the next term. Held proposals are lost. All clones of the
     /// store must have been dropped.
-    pub fn reopen(self) -> TestStore {
+    pub(crate) fn reopen(self) -> TestStore {
         let (last_index, history, term) = {
             let state = self.proposer.state.lock();
             let last_index = state.last_index - state.held.len() as u64 * INDEX_STEP;
@@ -85,41 +85,41 @@ impl TestStore {
         reopened
     }
 
-    pub fn store(&self) -> Store {
+    pub(crate) fn store(&self) -> Store {
         self.store.clone()
     }
 
-    pub fn proposer(&self) -> &Arc<TestProposer> {
+    pub(crate) fn proposer(&self) -> &Arc<TestProposer> {
         &self.proposer
     }
 
     /// Checks the indexes and counts against the objects.
-    pub fn check(&self) -> Result<Report, StoreError> {
+    pub(crate) fn check(&self) -> Result<Report, StoreError> {
         check_store(&self.store)
     }
 
     /// Returns the database directory.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Holds new proposals until [`TestStore::release`].
-    pub fn hold(&self) {
+    pub(crate) fn hold(&self) {
         self.proposer.state.lock().is_holding = true;
     }
 
     /// Commits the held proposals as one batch and stops holding.
-    pub fn release(&self) {
+    pub(crate) fn release(&self) {
         self.proposer.release();
     }
 
     /// Steps down, fails the held proposals and returns them. A new leader could still commit them.
-    pub fn lose_leadership(&self) -> Vec<CommittedEntry> {
+    pub(crate) fn lose_leadership(&self) -> Vec<CommittedEntry> {
         self.proposer.lose_leadership()
     }
 
     /// Becomes leader in `term`.
-    pub fn lead(&self, term: u64) {
+    pub(crate) fn lead(&self, term: u64) {
         self.proposer.lead(term);
     }
 }
@@ -144,7 +144,7 @@ pub fn ring() -> DekRing {
 }
 
 /// A fake raft group.
-pub struct TestProposer {
+pub(crate) struct TestProposer {
     store: Weak<Inner>,
     state: Mutex<State>,
 }
@@ -172,31 +172,31 @@ impl TestProposer {
     }
 
     /// Rejects subsequent proposals with the given error, until called with `None`.
-    pub fn refuse(&self, error: Option<ProposeError>) {
+    pub(crate) fn refuse(&self, error: Option<ProposeError>) {
         self.state.lock().rejection = error;
     }
 
-    pub fn held_count(&self) -> usize {
+    pub(crate) fn held_count(&self) -> usize {
         self.state.lock().held.len()
     }
 
     /// Removes the held proposals and returns them as entries.
-    pub fn take_held(&self) -> Vec<CommittedEntry> {
+    pub(crate) fn take_held(&self) -> Vec<CommittedEntry> {
         std::mem::take(&mut self.state.lock().held).into()
     }
 
     /// Compacts the fake raft log up to and including `through`.
-    pub fn compact(&self, through: u64) {
+    pub(crate) fn compact(&self, through: u64) {
         self.state.lock().compacted = through;
     }
 
     /// Returns every committed request with its index.
-    pub fn history(&self) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn history(&self) -> Vec<(u64, Vec<u8>)> {
         self.state.lock().history.clone()
     }
 
     /// Adds another leader's entries to the history without applying them.
-    pub fn add_to_history(&self, entries: Vec<CommittedEntry>) {
+    pub(crate) fn add_to_history(&self, entries: Vec<CommittedEntry>) {
         let mut state = self.state.lock();
         for entry in entries {
             state.last_index = state.last_index.max(entry.index);

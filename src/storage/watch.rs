@@ -20,7 +20,7 @@ use crate::api::types::Task;
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 
 /// Maximum number of changes queued for one subscriber.
-pub const QUEUE_CHANGES_MAX: usize = 10_000;
+pub(crate) const QUEUE_CHANGES_MAX: usize = 10_000;
 /// Number of queued changes above which a subscriber delays bulk writes, if it has opted in with
 /// [`Subscription::with_backpressure`].
 const BACKPRESSURE_CHANGES: usize = 2_000;
@@ -279,7 +279,7 @@ impl Registry {
     }
 
     /// Waits, for a limited time, while a subscriber with backpressure has a long queue.
-    pub async fn wait_for_subscribers(&self) {
+    pub(crate) async fn wait_for_subscribers(&self) {
         let deadline = tokio::time::Instant::now() + BACKPRESSURE_DELAY_MAX;
         while self.has_backlog() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(BACKPRESSURE_POLL_INTERVAL).await;
@@ -294,7 +294,7 @@ impl Registry {
     }
 
     /// Ends all subscriptions as lagged, forcing them to resynchronize.
-    pub fn force_resync(&self, index: u64) {
+    pub(crate) fn force_resync(&self, index: u64) {
         for (_, queue) in self.subscribers.lock().queues.drain() {
             queue.lock().close(RecvError::Lagged(index));
         }

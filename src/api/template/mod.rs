@@ -79,7 +79,7 @@ impl Context {
 }
 
 /// A template expander with a fixed context and work budget.
-pub struct Expander<'a> {
+pub(crate) struct Expander<'a> {
     context: &'a Context,
     /// The context's service labels, shared so that evaluation does not copy them.
     labels: Arc<BTreeMap<String, String>>,
@@ -88,7 +88,7 @@ pub struct Expander<'a> {
 }
 
 impl<'a> Expander<'a> {
-    pub fn new(context: &'a Context) -> Expander<'a> {
+    pub(crate) fn new(context: &'a Context) -> Expander<'a> {
         Expander {
             context,
             labels: Arc::new(context.service_labels.clone()),
@@ -119,7 +119,7 @@ pub fn render(text: &str, document: &serde_json::Value) -> Result<String, Templa
 /// the hostname, mount sources and targets, and volume label and driver option values. Map keys and
 /// environment variable names are not templated. `f` receives a description of the field, for error
 /// messages, and the field's text.
-pub fn map_fields<E>(
+pub(crate) fn map_fields<E>(
     spec: &mut ContainerSpec,
     mut f: impl FnMut(&str, &str) -> Result<String, E>,
 ) -> Result<(), E> {

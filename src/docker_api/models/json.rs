@@ -44,7 +44,7 @@ pub trait ToJson {
 }
 
 /// A value that is written as a JSON object.
-pub trait Fields {
+pub(crate) trait Fields {
     /// Writes the members of the object.
     fn write_fields(&self, w: &mut Writer);
 }
@@ -60,20 +60,20 @@ pub struct Writer<'a>(&'a mut Vec<u8>);
 
 impl Writer<'_> {
     /// Writes a member even if it is empty.
-    pub fn always(&mut self, key: &str, value: &dyn ToJson) {
+    pub(crate) fn always(&mut self, key: &str, value: &dyn ToJson) {
         self.key(key);
         value.write_json(self.0);
     }
 
     /// Writes a member unless it is empty.
-    pub fn optional(&mut self, key: &str, value: &dyn ToJson) {
+    pub(crate) fn optional(&mut self, key: &str, value: &dyn ToJson) {
         if !value.is_zero() {
             self.always(key, value);
         }
     }
 
     /// Writes a member, as `null` if it is empty.
-    pub fn nullable(&mut self, key: &str, value: &dyn ToJson) {
+    pub(crate) fn nullable(&mut self, key: &str, value: &dyn ToJson) {
         self.always(key, if value.is_zero() { &Value::Null } else { value });
     }
 
@@ -96,14 +96,14 @@ impl Writer<'_> {
 }
 
 /// Decodes the body of a request as a `T`; see [`read_body`].
-pub fn decode_body<T: FromJson>(call: &Call) -> Result<T> {
+pub(crate) fn decode_body<T: FromJson>(call: &Call) -> Result<T> {
     read_body(call, |input| input.decode())
 }
 
 /// Decodes the body of a request with `decode`. If the request is for a newer API version than
 /// [`ApiVersion::MAX`], a non-empty member that `decode` did not read is an error: it may be a new
 /// setting, which would be lost silently.
-pub fn read_body<T>(call: &Call, decode: impl FnOnce(Input) -> Result<T>) -> Result<T> {
+pub(crate) fn read_body<T>(call: &Call, decode: impl FnOnce(Input) -> Result<T>) -> Result<T> {
     read_value(&call.json()?, call.version, decode)
 }
 
@@ -209,7 +209,7 @@ impl<'a> Input<'a> {
     }
 
     /// Returns whether the value is not `null`.
-    pub fn is_set(self) -> bool {
+    pub(crate) fn is_set(self) -> bool {
         !self.value.is_null()
     }
 
@@ -226,7 +226,7 @@ impl<'a> Input<'a> {
     }
 
     /// Decodes one alternative of a protobuf `oneof`. Returns `None` if the value is `null`.
-    pub fn decode_variant<T: FromJson, V>(self, variant: fn(T) -> V) -> Result<Option<V>> {
+    pub(crate) fn decode_variant<T: FromJson, V>(self, variant: fn(T) -> V) -> Result<Option<V>> {
         Ok(self.decode::<Option<T>>()?.map(variant))
     }
 
@@ -286,7 +286,7 @@ macro_rules! codec {
 pub(super) use {codec, model, output};
 
 /// The representation of a field of type `T` as a member of an object.
-pub trait Codec<T> {
+pub(crate) trait Codec<T> {
     /// Writes `value` under `key`.
     fn write(&self, w: &mut Writer, key: &str, value: &T);
 
@@ -300,7 +300,7 @@ pub trait Codec<T> {
 }
 
 /// A member that is omitted when empty.
-pub struct OmitEmpty;
+pub(crate) struct OmitEmpty;
 
 impl<T: ToJson> Codec<T> for OmitEmpty {
     fn write(&self, w: &mut Writer, key: &str, value: &T) {
@@ -309,7 +309,7 @@ impl<T: ToJson> Codec<T> for OmitEmpty {
 }
 
 /// A member that is always present.
-pub struct Always;
+pub(crate) struct Always;
 
 impl<T: ToJson> Codec<T> for Always {
     fn write(&self, w: &mut Writer, key: &str, value: &T) {
@@ -318,7 +318,7 @@ impl<T: ToJson> Codec<T> for Always {
 }
 
 /// A member that is `null` when empty.
-pub struct Nullable;
+pub(crate) struct Nullable;
 
 impl<T: ToJson> Codec<T> for Nullable {
     fn write(&self, w: &mut Writer, key: &str, value: &T) {
@@ -327,7 +327,7 @@ impl<T: ToJson> Codec<T> for Nullable {
 }
 
 /// A protobuf message that is written with default values when absent.
-pub struct OrDefault;
+pub(crate) struct OrDefault;
 
 impl<T: ToJson + Default> Codec<Option<T>> for OrDefault {
     fn write(&self, w: &mut Writer, key: &str, value: &Option<T>) {
@@ -339,7 +339,7 @@ impl<T: ToJson + Default> Codec<Option<T>> for OrDefault {
 }
 
 /// A protobuf message whose members appear in the enclosing object. The key is unused.
-pub struct Inline;
+pub(crate) struct Inline;
 
 impl<T: Fields + Default> Codec<Option<T>> for Inline {
     fn write(&self, w: &mut Writer, _: &str, value: &Option<T>) {
@@ -358,7 +358,7 @@ impl<T: Fields + Default> Codec<Option<T>> for Inline {
 }
 
 /// A duration for which zero means unset.
-pub struct NonZero;
+pub(crate) struct NonZero;
 
 impl Codec<Option<Duration>> for NonZero {
     fn write(&self, w: &mut Writer, key: &str, value: &Option<Duration>) {
@@ -375,7 +375,7 @@ impl Codec<Option<Duration>> for NonZero {
 }
 
 /// Bytes that hold PEM text and are written as a plain string.
-pub struct Pem;
+pub(crate) struct Pem;
 
 impl Codec<Vec<u8>> for Pem {
     fn write(&self, w: &mut Writer, key: &str, value: &Vec<u8>) {
@@ -390,12 +390,13 @@ impl Codec<Vec<u8>> for Pem {
 /// Text that Go clients parse as a `netip` type. One malformed value would make them fail on a whole
 /// list of objects, so it is rejected in requests and is empty in responses. Empty text is valid.
 #[derive(Clone, Copy)]
-pub enum Ip {
+pub(crate) enum Ip {
     Address,
     Prefix,
 }
 
-pub use Ip::{Address, Prefix};
+pub use Ip::Address;
+pub(crate) use Ip::Prefix;
 
 impl Ip {
     fn is_valid(self, text: &str) -> bool {
@@ -414,12 +415,12 @@ impl Ip {
     }
 
     /// Returns `text`, or an empty string if it is malformed.
-    pub fn or_empty(self, text: &str) -> String {
+    pub(crate) fn or_empty(self, text: &str) -> String {
         String::from(if self.is_valid(text) { text } else { "" })
     }
 
     /// Returns `text`, or the error of Engine 29 if it is malformed.
-    pub fn check(self, text: String) -> Result<String> {
+    pub(crate) fn check(self, text: String) -> Result<String> {
         let (parser, expected) = match self {
             _ if self.is_valid(&text) => return Ok(text),
             Address => ("ParseAddr", "an IP address"),
@@ -478,7 +479,7 @@ impl Enum {
     }
 
     /// Rejects unknown names with the given message.
-    pub const fn or_error(self, message: &'static str) -> Enum {
+    pub(crate) const fn or_error(self, message: &'static str) -> Enum {
         Enum {
             error: Some(message),
             ..self
@@ -486,7 +487,7 @@ impl Enum {
     }
 
     /// Sets the value that an empty name stands for. With `None`, the name is treated as unknown.
-    pub const fn if_empty(self, default: Option<i32>) -> Enum {
+    pub(crate) const fn if_empty(self, default: Option<i32>) -> Enum {
         Enum { default, ..self }
     }
 

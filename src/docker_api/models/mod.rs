@@ -15,8 +15,12 @@ mod task;
 #[cfg(test)]
 mod tests;
 
-pub use json::{Codec, Fields, Input, Prefix, ToJson, Writer, decode_body, read_body};
-pub use network::{NetworkResource, network_driver};
-pub use node::{AVAILABILITY, MEMBERSHIP, NODE_STATE, REACHABILITY, ROLE};
-pub use service::{ServiceView, UPDATE_STATE, container_of, mode_name, runtime_name};
-pub use swarm::{Swarm, merge_cluster_spec};
+pub(crate) use json::{Codec, Fields, Prefix, decode_body, read_body};
+pub use json::{Input, ToJson, Writer};
+pub use network::NetworkResource;
+pub(crate) use network::network_driver;
+pub use node::NODE_STATE;
+pub(crate) use node::{AVAILABILITY, MEMBERSHIP, REACHABILITY, ROLE};
+pub(crate) use service::{ServiceView, UPDATE_STATE, runtime_name};
+pub use service::{container_of, mode_name};
+pub(crate) use swarm::{Swarm, merge_cluster_spec};

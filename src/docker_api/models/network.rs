@@ -96,7 +96,7 @@ impl Fields for NetworkResource {
 }
 
 /// Returns the allocated driver state, or the requested driver if allocation is still pending.
-pub fn network_driver(network: &Network) -> Driver {
+pub(crate) fn network_driver(network: &Network) -> Driver {
     let requested = || network.spec.as_ref()?.driver_config.clone();
     network
         .driver_state

@@ -4,15 +4,15 @@ use super::json::*;
 use crate::api::types::*;
 use crate::docker_api::error::Result;
 
-pub const ROLE: Enum = Enum::new(&["worker", "manager"])
+pub(crate) const ROLE: Enum = Enum::new(&["worker", "manager"])
     .if_empty(None)
     .or_error(r#"invalid Role: "{}""#);
-pub const AVAILABILITY: Enum = Enum::new(&["active", "pause", "drain"])
+pub(crate) const AVAILABILITY: Enum = Enum::new(&["active", "pause", "drain"])
     .if_empty(None)
     .or_error(r#"invalid Availability: "{}""#);
-pub const MEMBERSHIP: Enum = Enum::new(&["pending", "accepted"]);
+pub(crate) const MEMBERSHIP: Enum = Enum::new(&["pending", "accepted"]);
 pub const NODE_STATE: Enum = Enum::new(&["unknown", "down", "ready", "disconnected"]);
-pub const REACHABILITY: Enum = Enum::new(&["unknown", "unreachable", "reachable"]);
+pub(crate) const REACHABILITY: Enum = Enum::new(&["unknown", "unreachable", "reachable"]);
 
 output!(Node {
     "ID" => id,

@@ -9,7 +9,7 @@ use crate::api::types::*;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::request::ApiVersion;
 
-pub const UPDATE_STATE: Enum = Enum::new(&[
+pub(crate) const UPDATE_STATE: Enum = Enum::new(&[
     "",
     "updating",
     "paused",
@@ -31,14 +31,18 @@ const RESTART_CONDITION: Enum = Enum::new(&["none", "on-failure", "any"])
     .or_error(r#"invalid RestartCondition: "{}""#);
 
 /// A service in a response.
-pub struct ServiceView {
+pub(crate) struct ServiceView {
     service: Service,
     status: Option<ServiceStatus>,
 }
 
 impl ServiceView {
     /// Prepares `service` for a client of the given version, with its task counts if requested.
-    pub fn new(mut service: Service, status: Option<ServiceStatus>, version: ApiVersion) -> Self {
+    pub(crate) fn new(
+        mut service: Service,
+        status: Option<ServiceStatus>,
+        version: ApiVersion,
+    ) -> Self {
         // Before API 1.25, networks were listed in the service spec, not in the task template.
         if !version.at_least(25) {
             for spec in service.spec.iter_mut().chain(&mut service.previous_spec) {
@@ -288,7 +292,7 @@ pub fn container_of(task: Option<&TaskSpec>) -> Option<&ContainerSpec> {
 }
 
 /// Returns the name of a task's runtime in the `runtime` filter.
-pub fn runtime_name(task: Option<&TaskSpec>) -> &str {
+pub(crate) fn runtime_name(task: Option<&TaskSpec>) -> &str {
     match task.and_then(|task| task.runtime.as_ref()) {
         Some(Runtime::Container(_)) | None => "container",
         Some(Runtime::Attachment(_)) => "attachment",

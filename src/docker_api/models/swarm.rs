@@ -11,7 +11,7 @@ const CA_PROTOCOL: Enum = Enum::new(&["cfssl"])
     .or_error(r#"invalid protocol: "{}""#);
 
 /// A cluster with its join tokens. A bare [`Cluster`] is written without them, as `/info` requires.
-pub struct Swarm(pub Cluster);
+pub(crate) struct Swarm(pub Cluster);
 
 impl Fields for Swarm {
     fn write_fields(&self, w: &mut Writer) {
@@ -100,7 +100,7 @@ model!(ExternalCa {
 ///
 /// Labels, limits and intervals that the request leaves unset keep their values. External CAs, the
 /// default log driver and autolock are always replaced: clients turn them off by omitting them.
-pub fn merge_cluster_spec(spec: &mut ClusterSpec, input: Input) -> Result<()> {
+pub(crate) fn merge_cluster_spec(spec: &mut ClusterSpec, input: Input) -> Result<()> {
     fn set_unless_zero<T: ToJson>(target: &mut T, value: T) {
         if !value.is_zero() {
             *target = value;

@@ -19,7 +19,7 @@ pub struct Backends {
 
 impl Backends {
     /// Sends a request without a body to the swarm API.
-    pub async fn swarm_request(&self, method: Method, uri: &str) -> Result<Response> {
+    pub(crate) async fn swarm_request(&self, method: Method, uri: &str) -> Result<Response> {
         Ok(self
             .api
             .handle(upstream::request(method, uri, Body::empty())?)
@@ -27,12 +27,12 @@ impl Backends {
     }
 
     /// Sends a GET request to the swarm API and decodes the response.
-    pub async fn swarm_get(&self, uri: &str) -> Result<Value> {
+    pub(crate) async fn swarm_get(&self, uri: &str) -> Result<Value> {
         upstream::decode(self.swarm_request(Method::GET, uri).await?).await
     }
 }
 
 /// Returns the elements of a JSON array. The Engine encodes some empty arrays as `null`.
-pub fn array_elements(value: &Value) -> impl Iterator<Item = Value> {
+pub(crate) fn array_elements(value: &Value) -> impl Iterator<Item = Value> {
     value.as_array().into_iter().flatten().cloned()
 }

@@ -8,7 +8,7 @@
 mod backends;
 mod events;
 mod networks;
-pub mod standalone;
+pub(crate) mod standalone;
 mod system;
 mod table;
 mod upstream;

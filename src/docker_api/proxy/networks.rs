@@ -43,7 +43,10 @@ pub async fn route(backends: &Backends, rest: &str, request: Request) -> Result<
 
 /// Replaces the Engine's IDs of `host` and `bridge` in a service spec with their names. Clients get
 /// the Engine's IDs from `GET /networks`, but the cluster knows both networks by other IDs.
-pub async fn resolve_local_targets(backends: &Backends, request: Request) -> Result<Request> {
+pub(crate) async fn resolve_local_targets(
+    backends: &Backends,
+    request: Request,
+) -> Result<Request> {
     let (head, body) = request.into_parts();
     let mut spec = Call::read(Request::from_parts(head.clone(), body))
         .await?

@@ -64,7 +64,7 @@ pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
 }
 
 /// Returns an `/info` response with additional warnings.
-pub fn with_warnings(mut info: Value, extra: impl IntoIterator<Item = Value>) -> Response {
+pub(crate) fn with_warnings(mut info: Value, extra: impl IntoIterator<Item = Value>) -> Response {
     let warnings = array_elements(&info["Warnings"]).chain(extra).collect();
     if let Some(info) = info.as_object_mut() {
         info.insert("Warnings".into(), warnings);

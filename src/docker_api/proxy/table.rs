@@ -19,7 +19,7 @@ const ENGINE_EVENTS: &[&str] = &[
 
 /// The server of a request. All routes but the first two combine the answers of both.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Route {
+pub(crate) enum Route {
     Engine,
     Swarm,
     /// A swarm route whose body may name the Engine's networks.
@@ -33,7 +33,7 @@ pub enum Route {
 }
 
 impl Route {
-    pub fn of(method: &Method, uri: &Uri) -> Route {
+    pub(crate) fn of(method: &Method, uri: &Uri) -> Route {
         let (_, path) = decode_path(uri);
         let path = path.trim_start_matches('/');
         let (resource, rest) = path.split_once('/').unwrap_or((path, ""));

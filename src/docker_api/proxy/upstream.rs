@@ -55,7 +55,7 @@ impl Upstream {
 
     /// Makes requests fail while the server's systemd `unit` is stopped or stopping. A connection
     /// to its socket would start it again, which only a client's request may do.
-    pub fn without_starting(self, unit: Option<String>) -> Upstream {
+    pub(crate) fn without_starting(self, unit: Option<String>) -> Upstream {
         Upstream { unit, ..self }
     }
 

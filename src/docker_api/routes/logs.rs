@@ -22,7 +22,7 @@ enum FrameKind {
     Error = 3,
 }
 
-pub async fn of_service(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn of_service(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let service = client.service(reference).await?;
     let selector = LogSelector {
         service_ids: vec![service.id.clone()],
@@ -31,7 +31,7 @@ pub async fn of_service(client: Client, call: &Call, reference: &str) -> Result<
     subscribe(client, call, selector, service.spec().task())
 }
 
-pub async fn of_task(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn of_task(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let task = client.task(reference).await?;
     let selector = LogSelector {
         task_ids: vec![task.id.clone()],

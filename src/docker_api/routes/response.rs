@@ -23,7 +23,7 @@ pub fn empty() -> Response {
     StatusCode::OK.into_response()
 }
 
-pub fn no_content() -> Response {
+pub(crate) fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
@@ -71,13 +71,16 @@ pub fn retain<T: 'static>(pages: Pages<T>, keep: impl Fn(&T) -> bool + Send + 's
 }
 
 /// Returns status 200 with a chunked body. The stream is dropped when the client disconnects.
-pub fn streamed(content_type: &'static str, chunks: BoxStream<'static, Vec<u8>>) -> Response {
+pub(crate) fn streamed(
+    content_type: &'static str,
+    chunks: BoxStream<'static, Vec<u8>>,
+) -> Response {
     let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
     ([(CONTENT_TYPE, content_type)], body).into_response()
 }
 
 /// Streams lines of JSON in the format that the request's `Accept` header prefers.
-pub fn json_stream(call: &Call, lines: BoxStream<'static, Vec<u8>>) -> Response {
+pub(crate) fn json_stream(call: &Call, lines: BoxStream<'static, Vec<u8>>) -> Response {
     let default = if call.version.at_least(52) {
         JSON_LINES
     } else {

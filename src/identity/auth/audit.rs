@@ -23,7 +23,7 @@ const LINES_MAX: u32 = 200;
 const CALLERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// The logger of denied RPCs.
-pub struct Audit {
+pub(crate) struct Audit {
     hasher: RandomState,
     state: Mutex<AuditState>,
 }
@@ -39,7 +39,7 @@ impl Default for Audit {
 
 impl Audit {
     /// Logs a denied call, subject to the rate limits.
-    pub fn log_denied(
+    pub(crate) fn log_denied(
         &self,
         path: &str,
         connection: &Connection,

@@ -61,7 +61,7 @@ impl Authorizer {
     /// Sets the recovery epoch. Callers that name another are rejected, and removed nodes are told
     /// this one.
     #[must_use]
-    pub fn with_epoch(self, epoch: u64) -> Authorizer {
+    pub(crate) fn with_epoch(self, epoch: u64) -> Authorizer {
         Authorizer { epoch, ..self }
     }
 
@@ -87,7 +87,7 @@ impl Authorizer {
 
     /// Identifies the caller of the gRPC method `path`. Fails with `PERMISSION_DENIED` if it lacks
     /// the required role, or `UNIMPLEMENTED` if the method is unknown.
-    pub fn authorize(
+    pub(crate) fn authorize(
         &self,
         path: &str,
         connection: &Connection,
@@ -276,7 +276,7 @@ fn is_removal(status: &Status) -> bool {
 
 /// If `status` reports that the caller was removed, returns the reporting manager's recovery epoch,
 /// or 0 if it sent none.
-pub fn removal_epoch(status: &Status) -> Option<u64> {
+pub(crate) fn removal_epoch(status: &Status) -> Option<u64> {
     let header = status.metadata().get(METADATA_EPOCH);
     let epoch = header.and_then(|value| value.to_str().ok()?.parse().ok());
     is_removal(status).then_some(epoch.unwrap_or_default())
@@ -290,7 +290,7 @@ fn role_list(roles: &[Role]) -> String {
 
 /// A service that applies an [`Authorizer`] before it calls `inner`.
 #[derive(Clone)]
-pub struct Authorized<S> {
+pub(crate) struct Authorized<S> {
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) inner: S,
 }

@@ -10,7 +10,7 @@ use http::HeaderMap;
 use tonic::{Request, Status};
 
 /// The metadata key of an epoch ID, in decimal.
-pub const METADATA_EPOCH: &str = "swarm-epoch";
+pub(crate) const METADATA_EPOCH: &str = "swarm-epoch";
 
 /// Wraps `message` in a request that only managers of `epoch` serve. With `None`, any manager does.
 pub fn request<T>(message: T, epoch: Option<u64>) -> Request<T> {

@@ -31,7 +31,7 @@ const HEADERS: [HeaderName; 6] = [
 ];
 
 /// Prefix of the error for a request that would be forwarded twice.
-pub const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader from:";
+pub(crate) const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader from:";
 
 /// The original caller, as a forwarding manager describes it. Blank for an anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -65,7 +65,7 @@ fn values(headers: &HeaderMap, name: HeaderName) -> Vec<String> {
 }
 
 /// Removes all forwarding metadata, so that the request runs under this manager's identity.
-pub fn strip_metadata(headers: &mut HeaderMap) {
+pub(crate) fn strip_metadata(headers: &mut HeaderMap) {
     for key in HEADERS {
         headers.remove(key);
     }
@@ -75,7 +75,7 @@ pub fn strip_metadata(headers: &mut HeaderMap) {
 ///
 /// Fails if another manager has already forwarded the request. Forwarding metadata from any other
 /// client is forged and is overwritten.
-pub fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Result<(), Status> {
+pub(crate) fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Result<(), Status> {
     let subject = connection.subject.as_deref();
     let from_manager = subject.is_some_and(|subject| subject.role == Some(Role::Manager));
     if from_manager && headers.contains_key(REDIRECT) {

@@ -1,6 +1,6 @@
 //! Authentication and authorization of requests.
 
 pub(super) mod audit;
-pub mod authorize;
+pub(crate) mod authorize;
 pub(crate) mod epoch;
-pub mod forwarded;
+pub(crate) mod forwarded;

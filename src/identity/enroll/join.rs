@@ -121,7 +121,7 @@ pub enum Scope {
 }
 
 /// A source of manager addresses.
-pub trait Managers: Send + Sync {
+pub(crate) trait Managers: Send + Sync {
     /// Picks the next manager to try, if any is known.
     fn pick(&self, scope: Scope) -> Option<Address>;
 
@@ -143,14 +143,14 @@ impl Managers for Address {
 /// below `min(max, base + base * 2^(n-1))`. Unlike [`crate::runtime::Backoff`], it keeps many nodes
 /// from retrying at the same time.
 #[derive(Clone, Copy, Debug)]
-pub struct JitteredBackoff {
+pub(crate) struct JitteredBackoff {
     pub base: Duration,
     pub max: Duration,
 }
 
 impl JitteredBackoff {
     /// Returns a random delay after `failures` consecutive failures.
-    pub fn delay(&self, failures: u32) -> Duration {
+    pub(crate) fn delay(&self, failures: u32) -> Duration {
         if failures == 0 {
             return Duration::ZERO;
         }
@@ -163,7 +163,7 @@ impl JitteredBackoff {
 
 /// Downloads the root certificates from a manager and checks them against `digest`, which comes
 /// from the join token. Without a digest, trusts the first response.
-pub async fn download_root(
+pub(crate) async fn download_root(
     managers: &dyn Managers,
     digest: Option<&Digest>,
     clock: &Clock,
@@ -185,7 +185,7 @@ pub async fn download_root(
 
 /// The credential that authorizes a certificate request.
 #[derive(Clone)]
-pub enum JoinCredential {
+pub(crate) enum JoinCredential {
     /// A new node.
     Token {
         token: String,
@@ -209,7 +209,7 @@ impl JoinCredential {
 /// A newly issued certificate with its key, and the key encryption key (KEK) under which to store
 /// that key. A worker's KEK is empty.
 #[derive(Debug)]
-pub struct IssuedCertificate {
+pub(crate) struct IssuedCertificate {
     pub cert_and_key: CertAndKey,
     /// The role in the certificate.
     pub role: Role,
@@ -217,7 +217,7 @@ pub struct IssuedCertificate {
 }
 
 /// Generates a key and obtains a certificate for it. Writes nothing to disk.
-pub async fn obtain_certificate(
+pub(crate) async fn obtain_certificate(
     managers: &dyn Managers,
     root: &RootCa,
     credential: &JoinCredential,
@@ -275,7 +275,7 @@ fn certificate_error(error: CertError, certificate_pem: &[u8]) -> JoinError {
 }
 
 /// Fetches the cluster's current roots over a connection verified with the locally trusted roots.
-pub async fn fetch_current_root(
+pub(crate) async fn fetch_current_root(
     managers: &dyn Managers,
     security: &SecurityConfig,
 ) -> Result<RootCa, JoinError> {
@@ -465,7 +465,7 @@ async fn fetch_kek(
 }
 
 /// Asks a manager for the cluster's unlock key. The result is empty if autolock is off.
-pub async fn request_kek(
+pub(crate) async fn request_kek(
     channel: Channel,
     epoch: Option<u64>,
     timeout: Duration,

@@ -58,7 +58,7 @@ pub struct RenewalStatus {
 }
 
 /// The background task that renews the node certificate.
-pub struct Renewer {
+pub(crate) struct Renewer {
     security: Arc<SecurityConfig>,
     managers: Arc<dyn Managers>,
     trigger: RenewalTrigger,
@@ -78,14 +78,14 @@ impl RenewalTrigger {
     }
 
     /// Requests renewals until the certificate has `role`. Idempotent.
-    pub fn expect_role(&self, role: Role) {
+    pub(crate) fn expect_role(&self, role: Role) {
         if self.expected_role.lock().replace(role) != Some(role) {
             self.request();
         }
     }
 
     /// Cancels [`Self::expect_role`].
-    pub fn clear_expected_role(&self) {
+    pub(crate) fn clear_expected_role(&self) {
         *self.expected_role.lock() = None;
     }
 
@@ -95,13 +95,13 @@ impl RenewalTrigger {
             .take_if(|expected| *expected == role);
     }
 
-    pub fn expected_role(&self) -> Option<Role> {
+    pub(crate) fn expected_role(&self) -> Option<Role> {
         *self.expected_role.lock()
     }
 }
 
 impl Renewer {
-    pub fn new(security: Arc<SecurityConfig>, managers: Arc<dyn Managers>) -> Renewer {
+    pub(crate) fn new(security: Arc<SecurityConfig>, managers: Arc<dyn Managers>) -> Renewer {
         Renewer {
             security,
             managers,
@@ -110,17 +110,17 @@ impl Renewer {
         }
     }
 
-    pub fn trigger(&self) -> RenewalTrigger {
+    pub(crate) fn trigger(&self) -> RenewalTrigger {
         self.trigger.clone()
     }
 
     /// Subscribes to the result of each renewal.
-    pub fn status(&self) -> watch::Receiver<RenewalStatus> {
+    pub(crate) fn status(&self) -> watch::Receiver<RenewalStatus> {
         self.status.subscribe()
     }
 
     /// Runs until cancelled.
-    pub async fn run(self, cancel: CancellationToken) {
+    pub(crate) async fn run(self, cancel: CancellationToken) {
         let mut next_attempt_secs = self.next_attempt_time();
         loop {
             let now = self.security.clock().unix_secs();

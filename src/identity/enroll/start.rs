@@ -114,7 +114,7 @@ impl From<KeyFileError> for StartError {
 
 /// Options for [`load_or_create`].
 #[derive(Clone, Debug, Default)]
-pub struct StartOptions {
+pub(crate) struct StartOptions {
     pub state_dir: PathBuf,
     /// Address of a manager to join. If unset, a node with no identity creates a cluster.
     pub join_addr: Option<String>,
@@ -140,7 +140,7 @@ impl StartOptions {
     }
 
     /// Returns default options, which create a cluster in an empty `state_dir`.
-    pub fn new(state_dir: &Path) -> StartOptions {
+    pub(crate) fn new(state_dir: &Path) -> StartOptions {
         StartOptions {
             state_dir: state_dir.to_owned(),
             ..StartOptions::default()
@@ -153,7 +153,7 @@ pub fn certificates_dir(state_dir: &Path) -> PathBuf {
 }
 
 /// Returns whether a node certificate exists, valid or not.
-pub fn has_certificate(state_dir: &Path) -> bool {
+pub(crate) fn has_certificate(state_dir: &Path) -> bool {
     let key_file = KeyFile::new(&certificates_dir(state_dir), Kek::default());
     key_file.certificate_path().exists()
 }

@@ -100,18 +100,18 @@ impl JoinToken {
 }
 
 /// Derives a stored token's object ID from its secret's digest, so that a lookup needs no scan.
-pub fn token_id(digest: &Digest) -> String {
+pub(crate) fn token_id(digest: &Digest) -> String {
     // An object ID has the same size and encoding as a secret.
     to_base36(&digest[..SECRET_BYTES], SECRET_LEN)
 }
 
 /// Compares two digests in constant time.
-pub fn same_digest(one: &Digest, other: &[u8]) -> bool {
+pub(crate) fn same_digest(one: &Digest, other: &[u8]) -> bool {
     bool::from(one[..].ct_eq(other))
 }
 
 /// Compares two tokens in constant time. An empty stored token matches nothing.
-pub fn same_token(presented: &str, stored: &str) -> bool {
+pub(crate) fn same_token(presented: &str, stored: &str) -> bool {
     !stored.is_empty() && bool::from(presented.as_bytes().ct_eq(stored.as_bytes()))
 }
 

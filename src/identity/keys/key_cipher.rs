@@ -20,7 +20,7 @@ use crate::identity::pki::pem::Block;
 use crate::identity::pki::private_key::{KeyError, KeyForm, PrivateKey, fill_random};
 
 /// PEM label of an encrypted PKCS#8 key.
-pub const ENCRYPTED_LABEL: &str = "ENCRYPTED PRIVATE KEY";
+pub(crate) const ENCRYPTED_LABEL: &str = "ENCRYPTED PRIVATE KEY";
 
 /// SwarmKit's iteration count.
 const PBKDF2_ROUNDS: u32 = 2048;
@@ -38,13 +38,13 @@ const PROC_TYPE_VALUE: &str = "4,ENCRYPTED";
 const DEK_INFO: &str = "DEK-Info";
 
 /// Returns whether `name` is an RFC 1423 encryption header, ignoring case.
-pub fn is_encryption_header(name: &str) -> bool {
+pub(crate) fn is_encryption_header(name: &str) -> bool {
     let name = name.trim();
     name.eq_ignore_ascii_case(PROC_TYPE) || name.eq_ignore_ascii_case(DEK_INFO)
 }
 
 /// Returns whether a PEM block holds an encrypted key, regardless of its label.
-pub fn is_encrypted(block: &Block) -> bool {
+pub(crate) fn is_encrypted(block: &Block) -> bool {
     dek_info(block).is_some() || EncryptedPrivateKeyInfo::from_der(&block.der).is_ok()
 }
 
@@ -196,13 +196,13 @@ pub(crate) mod testutil {
     use super::*;
 
     /// Returns whether legacy decryption with `password` yields valid padding.
-    pub fn has_valid_legacy_padding(block: &Block, password: &[u8]) -> bool {
+    pub(crate) fn has_valid_legacy_padding(block: &Block, password: &[u8]) -> bool {
         let info = dek_info(block).unwrap();
         decrypt_legacy(&block.der, info, password).is_ok()
     }
 
     /// Returns the RFC 1423 derived key and ciphertext.
-    pub fn legacy(plain: &[u8], password: &[u8], iv: &[u8; IV_BYTES]) -> (Vec<u8>, Vec<u8>) {
+    pub(crate) fn legacy(plain: &[u8], password: &[u8], iv: &[u8; IV_BYTES]) -> (Vec<u8>, Vec<u8>) {
         let block = encrypt_legacy(plain, KeyForm::Sec1.label(), password, iv).unwrap();
         (
             legacy_key(password, iv, AES_256_KEY_BYTES).to_vec(),
@@ -211,7 +211,7 @@ pub(crate) mod testutil {
     }
 
     /// Returns the PBES2 ciphertext.
-    pub fn pbes2(
+    pub(crate) fn pbes2(
         plain: &[u8],
         password: &[u8],
         salt: &[u8; PBKDF2_SALT_BYTES],

@@ -61,7 +61,7 @@ pub enum KeyFileError {
 
 impl KeyFileError {
     /// Returns whether the key or the certificate does not exist.
-    pub fn is_missing(&self) -> bool {
+    pub(crate) fn is_missing(&self) -> bool {
         matches!(self, KeyFileError::File(error) if error.is_missing())
     }
 }
@@ -96,14 +96,14 @@ impl std::fmt::Debug for Kek {
 }
 
 /// The owner of other local files that hold a key encrypted with the KEK.
-pub trait KekListener: Send + Sync {
+pub(crate) trait KekListener: Send + Sync {
     /// Re-encrypts the files. A KEK change calls this before it writes the node key file.
     fn rewrap_all(&self, old: &Kek, new: &Kek);
 }
 
 /// The result of [`KeyFile::follow_kek`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KekChange {
+pub(crate) enum KekChange {
     /// The file was not written.
     Unchanged,
     /// The file is now encrypted, and the DEK is marked for rotation.
@@ -205,7 +205,7 @@ impl KeyFile {
     }
 
     /// Installs a legacy temporary key if it matches the certificate, and removes it otherwise.
-    pub fn migrate_legacy_key(&self) -> Result<(), KeyFileError> {
+    pub(crate) fn migrate_legacy_key(&self) -> Result<(), KeyFileError> {
         let _state = self.state.lock();
         let legacy_path = self.dir.join(LEGACY_KEY_NAME);
         let Some(content) = files::read_if_present(&legacy_path)? else {

@@ -25,7 +25,7 @@ use super::private_key::SigningKey;
 const EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.9.14");
 
 /// Signs the new root's certificate with the old root's key.
-pub fn cross_signed(
+pub(crate) fn cross_signed(
     new_root: &Certificate,
     old_root: &Certificate,
     old_key: &SigningKey,

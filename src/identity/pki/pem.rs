@@ -110,7 +110,7 @@ pub struct Blocks<'a> {
 
 impl Blocks<'_> {
     /// Returns the input that has not been consumed.
-    pub fn rest(&self) -> &[u8] {
+    pub(crate) fn rest(&self) -> &[u8] {
         self.rest
     }
 }

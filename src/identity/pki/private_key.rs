@@ -57,7 +57,7 @@ pub(crate) fn fill_random(bytes: &mut [u8]) -> Result<(), KeyError> {
 
 /// The encoding of a private key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyForm {
+pub(crate) enum KeyForm {
     Pkcs8,
     Sec1,
     Pkcs1,
@@ -65,7 +65,7 @@ pub enum KeyForm {
 
 impl KeyForm {
     /// Returns the PEM label.
-    pub fn label(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             KeyForm::Pkcs8 => "PRIVATE KEY",
             KeyForm::Sec1 => "EC PRIVATE KEY",
@@ -154,7 +154,7 @@ impl PrivateKey {
         PrivateKey::from_der(&block.der)
     }
 
-    pub fn form(&self) -> KeyForm {
+    pub(crate) fn form(&self) -> KeyForm {
         self.form
     }
 

@@ -19,7 +19,7 @@ use super::pem;
 use super::private_key::{KeyError, PrivateKey, SigningKey};
 
 /// Default lifetime of a node certificate: 90 days.
-pub const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
+pub(crate) const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Minimum lifetime of a node certificate. Shorter settings select the default.
 const MIN_NODE_LIFETIME: Duration = Duration::from_secs(3600);
 
@@ -94,7 +94,7 @@ pub struct RootCaParts<'a> {
 }
 
 /// Returns the effective node certificate lifetime for a configured value.
-pub fn node_lifetime(requested: Duration) -> Duration {
+pub(crate) fn node_lifetime(requested: Duration) -> Duration {
     if requested < MIN_NODE_LIFETIME {
         DEFAULT_NODE_LIFETIME
     } else {

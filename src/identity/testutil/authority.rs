@@ -29,7 +29,7 @@ use crate::identity::pki::private_key::PrivateKey;
 
 /// The server's response behavior.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Behavior {
+pub(crate) enum Behavior {
     /// Signs the request.
     Signs,
     /// Returns this HTTP status.
@@ -43,7 +43,7 @@ pub enum Behavior {
 }
 
 /// A running external CA. It stops on drop.
-pub struct TestAuthority {
+pub(crate) struct TestAuthority {
     pub url: String,
     shared: Arc<Shared>,
     _serving: AbortOnDropHandle<()>,
@@ -57,12 +57,12 @@ struct Shared {
 
 impl TestAuthority {
     /// Starts a CA that signs with `root` and requires client certificates issued by `root`.
-    pub async fn start(root: &RootCa) -> TestAuthority {
+    pub(crate) async fn start(root: &RootCa) -> TestAuthority {
         TestAuthority::start_trusting(root, root).await
     }
 
     /// Starts a CA that signs with `root` and requires client certificates issued by `client_ca`.
-    pub async fn start_trusting(root: &RootCa, client_ca: &RootCa) -> TestAuthority {
+    pub(crate) async fn start_trusting(root: &RootCa, client_ca: &RootCa) -> TestAuthority {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let listener = TlsListener {
@@ -87,12 +87,12 @@ impl TestAuthority {
         }
     }
 
-    pub fn set_behavior(&self, behavior: Behavior) {
+    pub(crate) fn set_behavior(&self, behavior: Behavior) {
         *self.shared.behavior.lock() = behavior;
     }
 
     /// Returns the requests received so far.
-    pub fn requests(&self) -> Vec<Value> {
+    pub(crate) fn requests(&self) -> Vec<Value> {
         self.shared.requests.lock().clone()
     }
 }

@@ -19,13 +19,13 @@ use crate::api::ids::new_id;
 use crate::api::roles::Role;
 
 /// A cluster that consists of a root CA and an ID.
-pub struct TestCluster {
+pub(crate) struct TestCluster {
     pub root: RootCa,
     pub id: String,
 }
 
 /// A node's credentials and state directory.
-pub struct TestNode {
+pub(crate) struct TestNode {
     pub security: Arc<SecurityConfig>,
     pub dir: TempDir,
 }
@@ -37,7 +37,7 @@ impl Default for TestCluster {
 }
 
 impl TestCluster {
-    pub fn new() -> TestCluster {
+    pub(crate) fn new() -> TestCluster {
         TestCluster {
             root: RootCa::generate(Clock::system().now()).unwrap(),
             id: new_id(),
@@ -45,12 +45,12 @@ impl TestCluster {
     }
 
     /// Issues a certificate and key.
-    pub fn cert_and_key(&self, node_id: &str, role: Role) -> CertAndKey {
+    pub(crate) fn cert_and_key(&self, node_id: &str, role: Role) -> CertAndKey {
         self.cert_and_key_in_organization(node_id, role, &self.id)
     }
 
     /// Issues a certificate and key with `organization` in place of this cluster's ID.
-    pub fn cert_and_key_in_organization(
+    pub(crate) fn cert_and_key_in_organization(
         &self,
         node_id: &str,
         role: Role,
@@ -65,12 +65,12 @@ impl TestCluster {
     }
 
     /// Creates a node of this cluster.
-    pub fn node(&self, node_id: &str, role: Role) -> TestNode {
+    pub(crate) fn node(&self, node_id: &str, role: Role) -> TestNode {
         self.node_with(&self.cert_and_key(node_id, role), Clock::system())
     }
 
     /// Creates a node with the given credentials and clock. The certificate may have expired.
-    pub fn node_with(&self, cert_and_key: &CertAndKey, clock: Clock) -> TestNode {
+    pub(crate) fn node_with(&self, cert_and_key: &CertAndKey, clock: Clock) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let certificates = certificates_dir(dir.path());
         tls::save_root(&certificates, self.root.roots_pem()).unwrap();
@@ -89,7 +89,7 @@ impl TestCluster {
 }
 
 /// Runs the `openssl` tool in a directory; returns its output and whether it succeeded.
-pub fn openssl(dir: &Path, arguments: &[&str]) -> (String, bool) {
+pub(crate) fn openssl(dir: &Path, arguments: &[&str]) -> (String, bool) {
     let output = Command::new("openssl")
         .args(arguments)
         .current_dir(dir)
@@ -102,7 +102,7 @@ pub fn openssl(dir: &Path, arguments: &[&str]) -> (String, bool) {
 }
 
 /// Runs `openssl` and expects success.
-pub fn openssl_ok(dir: &Path, arguments: &[&str]) -> String {
+pub(crate) fn openssl_ok(dir: &Path, arguments: &[&str]) -> String {
     let (text, success) = openssl(dir, arguments);
     assert!(success, "openssl {arguments:?}: {text}");
     text

@@ -240,7 +240,7 @@ fn endpoint(transport: &TransportSecurity) -> Endpoint {
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-pub type OnClose = Arc<dyn Fn() + Send + Sync>;
+pub(crate) type OnClose = Arc<dyn Fn() + Send + Sync>;
 
 /// A stream that invokes a callback on drop. hyper drops it as soon as the connection closes.
 struct NotifyOnClose {
@@ -394,7 +394,7 @@ pub struct Connection {
 
 impl Connection {
     /// Describes a control socket connection.
-    pub fn local(close: CancellationToken) -> Connection {
+    pub(crate) fn local(close: CancellationToken) -> Connection {
         Connection {
             remote_addr: None,
             local: true,
@@ -423,7 +423,7 @@ impl Connection {
         })
     }
 
-    pub fn has_certificate(&self) -> bool {
+    pub(crate) fn has_certificate(&self) -> bool {
         !self.chain.is_empty()
     }
 }

@@ -374,7 +374,7 @@ impl Credentials {
     }
 
     /// Returns `(not_before, not_after)` of the node certificate, in Unix seconds.
-    pub fn validity(&self) -> (i64, i64) {
+    pub(crate) fn validity(&self) -> (i64, i64) {
         let leaf = self.node_chain.leaf();
         (leaf.not_before, leaf.not_after)
     }
@@ -460,7 +460,7 @@ impl SecurityConfig {
     }
 
     /// Returns the passphrases for the CA key in the cluster object.
-    pub fn ca_passphrases(&self) -> &Arc<CaPassphrases> {
+    pub(crate) fn ca_passphrases(&self) -> &Arc<CaPassphrases> {
         &self.ca_passphrases
     }
 
@@ -484,11 +484,11 @@ impl SecurityConfig {
         self.changes.subscribe()
     }
 
-    pub fn key_file(&self) -> &Arc<KeyFile> {
+    pub(crate) fn key_file(&self) -> &Arc<KeyFile> {
         &self.key_file
     }
 
-    pub fn clock(&self) -> &Clock {
+    pub(crate) fn clock(&self) -> &Clock {
         &self.clock
     }
 

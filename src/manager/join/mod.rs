@@ -161,7 +161,7 @@ impl JoinGroupError {
     }
 
     /// Returns whether a retry would fail in the same way.
-    pub fn is_permanent(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
             JoinGroupError::Refused { status, .. } => {
                 status.metadata().contains_key(METADATA_NO_RETRY)
@@ -244,7 +244,7 @@ pub async fn join(
 
 /// Updates this member's address in the configuration until it matches `advertise`. Fails only on a
 /// permanent rejection, such as another process running as this member.
-pub async fn update_address(
+pub(crate) async fn update_address(
     member: Handle,
     security: Arc<SecurityConfig>,
     directory: Arc<PeerDirectory>,
@@ -622,7 +622,7 @@ pub(super) struct Stub {
 
 impl Stub {
     /// Starts serving. Vote requests are passed to `votes`.
-    pub fn start(
+    pub(crate) fn start(
         remote: &Listener,
         security: &Arc<SecurityConfig>,
         capabilities: Capabilities,
@@ -646,7 +646,7 @@ impl Stub {
         Ok(Stub { serving, stop })
     }
 
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         server::shutdown(self.serving, &self.stop, STUB_SHUTDOWN_TIMEOUT).await;
     }
 }

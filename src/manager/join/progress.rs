@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of a manager that was just admitted.
-pub struct JoinProgress {
+pub(crate) struct JoinProgress {
     pub node_id: String,
     pub raft_id: u64,
     /// The advertised address.
@@ -32,7 +32,7 @@ pub struct JoinProgress {
 impl JoinProgress {
     /// Logs the remaining stages until the store lists this node as a ready manager. Clears
     /// [`Marker::JoinPending`] once it has caught up.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         self.log_stage(JoinStage::Snapshot, JoinProgress::is_member)
             .await;
         let dir = self.state_dir.clone();

@@ -29,7 +29,7 @@ const ALARM_LOG_ROUNDS: u64 = 60;
 
 /// The way in which a manager has ceased to belong to its group. The manager then stops.
 #[derive(Debug, Clone)]
-pub enum MembershipLoss {
+pub(crate) enum MembershipLoss {
     /// The group removed this raft ID.
     MemberRemoved,
     /// The manager at this address reports that the cluster removed this node.
@@ -37,7 +37,7 @@ pub enum MembershipLoss {
 }
 
 /// The peer monitor of a running manager.
-pub struct PeerMonitor {
+pub(crate) struct PeerMonitor {
     pub security: Arc<SecurityConfig>,
     pub member: Handle,
     pub directory: Arc<PeerDirectory>,
@@ -48,7 +48,7 @@ pub struct PeerMonitor {
 
 impl PeerMonitor {
     /// Updates peer addresses, the fence and the split-brain alarm until the manager must stop.
-    pub async fn run(self) -> MembershipLoss {
+    pub(crate) async fn run(self) -> MembershipLoss {
         let (mut round, mut fence) = (0, Fence::new(self.member.is_fenced()));
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
         let mut reported_addrs = Vec::new();

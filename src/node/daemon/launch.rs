@@ -25,7 +25,7 @@ const MAX_JOIN_ADDRS: usize = 5;
 /// The parameters of one start of the node. `settings`, which were given through the Docker API,
 /// take precedence over the daemon's flags in `config`.
 #[derive(Clone)]
-pub struct Launch {
+pub(crate) struct Launch {
     pub config: NodeConfig,
     pub settings: Settings,
     /// The managers given to `docker swarm join`, until one of them answers.
@@ -33,7 +33,7 @@ pub struct Launch {
 }
 
 impl Launch {
-    pub fn new(config: NodeConfig, settings: Settings) -> Launch {
+    pub(crate) fn new(config: NodeConfig, settings: Settings) -> Launch {
         Launch {
             config,
             settings,
@@ -42,7 +42,7 @@ impl Launch {
     }
 
     /// Drops the options that apply to a single start.
-    pub fn without_one_shot_options(mut self) -> Launch {
+    pub(crate) fn without_one_shot_options(mut self) -> Launch {
         let config = &mut self.config;
         config.join_addr = None;
         config.join_token = None;
@@ -50,7 +50,7 @@ impl Launch {
     }
 
     /// Applies the options of `docker swarm init`.
-    pub fn init(mut self, node: NodeOptions, cluster: ClusterOptions) -> Result<Launch> {
+    pub(crate) fn init(mut self, node: NodeOptions, cluster: ClusterOptions) -> Result<Launch> {
         self.set_node_options(node)?;
         self.check_advertise_addr()?;
         self.check_monitoring_ports()?;
@@ -80,7 +80,7 @@ impl Launch {
     }
 
     /// Applies the options of `docker swarm init --force-new-cluster`.
-    pub fn force_new_cluster(&self, node: Option<NodeOptions>) -> Result<Launch> {
+    pub(crate) fn force_new_cluster(&self, node: Option<NodeOptions>) -> Result<Launch> {
         let mut launch = self.clone().without_one_shot_options();
         if let Some(node) = node {
             launch.set_node_options(node)?;
@@ -91,7 +91,7 @@ impl Launch {
     }
 
     /// Applies the options of `docker swarm join`. Fails if every manager refuses connections.
-    pub async fn join(
+    pub(crate) async fn join(
         mut self,
         node: NodeOptions,
         managers: &[String],
@@ -123,7 +123,7 @@ impl Launch {
 
     /// Waits until one of the managers given to `docker swarm join` answers. Like Docker, this has
     /// no limit: boot scripts join while the network or the manager is still coming up.
-    pub async fn wait_for_manager(&mut self) -> Result<()> {
+    pub(crate) async fn wait_for_manager(&mut self) -> Result<()> {
         while !self.silent_managers.is_empty() {
             match find_manager(&self.silent_managers).await {
                 Ok(Some((manager, source))) => self.use_manager(manager, source)?,
@@ -184,14 +184,14 @@ impl Launch {
         Ok(())
     }
 
-    pub fn listen_addr(&self) -> SocketAddr {
+    pub(crate) fn listen_addr(&self) -> SocketAddr {
         self.settings
             .listen_addr
             .unwrap_or(self.config.listen_remote)
     }
 
     /// Returns the address that the node would advertise, if it is valid.
-    pub fn check_advertise_addr(&self) -> Result<SocketAddr> {
+    pub(crate) fn check_advertise_addr(&self) -> Result<SocketAddr> {
         let usable = addresses::usable_addresses().map_err(|e| Error::internal(e.to_string()))?;
         let advertise = self.settings.advertise_addr(&self.config);
         match addresses::advertise(advertise.as_deref(), self.listen_addr(), &usable) {

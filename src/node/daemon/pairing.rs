@@ -67,7 +67,7 @@ impl SwarmInfo {
 }
 
 /// The pairing operations on this host's Engine.
-pub struct Pairing {
+pub(crate) struct Pairing {
     engine: Upstream,
     state_dir: Arc<StateDir>,
     /// The path of this process's Docker API socket.
@@ -76,7 +76,11 @@ pub struct Pairing {
 }
 
 impl Pairing {
-    pub fn new(engine: Upstream, state_dir: Arc<StateDir>, api_socket: Option<PathBuf>) -> Pairing {
+    pub(crate) fn new(
+        engine: Upstream,
+        state_dir: Arc<StateDir>,
+        api_socket: Option<PathBuf>,
+    ) -> Pairing {
         Pairing {
             engine,
             state_dir,
@@ -85,12 +89,12 @@ impl Pairing {
         }
     }
 
-    pub async fn check_reachable(&self) -> anyhow::Result<()> {
+    pub(crate) async fn check_reachable(&self) -> anyhow::Result<()> {
         self.swarm_info().await.map(drop)
     }
 
     /// Fails if the Engine is in no swarm. A `swarmd` worker saves no token to join it with later.
-    pub async fn check_joined(&self) -> anyhow::Result<()> {
+    pub(crate) async fn check_joined(&self) -> anyhow::Result<()> {
         ensure!(
             !self.swarm_info().await?.is_inactive(),
             "it has not joined, and a worker has no token for it; promote this node, or leave and \
@@ -100,7 +104,7 @@ impl Pairing {
     }
 
     /// Returns whether the Engine is itself a manager.
-    pub async fn is_manager(&self) -> bool {
+    pub(crate) async fn is_manager(&self) -> bool {
         self.swarm_info()
             .await
             .is_ok_and(|swarm| swarm.control_available)
@@ -108,12 +112,12 @@ impl Pairing {
 
     /// Returns whether, at the last pairing, this Engine was a manager or the leader was an Engine.
     /// An Engine leader cannot record the pair, and erases the record when it updates either node.
-    pub fn is_migrating(&self) -> bool {
+    pub(crate) fn is_migrating(&self) -> bool {
         self.migrating.load(Ordering::Relaxed)
     }
 
     /// Fails unless the Engine can join a new cluster.
-    pub async fn check_inactive(&self) -> anyhow::Result<()> {
+    pub(crate) async fn check_inactive(&self) -> anyhow::Result<()> {
         let swarm = self.swarm_info().await?;
         ensure!(
             !swarm.control_available,
@@ -126,7 +130,7 @@ impl Pairing {
 
     /// Validates the join of a `swarmd` whose Engine is a manager. This is done up front, because a
     /// join that fails midway leaves a stray node in the swarm.
-    pub async fn check_migration_join(&self, launch: &Launch) -> anyhow::Result<()> {
+    pub(crate) async fn check_migration_join(&self, launch: &Launch) -> anyhow::Result<()> {
         ensure!(
             launch.config.allow_engine_managers,
             "cannot join beside a Docker Engine manager; restart swarmd with --allow-engine-managers"
@@ -153,7 +157,7 @@ impl Pairing {
     }
 
     /// Pairs the Engine with the local manager and returns the Engine's node ID.
-    pub async fn pair(
+    pub(crate) async fn pair(
         &self,
         manager: Channel,
         node_id: &str,
@@ -222,7 +226,7 @@ impl Pairing {
     /// Joins an inactive Engine with the token that has just admitted this node as a worker. An
     /// Engine that has already joined stays a separate node until this node is promoted.
     /// Returns the Engine's node ID if this call joined it.
-    pub async fn join_as_worker(
+    pub(crate) async fn join_as_worker(
         &self,
         config: &NodeConfig,
         security: &SecurityConfig,
@@ -244,7 +248,7 @@ impl Pairing {
     }
 
     /// Makes the Engine leave if it is a worker of this node's cluster.
-    pub async fn leave(&self) -> anyhow::Result<()> {
+    pub(crate) async fn leave(&self) -> anyhow::Result<()> {
         let (settings, swarm) = (Settings::load(&self.state_dir)?, self.swarm_info().await?);
         let is_ours =
             settings.engine_joining || settings.engine_id.as_ref() == Some(&swarm.node_id);
@@ -255,7 +259,7 @@ impl Pairing {
     }
 
     /// Waits until the Engine exits. Returns at once if it is unreachable.
-    pub async fn wait_for_engine_exit(&self) {
+    pub(crate) async fn wait_for_engine_exit(&self) {
         if let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await {
             let mut events = response.into_body().into_data_stream();
             while let Some(Ok(_)) = events.next().await {}
@@ -264,7 +268,7 @@ impl Pairing {
 
     /// Replaces the tasks that mount a dead Docker socket. Returns the names of the other
     /// containers that mount a former one.
-    pub async fn check_mounts(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn check_mounts(&self) -> anyhow::Result<Vec<String>> {
         mounts::check(&self.engine, self.api_socket.as_deref()).await
     }
 

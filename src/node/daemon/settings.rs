@@ -41,7 +41,7 @@ impl Settings {
     }
 
     /// Replaces the file atomically, unless it already holds these settings.
-    pub fn save(&self, dir: &StateDir) -> anyhow::Result<()> {
+    pub(crate) fn save(&self, dir: &StateDir) -> anyhow::Result<()> {
         if Settings::load(dir).is_ok_and(|saved| saved == *self) {
             return Ok(());
         }

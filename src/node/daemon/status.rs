@@ -30,7 +30,7 @@ const MIGRATION_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 const FAILURES_BEFORE_REPLY: u32 = 4;
 
 /// The background task of one run of the node.
-pub struct StatusTask<'a> {
+pub(crate) struct StatusTask<'a> {
     pub node: &'a Node,
     pub config: &'a NodeConfig,
     pub status: &'a watch::Sender<LocalNode>,
@@ -43,7 +43,7 @@ pub struct StatusTask<'a> {
 impl StatusTask<'_> {
     /// Runs until dropped. Sends `reply` once the node is registered and paired, or pairing has
     /// failed repeatedly.
-    pub async fn run(self, reply: Option<Reply>) -> Infallible {
+    pub(crate) async fn run(self, reply: Option<Reply>) -> Infallible {
         tokio::select! {
             biased;
             never = self.publish_changes() => never,

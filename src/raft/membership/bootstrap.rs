@@ -9,12 +9,12 @@ use crate::storage::log::{self, Identity, RaftLog};
 const FIRST_TERM: u64 = 1;
 
 /// Returns a random raft ID in `1..=2^63`, SwarmKit's range.
-pub fn new_raft_id() -> u64 {
+pub(crate) fn new_raft_id() -> u64 {
     rand::random_range(1..=1 << 63)
 }
 
 /// Returns the initial hard state and entries of a group with these voters.
-pub fn initial_log(members: &[RaftMember]) -> (HardState, Vec<Entry>) {
+pub(crate) fn initial_log(members: &[RaftMember]) -> (HardState, Vec<Entry>) {
     let entries = members.iter().zip(1..).map(|(member, index)| Entry {
         term: FIRST_TERM,
         index,

@@ -55,7 +55,7 @@ impl Change {
         )
     }
 
-    pub fn fail(self, error: ChangeError) {
+    pub(crate) fn fail(self, error: ChangeError) {
         let _ = self.reply.send(Err(error));
     }
 }
@@ -74,7 +74,7 @@ enum Stage {
 
 /// The change in flight, if any.
 #[derive(Default)]
-pub struct ConfChanges {
+pub(crate) struct ConfChanges {
     current: Option<(Change, Stage)>,
     /// The ID of the last proposed change.
     last_id: u64,
@@ -83,7 +83,7 @@ pub struct ConfChanges {
 impl ConfChanges {
     /// Accepts or rejects a change. Returns true if the caller must send heartbeats, whose
     /// responses are awaited until `deadline`. `committed` is the leader's commit index.
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         change: Change,
         members: &Members,
@@ -121,12 +121,12 @@ impl ConfChanges {
     }
 
     /// Returns whether a removal is waiting for the voters' responses.
-    pub fn is_probing(&self) -> bool {
+    pub(crate) fn is_probing(&self) -> bool {
         matches!(self.current, Some((_, Stage::Probing { .. })))
     }
 
     /// Counts the sender of a response as reachable. `message` must be of the current raft term.
-    pub fn observe(&mut self, message: &Message) {
+    pub(crate) fn observe(&mut self, message: &Message) {
         use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
         if let Some((_, Stage::Probing { responded, .. })) = &mut self.current
             && matches!(
@@ -141,7 +141,12 @@ impl ConfChanges {
     /// Returns the entry to propose once the change is approved. Fails a removal if too few voters
     /// are ready by the deadline, and drops it if its caller stops waiting before they are.
     /// `voters` lists each voter with the highest index it has stored.
-    pub fn poll(&mut self, leader: u64, voters: Vec<(Voter, u64)>, now: Instant) -> Option<Entry> {
+    pub(crate) fn poll(
+        &mut self,
+        leader: u64,
+        voters: Vec<(Voter, u64)>,
+        now: Instant,
+    ) -> Option<Entry> {
         let (change, stage) = self.current.as_mut()?;
         match stage {
             Stage::Proposed => return None,
@@ -183,7 +188,7 @@ impl ConfChanges {
     }
 
     /// Completes the change in flight if it is the one that was applied.
-    pub fn observe_applied(&mut self, applied: &raftpb::ConfChange) {
+    pub(crate) fn observe_applied(&mut self, applied: &raftpb::ConfChange) {
         if applied.id() == self.last_id
             && let Some((change, _)) = self
                 .current
@@ -194,7 +199,7 @@ impl ConfChanges {
     }
 
     /// Fails the change in flight.
-    pub fn abort(&mut self, error: ChangeError) {
+    pub(crate) fn abort(&mut self, error: ChangeError) {
         if let Some((change, _)) = self.current.take() {
             change.fail(error);
         }

@@ -6,13 +6,13 @@
 use crate::api::admin::{FormerMember, Predecessor};
 use crate::api::types::RaftMember;
 
-pub use crate::api::admin::Epoch;
+pub(crate) use crate::api::admin::Epoch;
 
 /// The most predecessors, and the most former members, that an epoch lists. The oldest are dropped.
 const LINEAGE_MAX: usize = 16;
 
 /// Returns a random epoch ID. It is never 0, which denotes a group that Docker Engines created.
-pub fn new_epoch_id() -> u64 {
+pub(crate) fn new_epoch_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }
 
@@ -27,7 +27,7 @@ impl Epoch {
 
     /// Returns the successor epoch `id`. `former` are the members that the recovery removes.
     #[must_use]
-    pub fn fork(&self, id: u64, former: &[RaftMember]) -> Epoch {
+    pub(crate) fn fork(&self, id: u64, former: &[RaftMember]) -> Epoch {
         let mut predecessors = self.predecessors.clone();
         predecessors.push(Predecessor { id: self.id });
         predecessors.drain(..predecessors.len().saturating_sub(LINEAGE_MAX));
@@ -47,7 +47,7 @@ impl Epoch {
     }
 
     /// Returns whether one or more forced recoveries lead from `epoch` to this one.
-    pub fn succeeds(&self, epoch: u64) -> bool {
+    pub(crate) fn succeeds(&self, epoch: u64) -> bool {
         self.predecessors.iter().any(|earlier| earlier.id == epoch)
     }
 }

@@ -14,7 +14,7 @@ const ELECTION_ROUNDS: u32 = 4;
 const HOLD_ROUNDS: u32 = 10;
 
 /// Returns a peer in a successor of `epoch`, preferably one that has a leader.
-pub fn find_successor(epoch: u64, peers: &[PeerReport]) -> Option<&PeerReport> {
+pub(crate) fn find_successor(epoch: u64, peers: &[PeerReport]) -> Option<&PeerReport> {
     let successors = peers.iter().filter(|peer| peer.epoch.succeeds(epoch));
     successors.min_by_key(|peer| peer.leader.is_none())
 }
@@ -52,11 +52,11 @@ impl Fence {
     }
 
     /// Returns whether the member has no leader, and is not merely between two.
-    pub fn is_leaderless(&self) -> bool {
+    pub(crate) fn is_leaderless(&self) -> bool {
         self.election_rounds == 0
     }
 
-    pub fn is_raised(&self) -> bool {
+    pub(crate) fn is_raised(&self) -> bool {
         self.hold_rounds > 0
     }
 }

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 /// Maximum append messages in flight to a learner. The raft thread reads the entries for all of
 /// them from disk at once, so a high limit would delay writes.
-pub const LEARNER_INFLIGHT_MAX: usize = 8;
+pub(crate) const LEARNER_INFLIGHT_MAX: usize = 8;
 /// A connected learner gets this many stall timeouts to install a snapshot, because it sends no
 /// reports meanwhile.
 const INSTALL_TIMEOUT_FACTOR: u32 = 10;
 
 /// Adds a learner's report to a heartbeat response, in two fields that raft leaves unused there.
-pub fn attach_report(message: &mut Message, applied: u64, out_of_space: bool) {
+pub(crate) fn attach_report(message: &mut Message, applied: u64, out_of_space: bool) {
     if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
         message.index = applied;
         message.reject = out_of_space;
@@ -95,7 +95,7 @@ impl Learners {
     }
 
     /// Records that a peer has stored `bytes` of a snapshot.
-    pub fn record_snapshot_progress(&mut self, raft_id: u64, bytes: u64, now: Instant) {
+    pub(crate) fn record_snapshot_progress(&mut self, raft_id: u64, bytes: u64, now: Instant) {
         if let Some(learner) = self.learners.get_mut(&raft_id) {
             if bytes > learner.progress.snapshot_bytes {
                 learner.last_progress_at = now;
@@ -105,14 +105,14 @@ impl Learners {
         }
     }
 
-    pub fn record_snapshot_delivered(&mut self, raft_id: u64) {
+    pub(crate) fn record_snapshot_delivered(&mut self, raft_id: u64) {
         if let Some(learner) = self.learners.get_mut(&raft_id) {
             learner.progress.installing = learner.progress.snapshot_bytes > 0;
         }
     }
 
     /// Updates the learners and their promotion targets. Returns a stalled learner to remove.
-    pub fn tick(
+    pub(crate) fn tick(
         &mut self,
         members: &Members,
         committed: u64,

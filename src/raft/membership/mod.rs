@@ -5,10 +5,10 @@
 pub mod bootstrap;
 pub(super) mod conf_change;
 pub mod epoch;
-pub mod fence;
+pub(crate) mod fence;
 pub(super) mod learners;
 pub mod recovery;
-pub mod start_mode;
+pub(crate) mod start_mode;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -33,7 +33,7 @@ pub struct Members {
 
 /// The effect of a committed configuration change.
 #[derive(Debug, Clone, PartialEq)]
-pub enum ChangeOutcome {
+pub(crate) enum ChangeOutcome {
     AddedVoter(RaftMember),
     AddedLearner(RaftMember),
     Promoted(RaftMember),
@@ -44,7 +44,7 @@ pub enum ChangeOutcome {
 
 impl ChangeOutcome {
     /// Returns whether the set of voters or learners changed.
-    pub fn changes_configuration(&self) -> bool {
+    pub(crate) fn changes_configuration(&self) -> bool {
         !matches!(
             self,
             ChangeOutcome::AddressChanged(_) | ChangeOutcome::Unchanged
@@ -94,7 +94,7 @@ impl Members {
     }
 
     /// Returns the voters' raft IDs in ascending order.
-    pub fn voters(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn voters(&self) -> impl Iterator<Item = u64> {
         self.members
             .keys()
             .copied()
@@ -102,7 +102,7 @@ impl Members {
     }
 
     /// Returns the learners' raft IDs in ascending order.
-    pub fn learners(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn learners(&self) -> impl Iterator<Item = u64> {
         self.learners.iter().copied()
     }
 
@@ -156,7 +156,11 @@ impl Members {
     }
 
     /// Applies a committed change, idempotently. `Add` adds a voter or promotes a learner.
-    pub fn apply_change(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> ChangeOutcome {
+    pub(crate) fn apply_change(
+        &mut self,
+        kind: ChangeKind,
+        change: &raftpb::ConfChange,
+    ) -> ChangeOutcome {
         let raft_id = change.node_id();
         if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {
             return ChangeOutcome::Unchanged;
@@ -248,7 +252,7 @@ impl fmt::Display for QuorumStatus {
 
 /// A voter as seen by [`check_removal`].
 #[derive(Debug, Clone, Copy)]
-pub struct Voter {
+pub(crate) struct Voter {
     pub raft_id: u64,
     pub reachable: bool,
     /// Whether it reports a storage fault: a full disk, or corrupt or rolled-back data.
@@ -257,7 +261,7 @@ pub struct Voter {
 
 /// A removal that would leave no quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QuorumShortage {
+pub(crate) struct QuorumShortage {
     /// The remaining voters that count towards the quorum.
     pub reachable: usize,
     /// The remaining voters that are reachable, but do not count because they are faulty.
@@ -289,7 +293,7 @@ impl fmt::Display for QuorumShortage {
 /// A removed voter gives up its data, which may be the last intact copy. Faulty voters therefore do
 /// not count. The exception lets a voter that is itself down or faulty be replaced, provided that a
 /// healthy one remains.
-pub fn check_removal(
+pub(crate) fn check_removal(
     voters: impl IntoIterator<Item = Voter>,
     raft_id: u64,
 ) -> Result<(), QuorumShortage> {

@@ -125,7 +125,7 @@ pub fn is_incomplete(dir: &Inspection) -> bool {
 
 /// Returns the entries after index `after` that replace the members `old_ids` with `own`. The
 /// addition comes first, because raft-rs rejects a configuration without voters.
-pub fn fork_entries(own: &RaftMember, old_ids: &[u64], after: u64, term: u64) -> Vec<Entry> {
+pub(crate) fn fork_entries(own: &RaftMember, old_ids: &[u64], after: u64, term: u64) -> Vec<Entry> {
     let change = |kind: ConfChangeType, raft_id, context| ConfChange {
         id: Some(0),
         r#type: Some(kind as i32),
@@ -152,7 +152,7 @@ pub fn fork_entries(own: &RaftMember, old_ids: &[u64], after: u64, term: u64) ->
 }
 
 /// Returns the voters and learners at index `end`, given the `membership` at index `applied`.
-pub fn members_at<F: FileSystem>(
+pub(crate) fn members_at<F: FileSystem>(
     log: &RaftLog<F>,
     membership: &Membership,
     applied: u64,

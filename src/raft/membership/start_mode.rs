@@ -270,7 +270,7 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
 ///
 /// Reports are ignored if a peer names a leader, which only a peer that accepts this node does: a
 /// removal can be undone, and the reporting peer may lag.
-pub fn find_node_removal(epoch: Option<u64>, peers: &[PeerReport]) -> Option<&PeerReport> {
+pub(crate) fn find_node_removal(epoch: Option<u64>, peers: &[PeerReport]) -> Option<&PeerReport> {
     let mut peers = peers
         .iter()
         .filter(|peer| epoch.is_none_or(|epoch| peer.epoch.id == epoch));

@@ -44,7 +44,7 @@ pub(super) struct PeerLimits {
 }
 
 impl PeerLimits {
-    pub const NONE: PeerLimits = PeerLimits {
+    pub(crate) const NONE: PeerLimits = PeerLimits {
         followers: u64::MAX,
         catching_up: u64::MAX,
     };
@@ -88,7 +88,7 @@ pub(super) struct Compactor {
 
 impl Compactor {
     /// Creates the schedule for a log that starts after index `truncated`.
-    pub fn new(
+    pub(crate) fn new(
         truncated: u64,
         retention: Retention,
         log_bytes_max: u64,
@@ -113,29 +113,29 @@ impl Compactor {
     }
 
     /// Restarts the compaction interval after a snapshot at `index` replaced the log.
-    pub fn on_log_reset(&mut self, index: u64, retention: Retention) {
+    pub(crate) fn on_log_reset(&mut self, index: u64, retention: Retention) {
         self.started_at_index = index.saturating_add(retention.slow_follower_entries);
         (self.requested, self.syncing, self.repair) = (None, None, None);
     }
 
-    pub fn awaits_applier(&self) -> bool {
+    pub(crate) fn awaits_applier(&self) -> bool {
         self.syncing.is_some() || self.repair.is_some()
     }
 
     /// Describes the last corruption that was repaired since the member started.
-    pub fn last_repair(&self) -> Option<&str> {
+    pub(crate) fn last_repair(&self) -> Option<&str> {
         self.last_repair.as_deref()
     }
 
     /// Describes a repair that has failed so far.
-    pub fn repair_error(&self) -> Option<String> {
+    pub(crate) fn repair_error(&self) -> Option<String> {
         let repair = self.repair.as_ref()?;
         let (reason, error) = (&repair.reason, repair.last_error.as_ref()?);
         Some(format!("cannot repair the raft log ({reason}): {error}"))
     }
 
     /// Schedules a repair, unless one is pending. `reason` is the error from reading the entry.
-    pub fn request_repair(&mut self, reason: String) {
+    pub(crate) fn request_repair(&mut self, reason: String) {
         self.repair.get_or_insert_with(|| {
             tracing::error!(reason, "corrupt applied entry; repairing the raft log");
             Repair {
@@ -147,7 +147,7 @@ impl Compactor {
     }
 
     /// Advances a pending repair. The caller must send the returned task to the applier.
-    pub fn poll_repair<L: LogStore>(
+    pub(crate) fn poll_repair<L: LogStore>(
         &mut self,
         log: &mut LogView<L>,
         now: Instant,
@@ -184,14 +184,14 @@ impl Compactor {
 
     /// Schedules dropping all applied entries, because a peer cannot process one of them. Does
     /// nothing if another compaction is already requested or in progress.
-    pub fn request_drop_applied(&mut self) {
+    pub(crate) fn request_drop_applied(&mut self) {
         if self.syncing.is_none() {
             self.requested.get_or_insert(Cause::UnsupportedEntry);
         }
     }
 
     /// Runs the periodic work. Call it once per tick.
-    pub fn tick<L: LogStore>(
+    pub(crate) fn tick<L: LogStore>(
         &mut self,
         log: &mut LogView<L>,
         now: Instant,
@@ -217,7 +217,7 @@ impl Compactor {
 
     /// Starts a compaction if one is due. On true, the caller must have the applier sync.
     /// `is_corrupt` tells whether the state machine is known to be corrupt.
-    pub fn start(&mut self, progress: &ApplyProgress, is_corrupt: bool) -> bool {
+    pub(crate) fn start(&mut self, progress: &ApplyProgress, is_corrupt: bool) -> bool {
         let is_held = is_corrupt || self.repair.is_some();
         let is_oversized = self.log_bytes > self.log_bytes_max;
         if self.syncing.is_some() || (is_held && !is_oversized) {
@@ -239,7 +239,7 @@ impl Compactor {
     }
 
     /// Truncates the log once the applier has synced.
-    pub fn finish<L: LogStore>(
+    pub(crate) fn finish<L: LogStore>(
         &mut self,
         log: &mut LogView<L>,
         progress: &ApplyProgress,

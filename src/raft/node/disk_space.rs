@@ -35,7 +35,7 @@ pub(super) struct DiskSpace {
 }
 
 impl DiskSpace {
-    pub fn new(dir: PathBuf, reserve_bytes: u64, now: Instant) -> DiskSpace {
+    pub(crate) fn new(dir: PathBuf, reserve_bytes: u64, now: Instant) -> DiskSpace {
         DiskSpace {
             dir,
             reserve_bytes,
@@ -48,7 +48,7 @@ impl DiskSpace {
     }
 
     /// Returns the restriction on new proposals.
-    pub fn restriction(&self) -> Option<Restriction> {
+    pub(crate) fn restriction(&self) -> Option<Restriction> {
         let full = self.log_full.as_ref().or(self.store_full.as_ref());
         Some(Restriction {
             error: ProposeError::DiskFull(full.or(self.below_reserve.as_ref())?.clone()),
@@ -56,16 +56,16 @@ impl DiskSpace {
         })
     }
 
-    pub fn error(&self) -> Option<ProposeError> {
+    pub(crate) fn error(&self) -> Option<ProposeError> {
         self.restriction().map(|restriction| restriction.error)
     }
 
-    pub fn is_log_full(&self) -> bool {
+    pub(crate) fn is_log_full(&self) -> bool {
         self.log_full.is_some()
     }
 
     /// Checks the free space if a check is due. Returns whether the restriction changed.
-    pub fn poll(&mut self, now: Instant) -> bool {
+    pub(crate) fn poll(&mut self, now: Instant) -> bool {
         if self.reserve_bytes == 0 || now < self.next_poll {
             return false;
         }
@@ -105,7 +105,7 @@ impl DiskSpace {
     }
 
     /// Records the result of a log write: `full` is its error if the disk was full.
-    pub fn observe_log(&mut self, full: Option<String>) -> Option<Event> {
+    pub(crate) fn observe_log(&mut self, full: Option<String>) -> Option<Event> {
         if full.is_some() == self.log_full.is_some() {
             return None;
         }
@@ -120,7 +120,7 @@ impl DiskSpace {
 
     /// Records the applier's state. After a failed write the store rejects transactions until a new
     /// leadership term begins, so the failure is reported even if writes have resumed since.
-    pub fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
+    pub(crate) fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
         let failed_since_last_call = self.store_full_count != progress.disk_full_count;
         if !failed_since_last_call && self.store_full == progress.disk_full_error {
             return None;

@@ -27,7 +27,7 @@ pub(super) struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    pub fn new(config: &Config, now: Instant) -> ElectionTimer {
+    pub(crate) fn new(config: &Config, now: Instant) -> ElectionTimer {
         ElectionTimer {
             tick: config.tick,
             next_tick: now + config.tick,
@@ -39,12 +39,12 @@ impl ElectionTimer {
         }
     }
 
-    pub fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         self.campaign_at
             .map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 
-    pub fn is_starting(&self) -> bool {
+    pub(crate) fn is_starting(&self) -> bool {
         self.starting
     }
 
@@ -53,7 +53,7 @@ impl ElectionTimer {
     /// While the group has Docker Engines, raft-rs is ticked only once per [`ENGINE_TICK`]. On the
     /// ticks in between, a leader still sends heartbeats to the `swarmd` members, which may not
     /// know of the Engines yet and would time out.
-    pub fn tick_if_due<S: Storage>(
+    pub(crate) fn tick_if_due<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
         is_engine: impl Fn(u64) -> bool,
@@ -88,7 +88,7 @@ impl ElectionTimer {
 
     /// Schedules an election if the peer that exited was the leader. Forgetting the leader lets
     /// this member grant votes at once. Pre-vote keeps a false alarm from disrupting a live leader.
-    pub fn peer_exited<S: Storage>(
+    pub(crate) fn peer_exited<S: Storage>(
         &mut self,
         raft: &mut Raft<S>,
         members: &Members,
@@ -113,7 +113,7 @@ impl ElectionTimer {
     }
 
     /// Returns whether to campaign now, ahead of the election timeout. Each cause fires once.
-    pub fn should_campaign<S: Storage>(
+    pub(crate) fn should_campaign<S: Storage>(
         &mut self,
         raft: &Raft<S>,
         members: &Members,

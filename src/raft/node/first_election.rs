@@ -26,7 +26,7 @@ pub(super) struct FirstElection {
 }
 
 impl FirstElection {
-    pub fn new(election_timeout: Duration) -> FirstElection {
+    pub(crate) fn new(election_timeout: Duration) -> FirstElection {
         FirstElection {
             election_timeout,
             deadline: None,
@@ -34,7 +34,7 @@ impl FirstElection {
     }
 
     /// Returns whether the member may step `message`.
-    pub fn allows<S: Storage>(
+    pub(crate) fn allows<S: Storage>(
         &mut self,
         message: &Message,
         raft: &Raft<S>,

@@ -54,7 +54,7 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    pub fn new(term: u64) -> LeaderState {
+    pub(crate) fn new(term: u64) -> LeaderState {
         LeaderState {
             phase: Phase::Follower,
             elected_term: 0,
@@ -65,30 +65,30 @@ impl LeaderState {
     }
 
     /// Returns the term in which this member is leader.
-    pub fn term(&self) -> Option<u64> {
+    pub(crate) fn term(&self) -> Option<u64> {
         (self.phase != Phase::Follower).then_some(self.elected_term)
     }
 
     /// Returns the index of the first entry of this leader's term.
-    pub fn term_start(&self) -> u64 {
+    pub(crate) fn term_start(&self) -> u64 {
         self.term_start
     }
 
-    pub fn is_announced(&self) -> bool {
+    pub(crate) fn is_announced(&self) -> bool {
         matches!(self.phase, Phase::Announced { .. })
     }
 
-    pub fn awaits_applier(&self) -> bool {
+    pub(crate) fn awaits_applier(&self) -> bool {
         matches!(self.phase, Phase::Beginning { .. })
     }
 
     /// Records that `term` has a leader. Returns true if it differs from `last_term_with_leader`.
-    pub fn record_term_has_leader(&mut self, term: u64) -> bool {
+    pub(crate) fn record_term_has_leader(&mut self, term: u64) -> bool {
         std::mem::replace(&mut self.last_term_with_leader, term) != term
     }
 
     /// Records the raft-rs role: `leader_term` is the current term if this member is leader.
-    pub fn observe(&mut self, leader_term: Option<u64>, last_index: u64) -> Option<Effect> {
+    pub(crate) fn observe(&mut self, leader_term: Option<u64>, last_index: u64) -> Option<Effect> {
         if self.term() == leader_term {
             return None;
         }
@@ -103,7 +103,7 @@ impl LeaderState {
     }
 
     /// Records that the entries up to `index` were sent to the applier.
-    pub fn observe_dispatched(&mut self, index: u64) -> Option<Effect> {
+    pub(crate) fn observe_dispatched(&mut self, index: u64) -> Option<Effect> {
         match self.phase {
             Phase::Elected { term, last_index } if index >= last_index => {
                 self.phase = Phase::Beginning { term };
@@ -115,7 +115,7 @@ impl LeaderState {
     }
 
     /// Records how many times the state machine has carried out [`Effect::Begin`].
-    pub fn observe_terms_started(&mut self, terms_started: u64) -> Option<Effect> {
+    pub(crate) fn observe_terms_started(&mut self, terms_started: u64) -> Option<Effect> {
         match self.phase {
             Phase::Beginning { term } if terms_started == self.terms_started => {
                 self.phase = Phase::Announced { term };
@@ -126,7 +126,7 @@ impl LeaderState {
     }
 
     /// Ends this member's leadership, if it has any.
-    pub fn lose(&mut self) -> Option<Effect> {
+    pub(crate) fn lose(&mut self) -> Option<Effect> {
         match std::mem::replace(&mut self.phase, Phase::Follower) {
             Phase::Follower => None,
             Phase::Elected { .. } => Some(Effect::Lose { began: false }),
@@ -136,7 +136,7 @@ impl LeaderState {
 
     /// Moves a leader back to `Phase::Elected`, so that it begins the same raft term again. Returns
     /// whether the term had begun in the state machine.
-    pub fn restart(&mut self, last_index: u64) -> bool {
+    pub(crate) fn restart(&mut self, last_index: u64) -> bool {
         let term = self.term();
         let effect = self.lose();
         self.observe(term, last_index);
@@ -158,23 +158,23 @@ pub(super) struct LeaderTransfer {
 
 impl LeaderTransfer {
     /// Requests a transfer, or joins the pending one.
-    pub fn request(&mut self, reply: Option<TransferReply>, now: Instant) {
+    pub(crate) fn request(&mut self, reply: Option<TransferReply>, now: Instant) {
         self.deadline.get_or_insert(now + DRAIN_TIMEOUT);
         self.replies.extend(reply);
     }
 
-    pub fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.deadline.is_some()
     }
 
     /// Returns whether to start the transfer now. `drained` means that nothing is in flight.
-    pub fn is_due(&self, drained: bool, now: Instant) -> bool {
+    pub(crate) fn is_due(&self, drained: bool, now: Instant) -> bool {
         self.deadline
             .is_some_and(|deadline| drained || now >= deadline)
     }
 
     /// Reports to all callers whether raft-rs started the transfer.
-    pub fn finish(&mut self, result: &Result<(), RaftError>, drained: bool) {
+    pub(crate) fn finish(&mut self, result: &Result<(), RaftError>, drained: bool) {
         self.deadline = None;
         self.drained = drained && result.is_ok();
         for reply in self.replies.drain(..) {
@@ -183,7 +183,7 @@ impl LeaderTransfer {
     }
 
     /// Returns whether the last transfer started with nothing in flight, and clears that flag.
-    pub fn take_drained(&mut self) -> bool {
+    pub(crate) fn take_drained(&mut self) -> bool {
         std::mem::take(&mut self.drained)
     }
 }

@@ -211,7 +211,7 @@ impl<L: LogStore> Node<L> {
     }
 
     /// Returns the time of the next iteration if the inbox stays empty.
-    pub fn deadline(&self, now: Instant) -> Instant {
+    pub(crate) fn deadline(&self, now: Instant) -> Instant {
         match &self.pending {
             Some(pending) => pending.retry_at,
             None if self.apply.has_capacity() && self.raw.has_ready() => now,

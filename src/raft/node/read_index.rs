@@ -24,7 +24,7 @@ pub(super) struct ReadIndex {
 impl ReadIndex {
     /// Starts a round of heartbeats for `readers`, and returns the context that identifies it to
     /// raft-rs. Returns `None` if there are no readers, or if they were rejected with an error.
-    pub fn begin_round(&mut self, readers: Vec<Reader>, is_leader: bool) -> Option<Vec<u8>> {
+    pub(crate) fn begin_round(&mut self, readers: Vec<Reader>, is_leader: bool) -> Option<Vec<u8>> {
         if readers.is_empty() || !is_leader {
             respond(readers, &Err(ProposeError::LostLeadership));
             return None;
@@ -39,7 +39,7 @@ impl ReadIndex {
     }
 
     /// Records the rounds that a quorum confirmed. Each also confirms all earlier rounds.
-    pub fn confirm(&mut self, states: Vec<ReadState>, applied: u64) {
+    pub(crate) fn confirm(&mut self, states: Vec<ReadState>, applied: u64) {
         for state in states {
             let Ok(number) = state.request_ctx.try_into().map(u64::from_be_bytes) else {
                 continue;
@@ -53,7 +53,7 @@ impl ReadIndex {
     }
 
     /// Responds to the readers whose index is applied.
-    pub fn observe_applied(&mut self, applied: u64) {
+    pub(crate) fn observe_applied(&mut self, applied: u64) {
         for (index, readers) in self
             .confirmed
             .extract_if(.., |(index, _)| *index <= applied)
@@ -63,13 +63,13 @@ impl ReadIndex {
     }
 
     /// Fails all readers.
-    pub fn fail(&mut self, error: &ProposeError) {
+    pub(crate) fn fail(&mut self, error: &ProposeError) {
         for (_, readers) in self.rounds.drain(..).chain(self.confirmed.drain(..)) {
             respond(readers, &Err(error.clone()));
         }
     }
 
-    pub fn awaits_applier(&self) -> bool {
+    pub(crate) fn awaits_applier(&self) -> bool {
         !self.confirmed.is_empty()
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct RollbackGuard {
 }
 
 impl RollbackGuard {
-    pub fn load(log: &impl LogStore) -> Result<RollbackGuard, DiskError> {
+    pub(crate) fn load(log: &impl LogStore) -> Result<RollbackGuard, DiskError> {
         let lost = log.lost_position()?;
         Ok(RollbackGuard {
             lost,
@@ -52,7 +52,7 @@ impl RollbackGuard {
     /// from another leader. Its disk then dates from before the group grew. Heartbeats without
     /// [`attach_commit`]'s commit index are ignored: they come from Docker Engines, which may belong
     /// to another recovery epoch.
-    pub fn check_no_other_leader(&mut self, message: &Message) {
+    pub(crate) fn check_no_other_leader(&mut self, message: &Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.index != 0 {
             self.lost = DIVERGED;
             tracing::error!(error = self.error(), "group has another leader");
@@ -60,14 +60,18 @@ impl RollbackGuard {
     }
 
     /// Returns whether this member's log contradicts the group's.
-    pub fn has_diverged(&self) -> bool {
+    pub(crate) fn has_diverged(&self) -> bool {
         self.lost == DIVERGED
     }
 
     /// Marks this member as diverged if a leader's message contradicts a committed entry, or any
     /// entry of the same term. raft-rs assumes that they match: it would acknowledge entries that
     /// it does not have, or replace its state with the snapshot.
-    pub fn check_leader_log<L: LogStore>(&mut self, message: &Message, raft: &Raft<LogView<L>>) {
+    pub(crate) fn check_leader_log<L: LogStore>(
+        &mut self,
+        message: &Message,
+        raft: &Raft<LogView<L>>,
+    ) {
         match message.get_msg_type() {
             _ if message.term < raft.term => {}
             MessageType::MsgAppend => {
@@ -90,7 +94,7 @@ impl RollbackGuard {
 
     /// Returns whether a member whose log ends at `last_index` may step the message. Also records
     /// the loss if the message reveals one.
-    pub fn allows(&mut self, message: &Message, last_index: u64, now: Instant) -> bool {
+    pub(crate) fn allows(&mut self, message: &Message, last_index: u64, now: Instant) -> bool {
         let allowed = match message.get_msg_type() {
             _ if self.lost == DIVERGED => false,
             // A heartbeat's commit index never exceeds what the follower acknowledged, so this
@@ -117,7 +121,7 @@ impl RollbackGuard {
 
     /// Lifts the restriction if the log has caught up, and writes any changed state to the log. A
     /// full disk is not an error: the next call retries.
-    pub fn persist(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
+    pub(crate) fn persist(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
         if self.lost.index != 0
             && log.last_index() >= self.lost.index
             && log.term(log.last_index())? >= self.lost.term
@@ -135,7 +139,7 @@ impl RollbackGuard {
     }
 
     /// Describes the restriction, if there is one.
-    pub fn error(&self) -> Option<String> {
+    pub(crate) fn error(&self) -> Option<String> {
         if self.lost == DIVERGED {
             return Some(
                 "holds committed entries that the leader lacks, so a manager's disk was \

@@ -14,7 +14,7 @@ use crate::raft::convert;
 
 /// The injected network faults.
 #[derive(Default)]
-pub struct Faults {
+pub(crate) struct Faults {
     /// Members that can neither send nor receive.
     pub isolated: BTreeSet<u64>,
     /// Directed `(from, to)` links that drop everything.
@@ -38,7 +38,7 @@ type InTransit = Reverse<(Instant, u64, u64, Vec<u8>)>;
 
 /// The network that all members share.
 #[derive(Clone)]
-pub struct Net {
+pub(crate) struct Net {
     /// The running members and their state machines, by raft ID.
     pub members: Arc<Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>>,
     pub faults: Arc<Mutex<Faults>>,
@@ -61,12 +61,12 @@ impl Net {
         net
     }
 
-    pub fn heal(&self) {
+    pub(crate) fn heal(&self) {
         *self.faults.lock() = Faults::default();
     }
 
     /// Returns a member that reports itself as leader, its raft term and its state machine.
-    pub fn leader(&self) -> Option<(Handle, u64, RecordingMachine)> {
+    pub(crate) fn leader(&self) -> Option<(Handle, u64, RecordingMachine)> {
         let members = self.members.lock();
         members.values().find_map(|(member, machine)| {
             let term = member.leadership().borrow().term()?;
@@ -139,14 +139,14 @@ impl Outbox for NetworkOutbox {
 }
 
 /// A group, and every state machine that ever belonged to it.
-pub struct FaultyGroup {
+pub(crate) struct FaultyGroup {
     pub nodes: BTreeMap<u64, TestMember>,
     pub net: Net,
     machines: Vec<RecordingMachine>,
 }
 
 impl FaultyGroup {
-    pub fn new(count: u64, seed: u64) -> FaultyGroup {
+    pub(crate) fn new(count: u64, seed: u64) -> FaultyGroup {
         let mut group = FaultyGroup {
             nodes: BTreeMap::new(),
             net: Net::new(seed),
@@ -161,7 +161,7 @@ impl FaultyGroup {
         group
     }
 
-    pub fn start(&mut self, id: u64, log: MemLog, machine: RecordingMachine) {
+    pub(crate) fn start(&mut self, id: u64, log: MemLog, machine: RecordingMachine) {
         self.machines.push(machine.clone());
         let outbox = Box::new(NetworkOutbox(self.net.clone()));
         let node = TestMember::start_as(id, log, machine.clone(), outbox);
@@ -171,7 +171,7 @@ impl FaultyGroup {
     }
 
     /// Crashes a member by failing its next log write. Returns its raft log and state machine.
-    pub fn crash(&mut self, id: u64) -> (MemLog, RecordingMachine) {
+    pub(crate) fn crash(&mut self, id: u64) -> (MemLog, RecordingMachine) {
         let node = self.nodes.remove(&id).unwrap();
         let log = node.log.clone();
         log.0
@@ -187,12 +187,12 @@ impl FaultyGroup {
     }
 
     /// Restarts a crashed member with an empty state machine, as if no applied entry reached disk.
-    pub fn restart_without_state(&mut self, id: u64, (log, _): (MemLog, RecordingMachine)) {
+    pub(crate) fn restart_without_state(&mut self, id: u64, (log, _): (MemLog, RecordingMachine)) {
         self.restart(id, (log, RecordingMachine::default()));
     }
 
     /// Restarts a crashed member.
-    pub fn restart(&mut self, id: u64, (log, machine): (MemLog, RecordingMachine)) {
+    pub(crate) fn restart(&mut self, id: u64, (log, machine): (MemLog, RecordingMachine)) {
         let applied = machine.0.with(|recording| recording.applied);
         log.0.with(|log| {
             log.write_error = None;
@@ -204,7 +204,7 @@ impl FaultyGroup {
     }
 
     /// Waits for a leader whose raft ID satisfies `predicate`. Also returns its term and machine.
-    pub fn wait_for_leader(
+    pub(crate) fn wait_for_leader(
         &self,
         predicate: impl Fn(u64) -> bool,
     ) -> (Handle, u64, RecordingMachine) {
@@ -223,7 +223,7 @@ impl FaultyGroup {
     }
 
     /// Writes `label/ATTEMPT` until an attempt is acknowledged. Returns its data and index.
-    pub fn write(&self, label: &str) -> (Vec<u8>, u64) {
+    pub(crate) fn write(&self, label: &str) -> (Vec<u8>, u64) {
         let deadline = Instant::now() + TIMEOUT;
         for attempt in 0.. {
             let data = format!("{label}/{attempt}").into_bytes();
@@ -237,7 +237,7 @@ impl FaultyGroup {
 
     /// Heals the network and checks that all members applied the same requests exactly once,
     /// including every acknowledged one. Returns the number of requests.
-    pub fn check_history(&self, acknowledged: &[Vec<u8>]) -> usize {
+    pub(crate) fn check_history(&self, acknowledged: &[Vec<u8>]) -> usize {
         self.net.heal();
         let (last, _) = self.write("last");
         for node in self.nodes.values() {
@@ -268,7 +268,7 @@ impl FaultyGroup {
         longest_history.len()
     }
 
-    pub fn stop(self) {
+    pub(crate) fn stop(self) {
         for node in self.nodes.values() {
             node.member.shared.inbox.stop();
         }
@@ -288,7 +288,7 @@ pub fn requests(machine: &RecordingMachine) -> Vec<(u64, Vec<u8>)> {
 }
 
 /// Attempts one write on the leader. Returns its index if it was acknowledged.
-pub fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
+pub(crate) fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
     let Some((member, term, machine)) = net.leader() else {
         std::thread::sleep(Duration::from_millis(1));
         return None;

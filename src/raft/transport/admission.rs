@@ -27,7 +27,7 @@ use crate::raft::membership::Members;
 use crate::raft::membership::bootstrap::new_raft_id;
 
 /// The metadata key that marks a rejection as permanent.
-pub const METADATA_NO_RETRY: &str = "swarm-no-retry";
+pub(crate) const METADATA_NO_RETRY: &str = "swarm-no-retry";
 /// The timeout for dialing a joiner back.
 const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for probing a member's previous address.
@@ -37,13 +37,13 @@ const UNREACHABLE: &str =
     "could not connect to prospective new cluster member using its advertised address";
 
 /// A probe of the manager at an address.
-pub trait DialBack: Send + Sync + 'static {
+pub(crate) trait DialBack: Send + Sync + 'static {
     /// Returns the manager's capabilities, or `None` for a Docker Engine. Fails if it is unhealthy.
     fn probe(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>>;
 }
 
 /// A [`DialBack`] that authenticates with this manager's certificate.
-pub struct SecureDialBack(pub Arc<SecurityConfig>);
+pub(crate) struct SecureDialBack(pub Arc<SecurityConfig>);
 
 impl DialBack for SecureDialBack {
     fn probe(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>> {
@@ -65,7 +65,7 @@ impl DialBack for SecureDialBack {
 }
 
 /// Converts an error to `UNKNOWN`, as SwarmKit returns it.
-pub fn unknown_status(error: RaftError) -> Status {
+pub(crate) fn unknown_status(error: RaftError) -> Status {
     Status::unknown(error.to_string())
 }
 
@@ -102,7 +102,7 @@ fn joiner_address(requested: &str, caller: Option<SocketAddr>) -> Result<String,
 
 /// The configuration changes that admit a joiner.
 #[derive(Debug, PartialEq)]
-pub struct JoinPlan {
+pub(crate) struct JoinPlan {
     /// The raft ID that the joiner must use.
     pub raft_id: u64,
     pub changes: Vec<(ChangeKind, RaftMember)>,
@@ -113,7 +113,7 @@ pub struct JoinPlan {
 ///
 /// The joiner gets `fresh_id` if it cannot keep its own: the ID is taken or removed, or the
 /// joiner's log comes from another group or lacks entries that the joiner may have acknowledged.
-pub fn plan_join(
+pub(crate) fn plan_join(
     members: &Members,
     views: &[MemberView],
     joiner: RaftMember,
@@ -197,10 +197,10 @@ fn check_all_reachable(views: &[MemberView], joiner: &str) -> Result<(), Status>
 }
 
 /// A predicate for whether the cluster has a node with this ID.
-pub type NodeExists = dyn Fn(&str) -> bool + Send + Sync;
+pub(crate) type NodeExists = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The `RaftMembership` service of one member.
-pub struct MembershipService {
+pub(crate) struct MembershipService {
     member: Handle,
     epoch: u64,
     dial_back: Arc<dyn DialBack>,
@@ -211,7 +211,7 @@ pub struct MembershipService {
 }
 
 impl MembershipService {
-    pub fn new(
+    pub(crate) fn new(
         member: Handle,
         epoch: u64,
         dial_back: Arc<dyn DialBack>,

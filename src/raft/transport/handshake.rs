@@ -25,16 +25,16 @@ use crate::raft::error::RaftError;
 use crate::raft::membership::Members;
 use crate::raft::membership::start_mode::OpaquePeer;
 
-pub use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
+pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
 /// The feature level of this release. It rises with features that all managers must support.
-pub const FEATURE_LEVEL: u32 = 2;
+pub(crate) const FEATURE_LEVEL: u32 = 2;
 /// The feature level that every release supports.
-pub const FEATURE_LEVEL_MIN: u32 = 2;
+pub(crate) const FEATURE_LEVEL_MIN: u32 = 2;
 /// The name of the raft member in the health service.
-pub const HEALTH_SERVICE: &str = "Raft";
+pub(crate) const HEALTH_SERVICE: &str = "Raft";
 /// The error text for a manager whose raft member is unhealthy.
-pub const NOT_SERVING: &str = "its raft member does not serve";
+pub(crate) const NOT_SERVING: &str = "its raft member does not serve";
 
 /// The metadata key of the encoded [`Hello`].
 const METADATA_HELLO: &str = "swarm-hello-bin";
@@ -52,7 +52,7 @@ impl Hello {
 
     /// Returns the handshake of a request. Docker Engines send none, and a joining manager sends
     /// only the epoch.
-    pub fn from_request<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
         let Some(value) = request.metadata().get_bin(METADATA_HELLO) else {
             return Ok(None);
         };
@@ -91,7 +91,7 @@ impl From<Rejection> for Status {
 ///
 /// The epoch is checked first. A forced recovery lists all former members as removed, and they
 /// would give up their data if they were told so.
-pub fn check_hello(
+pub(crate) fn check_hello(
     epoch: u64,
     members: &Members,
     hello: &Hello,
@@ -142,7 +142,7 @@ impl PeerDirectory {
     }
 
     /// Returns the local handshake.
-    pub fn hello(&self) -> &Hello {
+    pub(crate) fn hello(&self) -> &Hello {
         &self.hello
     }
 
@@ -153,7 +153,7 @@ impl PeerDirectory {
 
     /// Returns the handshake to assume for a Docker Engine, which sends none. The Engine counts as
     /// part of this epoch unless a forced recovery removed it and it has not joined since.
-    pub fn engine_hello(&self, members: &Members, node_id: &str) -> Hello {
+    pub(crate) fn engine_hello(&self, members: &Members, node_id: &str) -> Hello {
         let is_former = self
             .epoch
             .former_members
@@ -184,7 +184,7 @@ impl PeerDirectory {
     }
 
     /// Records the address of a peer in this epoch.
-    pub fn record_address(&self, raft_id: u64, addr: &str) {
+    pub(crate) fn record_address(&self, raft_id: u64, addr: &str) {
         if raft_id == 0 || raft_id == self.hello.raft_id || addr.is_empty() {
             return;
         }
@@ -195,7 +195,7 @@ impl PeerDirectory {
     }
 
     /// Returns the address that a peer last announced.
-    pub fn announced_addr(&self, raft_id: u64) -> Option<String> {
+    pub(crate) fn announced_addr(&self, raft_id: u64) -> Option<String> {
         self.announced.lock().get(&raft_id).cloned()
     }
 
@@ -206,14 +206,14 @@ impl PeerDirectory {
     }
 
     /// Forgets the addresses of removed members.
-    pub fn prune(&self, members: &Members) {
+    pub(crate) fn prune(&self, members: &Members) {
         self.announced
             .lock()
             .retain(|id, _| !members.is_removed(*id));
     }
 
     /// Returns and clears the addresses of callers from other epochs.
-    pub fn take_other_epoch_addrs(&self) -> BTreeSet<String> {
+    pub(crate) fn take_other_epoch_addrs(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.other_epoch_addrs.lock())
     }
 
@@ -227,12 +227,12 @@ impl PeerDirectory {
     }
 
     /// Returns the managers that are known to run in another epoch.
-    pub fn split_brain(&self) -> Vec<SplitBrainPeer> {
+    pub(crate) fn split_brain(&self) -> Vec<SplitBrainPeer> {
         self.split_brain.lock().clone()
     }
 
     /// Raises the split-brain alarm, or clears it if `peers` is empty.
-    pub fn set_split_brain(&self, peers: Vec<SplitBrainPeer>) {
+    pub(crate) fn set_split_brain(&self, peers: Vec<SplitBrainPeer>) {
         *self.split_brain.lock() = peers;
     }
 }
@@ -269,13 +269,13 @@ fn release_override() -> Option<Release> {
 }
 
 /// Returns the random ID of this process, which distinguishes copies of one state directory.
-pub fn instance_id() -> u64 {
+pub(crate) fn instance_id() -> u64 {
     static INSTANCE: OnceLock<u64> = OnceLock::new();
     *INSTANCE.get_or_init(rand::random)
 }
 
 /// Returns this manager's capabilities, without the fields that need a running member.
-pub fn local_capabilities(
+pub(crate) fn local_capabilities(
     node_id: &str,
     raft_id: u64,
     last_index: u64,
@@ -295,7 +295,7 @@ pub fn local_capabilities(
 }
 
 /// Fetches a manager's capabilities. Returns `None` for a Docker Engine, which lacks the RPC.
-pub async fn fetch_capabilities(channel: Channel) -> Result<Option<Capabilities>, Status> {
+pub(crate) async fn fetch_capabilities(channel: Channel) -> Result<Option<Capabilities>, Status> {
     match PeerClient::new(channel)
         .capabilities(CapabilitiesRequest {})
         .await

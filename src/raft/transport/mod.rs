@@ -43,7 +43,7 @@ const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
 const SNAPSHOTS_MAX: usize = 16;
 
 /// The transport of one member: an [`Outbox`] for its raft thread.
-pub struct Transport {
+pub(crate) struct Transport {
     shared: Arc<Shared>,
     local_id: u64,
     peers: BTreeMap<u64, Peer>,
@@ -121,17 +121,17 @@ impl Shared {
 }
 
 /// A handle for giving a transport its raft member, which is started after the transport.
-pub struct AttachHandle(Arc<Shared>);
+pub(crate) struct AttachHandle(Arc<Shared>);
 
 impl AttachHandle {
-    pub fn attach(self, member: &Handle) {
+    pub(crate) fn attach(self, member: &Handle) {
         let _ = self.0.member.set(member.clone());
     }
 }
 
 impl Transport {
     /// Creates the transport of the member that `directory` belongs to. Requires a tokio runtime.
-    pub fn new(
+    pub(crate) fn new(
         directory: Arc<PeerDirectory>,
         security: Arc<SecurityConfig>,
         store: Store,

@@ -90,7 +90,7 @@ impl Peer {
         &self.link.addr
     }
 
-    pub fn is_failing(&self) -> bool {
+    pub(crate) fn is_failing(&self) -> bool {
         self.link.failing.load(Ordering::Relaxed)
     }
 
@@ -105,7 +105,7 @@ impl Peer {
     }
 
     /// Stops the task after a grace period for queued messages.
-    pub fn stop_after_grace_period(mut self) {
+    pub(crate) fn stop_after_grace_period(mut self) {
         self.stops_later = true;
         let cancel = self.cancel.clone();
         self.link.shared.runtime.spawn(async move {

@@ -41,8 +41,8 @@ use crate::raft::membership::Members;
 use crate::runtime::blocking;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
-pub use super::admission::{DialBack, METADATA_NO_RETRY, SecureDialBack};
-pub use super::unary::MESSAGE_BYTES_MAX;
+pub(crate) use super::admission::{DialBack, METADATA_NO_RETRY, SecureDialBack};
+pub(crate) use super::unary::MESSAGE_BYTES_MAX;
 
 /// The most multi-chunk messages that are assembled concurrently.
 const ASSEMBLIES_MAX: usize = 4;
@@ -52,7 +52,7 @@ const DIAL_BACKS_MAX: usize = 8;
 
 /// The `Raft` service of one member.
 #[derive(Clone)]
-pub struct RaftRpc {
+pub(crate) struct RaftRpc {
     member: Handle,
     assembly_permits: Arc<Semaphore>,
     dial_back_permits: Arc<Semaphore>,
@@ -68,7 +68,7 @@ pub struct RaftRpc {
 
 impl RaftRpc {
     /// Creates the service. Without `incoming`, snapshots are dropped.
-    pub fn new(
+    pub(crate) fn new(
         member: Handle,
         dial_back: Arc<dyn DialBack>,
         incoming: Option<Arc<Incoming>>,
@@ -88,12 +88,12 @@ impl RaftRpc {
 
     /// Sets the peer directory that handshakes are checked against. The default has recovery epoch
     /// 0; see the `handshake` module.
-    pub fn with_directory(self, directory: Arc<PeerDirectory>) -> RaftRpc {
+    pub(crate) fn with_directory(self, directory: Arc<PeerDirectory>) -> RaftRpc {
         RaftRpc { directory, ..self }
     }
 
     /// Sets whether Docker Engines may join the group.
-    pub fn allow_engine_managers(self, allow_engine_managers: bool) -> RaftRpc {
+    pub(crate) fn allow_engine_managers(self, allow_engine_managers: bool) -> RaftRpc {
         RaftRpc {
             allow_engine_managers,
             ..self
@@ -123,7 +123,7 @@ impl RaftRpc {
 
     /// Restricts joins to nodes that exist in the store. A removed node's certificate is normally
     /// denied before this, but its deny-list entry expires.
-    pub fn with_node_check(
+    pub(crate) fn with_node_check(
         self,
         node_exists: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> RaftRpc {
@@ -134,12 +134,12 @@ impl RaftRpc {
     }
 
     /// Returns the `Raft` server, which is never proxied.
-    pub fn raft_server(&self) -> RaftServer<RaftRpc> {
+    pub(crate) fn raft_server(&self) -> RaftServer<RaftRpc> {
         RaftServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Returns the `RaftMembership` server, which belongs behind the leader proxy.
-    pub fn membership_server(&self) -> RaftMembershipServer<MembershipService> {
+    pub(crate) fn membership_server(&self) -> RaftMembershipServer<MembershipService> {
         RaftMembershipServer::new(MembershipService::new(
             self.member.clone(),
             self.directory.epoch().id,
@@ -438,7 +438,7 @@ const ACK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The `Peer` service of one manager.
 #[derive(Clone)]
-pub struct PeerService {
+pub(crate) struct PeerService {
     capabilities: Arc<dyn Fn() -> Capabilities + Send + Sync>,
     /// `None` while the node is joining; messages are then dropped.
     raft: Option<RaftRpc>,
@@ -447,7 +447,7 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    pub fn new(
+    pub(crate) fn new(
         capabilities: impl Fn() -> Capabilities + Send + Sync + 'static,
         raft: Option<RaftRpc>,
         stop: CancellationToken,
@@ -459,7 +459,7 @@ impl PeerService {
         }
     }
 
-    pub fn server(self) -> PeerServer<PeerService> {
+    pub(crate) fn server(self) -> PeerServer<PeerService> {
         PeerServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 

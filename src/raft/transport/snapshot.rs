@@ -215,11 +215,11 @@ fn abort_chunk(message: &raftpb::Message) -> StreamRaftMessageRequest {
 }
 
 /// The most snapshot bytes that are assembled in memory.
-pub const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// An invalid chunk. The first two texts are SwarmKit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ChunkError {
+pub(crate) enum ChunkError {
     #[error(
         "Raft message chunk with index {found} is different from the previously received raft \
          message index {first}"
@@ -239,13 +239,13 @@ pub enum ChunkError {
 
 /// A message that is being assembled from chunks.
 #[derive(Default)]
-pub struct ChunkAssembler {
+pub(crate) struct ChunkAssembler {
     message: Option<Message>,
 }
 
 impl ChunkAssembler {
     /// Appends the next chunk.
-    pub fn push(&mut self, chunk: Option<Message>) -> Result<(), ChunkError> {
+    pub(crate) fn push(&mut self, chunk: Option<Message>) -> Result<(), ChunkError> {
         let Some(message) = &mut self.message else {
             self.message = Some(chunk.ok_or(ChunkError::NoMessage)?);
             return Ok(());
@@ -263,13 +263,16 @@ impl ChunkAssembler {
     }
 
     /// Returns the message after the stream has ended.
-    pub fn finish(self) -> Result<Message, ChunkError> {
+    pub(crate) fn finish(self) -> Result<Message, ChunkError> {
         self.message.ok_or(ChunkError::Empty)
     }
 }
 
 /// Checks that a chunk continues a snapshot message whose first chunk had the index `first`.
-pub fn validate_next_chunk(first: u64, chunk: Option<Message>) -> Result<Message, ChunkError> {
+pub(crate) fn validate_next_chunk(
+    first: u64,
+    chunk: Option<Message>,
+) -> Result<Message, ChunkError> {
     let chunk = chunk.ok_or(ChunkError::NoMessage)?;
     let found = chunk.index();
     if found != first {

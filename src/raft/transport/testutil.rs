@@ -21,7 +21,7 @@ use crate::identity::auth::authorize::Authorizer;
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::{self, bind_remote};
 
-pub struct FakePeer {
+pub(crate) struct FakePeer {
     pub messages: mpsc::UnboundedSender<raftpb::Message>,
     /// The address returned for every `ResolveAddress` request.
     pub resolved_addr: String,
@@ -29,7 +29,7 @@ pub struct FakePeer {
 
 impl FakePeer {
     /// Serves until `stop` is cancelled. Returns the address and the server task.
-    pub async fn serve(
+    pub(crate) async fn serve(
         self,
         security: Arc<SecurityConfig>,
         stop: &CancellationToken,

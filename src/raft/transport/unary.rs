@@ -8,7 +8,7 @@ use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
 
 /// The maximum size of a raft message or snapshot chunk, as in SwarmKit.
-pub const MESSAGE_BYTES_MAX: usize = 4_194_304;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 4_194_304;
 
 /// Sends one message in a unary call.
 pub(super) async fn deliver(channel: Channel, message: raftpb::Message) -> Result<(), Status> {

@@ -42,7 +42,7 @@ type RequestHash = dyn Fn(&MemberView, u64) -> BoxFuture<'static, MemberState> +
 
 /// The state reported by one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MemberState {
+pub(crate) enum MemberState {
     Hash(StateHash),
     /// The member cannot read its objects.
     Corrupt(String),
@@ -52,7 +52,7 @@ pub enum MemberState {
 
 /// The result of comparing the members' states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Comparison {
+pub(crate) enum Comparison {
     /// All responding members agree.
     Same,
     /// A majority has this hash, but at least one member does not.
@@ -62,7 +62,7 @@ pub enum Comparison {
 }
 
 impl Comparison {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Comparison::Same => "same",
             Comparison::Different(_) => "different",
@@ -72,7 +72,7 @@ impl Comparison {
 
     /// Compares the states of all members. A hash needs a majority of all, not just of those that
     /// responded.
-    pub fn of<'a>(states: impl IntoIterator<Item = &'a MemberState>) -> Comparison {
+    pub(crate) fn of<'a>(states: impl IntoIterator<Item = &'a MemberState>) -> Comparison {
         let (mut members, mut any_corrupt) = (0, false);
         let mut counts = BTreeMap::<StateHash, usize>::new();
         for state in states {
@@ -105,7 +105,7 @@ impl Comparison {
 
 /// The leader service that runs the check, and the gRPC service that it calls. Cheap to clone.
 #[derive(Clone)]
-pub struct ConsistencyCheck {
+pub(crate) struct ConsistencyCheck {
     group: Arc<dyn Group>,
     request_hash: Arc<RequestHash>,
     local_hashes: StateHashes,
@@ -113,7 +113,7 @@ pub struct ConsistencyCheck {
 }
 
 impl ConsistencyCheck {
-    pub fn new(
+    pub(crate) fn new(
         group: Arc<dyn Group>,
         security: Arc<SecurityConfig>,
         local_hashes: StateHashes,
@@ -128,12 +128,12 @@ impl ConsistencyCheck {
         }
     }
 
-    pub fn server(&self) -> ConsistencyServer<ConsistencyCheck> {
+    pub(crate) fn server(&self) -> ConsistencyServer<ConsistencyCheck> {
         ConsistencyServer::new(self.clone())
     }
 
     /// Returns the result of the last check that this manager has run since it started.
-    pub fn report(&self) -> Option<ConsistencyReport> {
+    pub(crate) fn report(&self) -> Option<ConsistencyReport> {
         self.report.lock().clone()
     }
 

@@ -16,7 +16,7 @@ use crate::storage::dir::remedy::is_systemd_unit;
 
 /// The sources of the raft group's status.
 #[derive(Clone)]
-pub struct Diagnostics {
+pub(crate) struct Diagnostics {
     /// The local member.
     pub member: Handle,
     /// The local store, for the autolock setting and the members' nodes.
@@ -30,7 +30,7 @@ pub struct Diagnostics {
 
 impl Diagnostics {
     /// Returns a status in which only the fields about the raft group are set.
-    pub fn status(&self) -> StatusResponse {
+    pub(crate) fn status(&self) -> StatusResponse {
         let raft = self.member.status();
         let leader = raft.members.iter().find(|member| member.leader);
         let mut opaque_peers = self.peers.opaque_peers();

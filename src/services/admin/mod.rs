@@ -43,12 +43,12 @@ use diagnostics::Diagnostics;
 
 /// The `Admin` service of a running manager.
 #[derive(Clone)]
-pub struct AdminService {
+pub(crate) struct AdminService {
     parts: Arc<AdminParts>,
 }
 
 /// The dependencies of [`AdminService`].
-pub struct AdminParts {
+pub(crate) struct AdminParts {
     pub node_id: String,
     pub cluster_id: String,
     /// Start time of the process.
@@ -65,7 +65,7 @@ pub struct AdminParts {
 }
 
 impl AdminService {
-    pub fn new(parts: AdminParts) -> AdminService {
+    pub(crate) fn new(parts: AdminParts) -> AdminService {
         AdminService {
             parts: Arc::new(parts),
         }
@@ -75,7 +75,7 @@ impl AdminService {
         self.parts.clone()
     }
 
-    pub fn server(&self) -> AdminServer<AdminService> {
+    pub(crate) fn server(&self) -> AdminServer<AdminService> {
         AdminServer::new(self.clone())
     }
 }

@@ -19,7 +19,7 @@ use crate::api::types::{IpamConfig, Network};
 const USAGE_WARNING_PERCENT: u128 = 80;
 
 /// Parses an address with or without a prefix length.
-pub fn parse_address(text: &str) -> Option<IpAddr> {
+pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
     let cidr = text.parse::<IpNet>().map(|cidr| cidr.addr());
     cidr.ok().or_else(|| text.parse().ok())
 }
@@ -47,7 +47,7 @@ pub(super) struct Subnet {
 
 impl Subnet {
     /// Parses a config and reserves its network, broadcast, gateway and auxiliary addresses.
-    pub fn parse(config: &IpamConfig) -> Result<Subnet, AllocError> {
+    pub(crate) fn parse(config: &IpamConfig) -> Result<Subnet, AllocError> {
         let invalid =
             |problem: String| AllocError::InvalidSpec(format!("ipam configuration: {problem}"));
         let parse_cidr = |field: &str, text: &str| match text.parse::<IpNet>() {
@@ -98,16 +98,16 @@ impl Subnet {
         Ok(Subnet { cidr, range, pool })
     }
 
-    pub fn cidr(&self) -> IpNet {
+    pub(crate) fn cidr(&self) -> IpNet {
         self.cidr
     }
 
-    pub fn range(&self) -> IpNet {
+    pub(crate) fn range(&self) -> IpNet {
         self.range
     }
 
     /// Returns the next free address with the subnet's prefix length, without marking it as used.
-    pub fn next_free(&mut self) -> Option<IpNet> {
+    pub(crate) fn next_free(&mut self) -> Option<IpNet> {
         let bits = self.pool.next_free()?;
         let address = match self.cidr {
             IpNet::V4(_) => IpAddr::V4(u32::try_from(bits).ok()?.into()),
@@ -153,7 +153,7 @@ impl PartialEq for Ipam {
 
 impl Ipam {
     /// Creates empty pools for the network's recorded subnets. Logs and skips invalid ones.
-    pub fn new(network: Arc<Network>) -> Ipam {
+    pub(crate) fn new(network: Arc<Network>) -> Ipam {
         let subnets = network.ipam().configs.iter().filter_map(|config| {
             Subnet::parse(config)
                 .inspect_err(|error| warn!(network = network.id, %error, "ignoring invalid subnet"))
@@ -170,21 +170,21 @@ impl Ipam {
         ipam
     }
 
-    pub fn network(&self) -> &Arc<Network> {
+    pub(crate) fn network(&self) -> &Arc<Network> {
         &self.network
     }
 
     /// Returns whether nodes allocate this network's addresses themselves.
-    pub fn is_node_local(&self) -> bool {
+    pub(crate) fn is_node_local(&self) -> bool {
         NODE_LOCAL_DRIVERS.contains(&network::driver(&self.network))
     }
 
-    pub fn is_unused(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.addresses_by_holder == [0; 4]
     }
 
     /// Returns the number of free automatic addresses.
-    pub fn free(&self) -> u128 {
+    pub(crate) fn free(&self) -> u128 {
         let subnets = self.subnets.iter().filter(|subnet| subnet.is_ipv4());
         subnets.map(|subnet| subnet.pool.free()).sum()
     }
@@ -194,7 +194,7 @@ impl Ipam {
     /// A task starts only if its node has an address in the network too. If tasks could take every
     /// address, none would start. So one address is held back per unassigned task, up to the number
     /// of nodes that have no address in the network yet.
-    pub fn free_for_tasks(&self, node_count: usize) -> u128 {
+    pub(crate) fn free_for_tasks(&self, node_count: usize) -> u128 {
         let unattached_nodes =
             (node_count as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
         // The task that is being allocated counts too.
@@ -203,19 +203,19 @@ impl Ipam {
             .saturating_sub(unattached_nodes.min(unassigned_tasks))
     }
 
-    pub fn is_in_use(&self, address: IpAddr) -> bool {
+    pub(crate) fn is_in_use(&self, address: IpAddr) -> bool {
         let index = self.subnet_index(address);
         index.is_some_and(|index| self.subnets[index].pool.contains(to_bits(address)))
     }
 
-    pub fn insert(&mut self, address: IpAddr, holder: Holder) {
+    pub(crate) fn insert(&mut self, address: IpAddr, holder: Holder) {
         if let Some(index) = self.subnet_index(address) {
             self.subnets[index].pool.insert(to_bits(address));
             self.addresses_by_holder[holder as usize] += 1;
         }
     }
 
-    pub fn remove(&mut self, address: IpAddr, holder: Holder) {
+    pub(crate) fn remove(&mut self, address: IpAddr, holder: Holder) {
         if let Some(index) = self.subnet_index(address) {
             self.subnets[index].pool.remove(to_bits(address));
             let count = &mut self.addresses_by_holder[holder as usize];
@@ -224,7 +224,7 @@ impl Ipam {
     }
 
     /// Returns the next free address without marking it as used.
-    pub fn next_free(&mut self) -> Result<IpNet, AllocError> {
+    pub(crate) fn next_free(&mut self) -> Result<IpNet, AllocError> {
         let (capacity, used) = (self.capacity, self.capacity.saturating_sub(self.free()));
         if !self.usage_warned && used * 100 >= capacity * USAGE_WARNING_PERCENT {
             self.usage_warned = true;
@@ -240,7 +240,7 @@ impl Ipam {
     }
 
     /// Checks that a requested address is free and returns it with its subnet's prefix length.
-    pub fn check_requested(&self, text: &str) -> Result<IpNet, AllocError> {
+    pub(crate) fn check_requested(&self, text: &str) -> Result<IpNet, AllocError> {
         let cidr = parse_address(text).and_then(|address| {
             let subnet = &self.subnets[self.subnet_index(address)?];
             IpNet::new(address, subnet.cidr.prefix_len()).ok()
@@ -260,7 +260,7 @@ impl Ipam {
     }
 
     /// Returns the error for a request that found no usable address.
-    pub fn exhausted_error(&self) -> AllocError {
+    pub(crate) fn exhausted_error(&self) -> AllocError {
         let (network, capacity) = (self.name(), self.capacity);
         match self.free() {
             0 => AllocError::AddressesExhausted { network, capacity },
@@ -272,7 +272,7 @@ impl Ipam {
         }
     }
 
-    pub fn status(&self) -> Vec<SubnetStatus> {
+    pub(crate) fn status(&self) -> Vec<SubnetStatus> {
         let status = |subnet: &Subnet| SubnetStatus {
             subnet: subnet.cidr.to_string(),
             in_use: subnet.pool.used().try_into().unwrap_or(u64::MAX),

@@ -137,32 +137,32 @@ impl PartialEq for Ledger {
 }
 
 impl Ledger {
-    pub fn ipam(&self, network_id: &str) -> Option<&Ipam> {
+    pub(crate) fn ipam(&self, network_id: &str) -> Option<&Ipam> {
         self.networks.get(network_id)
     }
 
-    pub fn ipam_mut(&mut self, network_id: &str) -> Option<&mut Ipam> {
+    pub(crate) fn ipam_mut(&mut self, network_id: &str) -> Option<&mut Ipam> {
         self.networks.get_mut(network_id)
     }
 
-    pub fn ingress_id(&self) -> Option<&str> {
+    pub(crate) fn ingress_id(&self) -> Option<&str> {
         self.ingress_id.as_deref()
     }
 
-    pub fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
         self.networks.values().map(Ipam::network)
     }
 
     /// Forgets the networks that are unused and have been retired for at least [`REUSE_DELAY`].
     /// Returns the remaining retired networks.
-    pub fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
+    pub(crate) fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
         self.retired
             .retain(|_, (ipam, since)| !ipam.is_unused() || now < *since + REUSE_DELAY);
         self.retired.values().map(|(ipam, _)| ipam.network())
     }
 
     /// Returns the IDs of the networks that a node must be attached to, ingress first.
-    pub fn networks_of_node(&self, node_id: &str) -> Vec<String> {
+    pub(crate) fn networks_of_node(&self, node_id: &str) -> Vec<String> {
         let task_counts = self.node_networks.get(node_id).into_iter();
         let task_networks = task_counts
             .flat_map(BTreeMap::keys)
@@ -172,7 +172,7 @@ impl Ledger {
     }
 
     /// Adds an allocated network, unless it is already present: an allocation never changes.
-    pub fn insert_network(&mut self, network: &Arc<Network>) {
+    pub(crate) fn insert_network(&mut self, network: &Arc<Network>) {
         let entry = self.networks.entry(network.id.clone());
         entry.or_insert_with(|| Ipam::new(network.clone()));
         if network::is_ingress(network) {
@@ -180,7 +180,7 @@ impl Ledger {
         }
     }
 
-    pub fn remove_network(&mut self, id: &str, now: Instant) {
+    pub(crate) fn remove_network(&mut self, id: &str, now: Instant) {
         self.ingress_id.take_if(|ingress_id| ingress_id == id);
         if let Some((id, ipam)) = self.networks.remove_entry(id) {
             self.retired.insert(id, (ipam, now));
@@ -189,7 +189,7 @@ impl Ledger {
 
     /// Adds networks that were removed in an earlier leadership term to `retired`, using the copy
     /// of the network that each attachment holds.
-    pub fn restore_retired(&mut self, attachments: &[NetworkAttachment], now: Instant) {
+    pub(crate) fn restore_retired(&mut self, attachments: &[NetworkAttachment], now: Instant) {
         for network in networks_of(attachments) {
             if !self.networks.contains_key(&network.id) {
                 let entry = self.retired.entry(network.id.clone());
@@ -200,7 +200,7 @@ impl Ledger {
 
     /// Returns whether at least one object holds the claimed resource. Always false for a port
     /// claim without an owner and for an address in a retired network.
-    pub fn is_held(&self, claim: &Claim) -> bool {
+    pub(crate) fn is_held(&self, claim: &Claim) -> bool {
         match claim {
             Claim::Address {
                 network_id,
@@ -220,7 +220,7 @@ impl Ledger {
         }
     }
 
-    pub fn insert(&mut self, claim: &Claim) {
+    pub(crate) fn insert(&mut self, claim: &Claim) {
         match claim {
             Claim::Address {
                 network_id,
@@ -242,7 +242,7 @@ impl Ledger {
         }
     }
 
-    pub fn remove(&mut self, claim: &Claim) {
+    pub(crate) fn remove(&mut self, claim: &Claim) {
         match claim {
             Claim::Address {
                 network_id,

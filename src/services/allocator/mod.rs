@@ -60,7 +60,7 @@ const AUDIT_BACKLOG_MAX: usize = 20_000;
 
 /// A handle for running and querying the allocator. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Allocator {
+pub(crate) struct Allocator {
     /// The state of the current leadership term, if this manager leads.
     state: Arc<Mutex<Weak<Mutex<State>>>>,
     host_subnets: Arc<Mutex<Vec<IpNet>>>,

@@ -17,7 +17,7 @@ use crate::api::types::{Cluster, Driver, IpamConfig, IpamOptions, Network};
 const AUTOMATIC_VXLAN_IDS: RangeInclusive<u32> = 4096..=(1 << 24) - 1;
 
 /// Validates the subnet, range, gateway and reserved addresses of a new network.
-pub fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError> {
+pub(crate) fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError> {
     let subnet = Subnet::parse(config)?.cidr();
     network::check_assignable(subnet)
         .map_err(|error| AllocError::InvalidSpec(error.to_string()))?;
@@ -79,7 +79,7 @@ impl Usage {
 
 /// The cluster-wide space of subnets and VXLAN IDs.
 #[derive(Debug)]
-pub struct AddressSpace {
+pub(crate) struct AddressSpace {
     config: NetworkConfig,
     taken: Usage,
     /// The subnets and VXLAN IDs of recently removed or still unallocated networks. They may be
@@ -94,7 +94,7 @@ pub struct AddressSpace {
 
 impl AddressSpace {
     /// Creates an empty space with the cluster's address pools.
-    pub fn new(cluster: Option<&Cluster>) -> AddressSpace {
+    pub(crate) fn new(cluster: Option<&Cluster>) -> AddressSpace {
         let pools = cluster
             .iter()
             .flat_map(|cluster| &cluster.default_address_pool);
@@ -116,7 +116,7 @@ impl AddressSpace {
     }
 
     /// Marks the subnets and VXLAN IDs that a network has, or requests in its spec, as taken.
-    pub fn insert(&mut self, network: &Network) {
+    pub(crate) fn insert(&mut self, network: &Network) {
         self.taken.insert(network);
         if network::is_ingress(network) {
             self.ingress = Some(network.id.clone());
@@ -129,7 +129,7 @@ impl AddressSpace {
     }
 
     /// Returns the network with `driver_state` and `ipam` filled in. Does not insert it.
-    pub fn allocate(&self, network: &Network) -> Result<Network, AllocError> {
+    pub(crate) fn allocate(&self, network: &Network) -> Result<Network, AllocError> {
         if let Some(existing) = &self.ingress
             && network::is_ingress(network)
         {

@@ -54,7 +54,7 @@ pub(super) struct Planner<'a> {
 
 impl Planner<'_> {
     /// Plans the service's endpoint, keeping the current ports and VIPs that are still needed.
-    pub fn endpoint(&mut self, service: &ServiceInput) -> Result<Endpoint, Blocked> {
+    pub(crate) fn endpoint(&mut self, service: &ServiceInput) -> Result<Endpoint, Blocked> {
         Ok(Endpoint {
             spec: service.spec.clone(),
             ports: self
@@ -65,7 +65,7 @@ impl Planner<'_> {
     }
 
     /// Returns the task's attachments, ingress first.
-    pub fn task_attachments(
+    pub(crate) fn task_attachments(
         &mut self,
         task: &TaskInput,
         service: Option<&ServiceInput>,
@@ -97,7 +97,7 @@ impl Planner<'_> {
     }
 
     /// Returns a new attachment for a node's load balancer.
-    pub fn node_attachment(&mut self, network_id: &str) -> Result<Attachment, Blocked> {
+    pub(crate) fn node_attachment(&mut self, network_id: &str) -> Result<Attachment, Blocked> {
         Ok(Attachment {
             addresses: vec![self.next_address(network_id, Holder::Node)?],
             network: self.ipam(network_id)?.network().clone(),

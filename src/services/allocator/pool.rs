@@ -30,7 +30,7 @@ impl PartialEq for Pool {
 }
 
 impl Pool {
-    pub fn new(range: RangeInclusive<u128>) -> Pool {
+    pub(crate) fn new(range: RangeInclusive<u128>) -> Pool {
         Pool {
             cursor: *range.start(),
             range,
@@ -42,25 +42,25 @@ impl Pool {
     }
 
     /// Returns the number of distinct values in use.
-    pub fn used(&self) -> u128 {
+    pub(crate) fn used(&self) -> u128 {
         self.used
     }
 
     /// Returns the number of values in the range.
-    pub fn size(&self) -> u128 {
+    pub(crate) fn size(&self) -> u128 {
         (self.range.end() - self.range.start()).saturating_add(1)
     }
 
     /// Returns the number of free values in the range.
-    pub fn free(&self) -> u128 {
+    pub(crate) fn free(&self) -> u128 {
         self.size() - self.used_in_range
     }
 
-    pub fn contains(&self, value: u128) -> bool {
+    pub(crate) fn contains(&self, value: u128) -> bool {
         self.run_of(value).is_some()
     }
 
-    pub fn insert(&mut self, value: u128) {
+    pub(crate) fn insert(&mut self, value: u128) {
         if self.contains(value) {
             *self.duplicates.entry(value).or_default() += 1;
             return;
@@ -76,7 +76,7 @@ impl Pool {
     }
 
     /// Drops one reference to a value. Does nothing if the value is free.
-    pub fn remove(&mut self, value: u128) {
+    pub(crate) fn remove(&mut self, value: u128) {
         if let Some(count) = self.duplicates.remove(&value) {
             if count > 1 {
                 self.duplicates.insert(value, count - 1);
@@ -99,7 +99,7 @@ impl Pool {
 
     /// Returns the first free value after the previously returned one, wrapping around, without
     /// inserting it. Cycling through the range delays reuse, so stale ARP and DNS entries expire.
-    pub fn next_free(&mut self) -> Option<u128> {
+    pub(crate) fn next_free(&mut self) -> Option<u128> {
         let starts = [self.cursor, *self.range.start()];
         let value = starts.into_iter().find_map(|start| {
             let value = match self.run_of(start) {

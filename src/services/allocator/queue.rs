@@ -45,7 +45,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub fn has_ready(&self) -> bool {
+    pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
@@ -71,7 +71,7 @@ impl Queue {
     }
 
     /// Makes a key wait. A key with several conditions is woken by any of them.
-    pub fn park(&mut self, key: Key, wait: Wait) {
+    pub(crate) fn park(&mut self, key: Key, wait: Wait) {
         self.waits
             .entry(key.clone())
             .or_default()
@@ -79,21 +79,21 @@ impl Queue {
         self.waiters.entry(wait).or_default().insert(key);
     }
 
-    pub fn has_waiters(&self, wait: &Wait) -> bool {
+    pub(crate) fn has_waiters(&self, wait: &Wait) -> bool {
         self.waiters.contains_key(wait)
     }
 
     /// Returns the conditions that have waiters, in order.
-    pub fn conditions(&self) -> impl Iterator<Item = &Wait> {
+    pub(crate) fn conditions(&self) -> impl Iterator<Item = &Wait> {
         self.waiters.keys()
     }
 
-    pub fn wake(&mut self, wait: &Wait) {
+    pub(crate) fn wake(&mut self, wait: &Wait) {
         self.wake_first(wait, usize::MAX);
     }
 
     /// Wakes the `count` waiters with the highest priority.
-    pub fn wake_first(&mut self, wait: &Wait, count: usize) {
+    pub(crate) fn wake_first(&mut self, wait: &Wait, count: usize) {
         let waiters = self.waiters.get(wait).into_iter().flatten();
         let woken: Vec<Key> = waiters.take(count).cloned().collect();
         woken.into_iter().for_each(|key| self.push(key));

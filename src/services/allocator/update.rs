@@ -28,7 +28,7 @@ pub(super) struct ServiceInput {
 }
 
 impl ServiceInput {
-    pub fn of(service: &Service) -> ServiceInput {
+    pub(crate) fn of(service: &Service) -> ServiceInput {
         let legacy_networks = service.spec().networks.clone();
         let networks = match service.spec().task().networks.as_slice() {
             [] => &legacy_networks,
@@ -58,7 +58,7 @@ pub(super) struct TaskInput {
 
 impl TaskInput {
     /// Returns `None` if the task needs no allocation.
-    pub fn of(task: &Task) -> Option<TaskInput> {
+    pub(crate) fn of(task: &Task) -> Option<TaskInput> {
         needs_allocation(task).then(|| TaskInput {
             service_id: task.service_id.clone(),
             networks: task.spec().networks.clone(),

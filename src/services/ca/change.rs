@@ -80,7 +80,7 @@ fn failures_suffix(failures: &[ExternalError]) -> String {
 }
 
 /// Returns the root CA object to store for `config`, or `None` if there is nothing to store.
-pub async fn plan_root_change(
+pub(crate) async fn plan_root_change(
     cluster: &Cluster,
     config: &CaConfig,
     security: &SecurityConfig,

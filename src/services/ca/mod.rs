@@ -66,7 +66,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// The CA service of a manager. Clones share their state.
 #[derive(Clone)]
-pub struct CaService {
+pub(crate) struct CaService {
     store: Store,
     security: Arc<SecurityConfig>,
     /// Set while this manager runs the signing loop.
@@ -87,7 +87,7 @@ struct SigningTerm {
 
 impl CaService {
     /// Creates the service. It signs only while it runs as a [`LeaderService`].
-    pub fn new(store: Store, security: Arc<SecurityConfig>) -> CaService {
+    pub(crate) fn new(store: Store, security: Arc<SecurityConfig>) -> CaService {
         CaService {
             store,
             security,
@@ -98,11 +98,11 @@ impl CaService {
         }
     }
 
-    pub fn ca_server(&self) -> CaServer<CaService> {
+    pub(crate) fn ca_server(&self) -> CaServer<CaService> {
         CaServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub fn node_ca_server(&self) -> NodeCaServer<CaService> {
+    pub(crate) fn node_ca_server(&self) -> NodeCaServer<CaService> {
         NodeCaServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 

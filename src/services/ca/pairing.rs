@@ -34,7 +34,7 @@ struct Entry {
 
 impl PairingTokens {
     /// Returns a pairing token for the join token `token`. Drops the worker's old pairing token.
-    pub fn create(&self, worker_id: String, token: &str) -> Result<JoinToken, TokenError> {
+    pub(crate) fn create(&self, worker_id: String, token: &str) -> Result<JoinToken, TokenError> {
         let join_token = JoinToken::parse(token.get(..TOKEN_BYTES_MAX).unwrap_or(token))?;
         let pairing_token = JoinToken::generate(&join_token.digest, join_token.fips)?;
         let mut entries = self.0.lock();
@@ -50,7 +50,7 @@ impl PairingTokens {
 
     /// If `token` is a pairing token, consumes it, sets `token` to the join token that it stands
     /// for, and returns the ID of the worker that requested it.
-    pub fn redeem(&self, token: &mut String) -> Option<String> {
+    pub(crate) fn redeem(&self, token: &mut String) -> Option<String> {
         let mut entries = self.0.lock();
         let index = entries
             .iter()

@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use crate::services::server::quota::rate_limit_key;
 
 /// Failures after which an address is blocked.
-pub const FAILURES_MAX: u32 = 10;
+pub(crate) const FAILURES_MAX: u32 = 10;
 /// Period over which failures are counted.
-pub const WINDOW: Duration = Duration::from_secs(60);
+pub(crate) const WINDOW: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(65_536).unwrap();
 
 struct Failures {
@@ -24,26 +24,26 @@ struct Failures {
 }
 
 /// Recent failures by address. Callers without an address share one counter.
-pub struct TokenRateLimiter {
+pub(crate) struct TokenRateLimiter {
     by_address: LruCache<Option<IpAddr>, Failures>,
 }
 
 impl TokenRateLimiter {
-    pub fn new() -> TokenRateLimiter {
+    pub(crate) fn new() -> TokenRateLimiter {
         TokenRateLimiter {
             by_address: LruCache::new(ADDRESSES_MAX),
         }
     }
 
     /// Returns whether `address` may present a token.
-    pub fn is_allowed(&self, address: Option<IpAddr>, now: Instant) -> bool {
+    pub(crate) fn is_allowed(&self, address: Option<IpAddr>, now: Instant) -> bool {
         let failures = self.by_address.peek(&address.map(rate_limit_key));
         failures.is_none_or(|failures| {
             failures.count < FAILURES_MAX || now - failures.first_at >= WINDOW
         })
     }
 
-    pub fn record_failure(&mut self, address: Option<IpAddr>, now: Instant) {
+    pub(crate) fn record_failure(&mut self, address: Option<IpAddr>, now: Instant) {
         let new_window = || Failures {
             first_at: now,
             count: 0,

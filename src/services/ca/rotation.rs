@@ -46,7 +46,7 @@ pub(crate) fn root_rotation(clock: Clock) -> Arc<dyn LeaderService> {
 
 /// A certificate issuer, identified by a digest of its raw subject and public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Issuer(Digest);
+pub(crate) struct Issuer(Digest);
 
 impl Issuer {
     fn new(subject: &[u8], public_key: &[u8]) -> Issuer {
@@ -55,14 +55,14 @@ impl Issuer {
     }
 
     /// Returns the issuer that nodes should have, or `None` if its certificate is invalid.
-    pub fn desired(root: &StoredRoot) -> Option<Issuer> {
+    pub(crate) fn desired(root: &StoredRoot) -> Option<Issuer> {
         let bundle = Certificate::parse_bundle(desired_root(root)).ok()?;
         let root = bundle.first()?;
         Some(Issuer::new(&root.subject, &root.public_key_info))
     }
 
     /// Returns the issuer that the node reports, if any.
-    pub fn of(node: &Node) -> Option<Issuer> {
+    pub(crate) fn of(node: &Node) -> Option<Issuer> {
         let info = node.description().tls_info.as_ref()?;
         let (subject, key) = (&info.cert_issuer_subject, &info.cert_issuer_public_key);
         Some(Issuer::new(subject, key))
@@ -307,7 +307,7 @@ async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreE
 }
 
 /// Asks a node to renew its certificate unless it is already renewing.
-pub fn request_renewal(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
+pub(crate) fn request_renewal(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
     if can_renew(node) {
         let mut node = node.clone();
         let certificate = node.certificate.get_or_insert_default();

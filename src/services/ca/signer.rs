@@ -31,7 +31,7 @@ pub enum LoadError {
 
 /// The inputs of a [`Signer`], which is rebuilt when they change.
 #[derive(Clone, PartialEq)]
-pub struct SignerConfig {
+pub(crate) struct SignerConfig {
     /// The stored root without its join tokens.
     root: StoredRoot,
     node_lifetime: Duration,
@@ -39,7 +39,7 @@ pub struct SignerConfig {
 }
 
 impl SignerConfig {
-    pub fn of(cluster: &Cluster) -> SignerConfig {
+    pub(crate) fn of(cluster: &Cluster) -> SignerConfig {
         SignerConfig {
             root: without_tokens(cluster.root_ca.as_ref()),
             node_lifetime: to_std_or_zero(cluster.spec().ca_config().node_cert_expiry.as_ref()),
@@ -49,7 +49,7 @@ impl SignerConfig {
 }
 
 /// Returns a copy of `root` that compares equal after a rotation of the join tokens.
-pub fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
+pub(crate) fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
     StoredRoot {
         join_tokens: None,
         ..root.cloned().unwrap_or_default()
@@ -57,7 +57,7 @@ pub fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
 }
 
 /// Returns the PEM root that should issue node certificates: the new one during a rotation.
-pub fn desired_root(root: &StoredRoot) -> &[u8] {
+pub(crate) fn desired_root(root: &StoredRoot) -> &[u8] {
     match &root.root_rotation {
         Some(next) => &next.ca_cert,
         None => &root.ca_cert,
@@ -66,7 +66,7 @@ pub fn desired_root(root: &StoredRoot) -> &[u8] {
 
 /// Returns the usable URLs of the external CAs that sign for the PEM `root`. A spec without a
 /// certificate signs for `current`, the cluster's current root.
-pub fn external_urls(specs: &[ExternalCaSpec], current: &[u8], root: &[u8]) -> Vec<String> {
+pub(crate) fn external_urls(specs: &[ExternalCaSpec], current: &[u8], root: &[u8]) -> Vec<String> {
     let root = normalize_bundle(root);
     let is_for_root = |spec: &&ExternalCaSpec| {
         let issuer = match spec.ca_cert.as_slice() {
@@ -81,13 +81,13 @@ pub fn external_urls(specs: &[ExternalCaSpec], current: &[u8], root: &[u8]) -> V
 }
 
 /// A local or external signer of node certificates.
-pub struct Signer {
+pub(crate) struct Signer {
     root: RootCa,
     external: Option<ExternalCa>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum SignError {
+pub(crate) enum SignError {
     /// The request may succeed on retry.
     #[error("{0}")]
     Transient(String),
@@ -97,7 +97,10 @@ pub enum SignError {
 }
 
 impl Signer {
-    pub fn load(config: &SignerConfig, security: &SecurityConfig) -> Result<Signer, LoadError> {
+    pub(crate) fn load(
+        config: &SignerConfig,
+        security: &SecurityConfig,
+    ) -> Result<Signer, LoadError> {
         let now = security.clock().now();
         let passphrases = security.ca_passphrases();
         let root = load_local_signer(&config.root, passphrases, config.node_lifetime, now)?;
@@ -113,12 +116,12 @@ impl Signer {
         Ok(Signer { root, external })
     }
 
-    pub fn is_external(&self) -> bool {
+    pub(crate) fn is_external(&self) -> bool {
         self.external.is_some()
     }
 
     /// Signs a node's request. Returns the PEM certificate followed by any intermediates.
-    pub async fn sign(
+    pub(crate) async fn sign(
         &self,
         request: &Certificate,
         names: NodeNames<'_>,
@@ -207,7 +210,7 @@ pub fn external_ca(
 
 /// Loads the local signer from the stored root. During a rotation the new key signs, and its
 /// cross-signed certificate is the intermediate.
-pub fn load_local_signer(
+pub(crate) fn load_local_signer(
     root: &StoredRoot,
     passphrases: &CaPassphrases,
     node_lifetime: Duration,

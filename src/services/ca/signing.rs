@@ -26,7 +26,7 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
 
-pub const NAME: &str = "ca";
+pub(crate) const NAME: &str = "ca";
 
 /// Delay before retrying after a transient failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

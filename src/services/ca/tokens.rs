@@ -18,7 +18,7 @@ use crate::services::records::{self, Record};
 use crate::storage::{By, Store, StoreError, Tx};
 
 /// The reserved resource kind of scoped tokens.
-pub const KIND: &str = "swarmmanager.join-token";
+pub(crate) const KIND: &str = "swarmmanager.join-token";
 /// Number of most recently joined nodes that a token records.
 const JOINED_MAX: usize = 50;
 
@@ -94,7 +94,7 @@ pub(super) struct ValidToken {
 }
 
 impl ValidToken {
-    pub fn role(&self) -> NodeRole {
+    pub(crate) fn role(&self) -> NodeRole {
         match self.info.role.as_str() {
             "manager" => NodeRole::Manager,
             _ => NodeRole::Worker,
@@ -102,7 +102,7 @@ impl ValidToken {
     }
 
     /// Returns the annotations for the joining node.
-    pub fn annotations(&self) -> Annotations {
+    pub(crate) fn annotations(&self) -> Annotations {
         Annotations {
             labels: self.info.labels.clone(),
             ..Default::default()
@@ -110,7 +110,7 @@ impl ValidToken {
     }
 
     /// Records one use by `node_id` and returns the token's ID.
-    pub fn consume(
+    pub(crate) fn consume(
         mut self,
         tx: &mut Tx,
         node_id: &str,

@@ -19,7 +19,7 @@ pub const METADATA_VERSION_STORED: &str = "swarm-version-stored";
 
 /// A failed Control request.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum ControlError {
+pub(crate) enum ControlError {
     /// The request lacks an ID, a version or a spec.
     #[error("invalid argument")]
     Incomplete,
@@ -44,22 +44,22 @@ pub enum ControlError {
 }
 
 /// The result of a Control handler.
-pub type ControlResult<T> = Result<T, ControlError>;
+pub(crate) type ControlResult<T> = Result<T, ControlError>;
 
 impl ControlError {
-    pub fn invalid(reason: impl Into<String>) -> ControlError {
+    pub(crate) fn invalid(reason: impl Into<String>) -> ControlError {
         ControlError::InvalidArgument(reason.into())
     }
 
-    pub fn precondition(reason: impl Into<String>) -> ControlError {
+    pub(crate) fn precondition(reason: impl Into<String>) -> ControlError {
         ControlError::FailedPrecondition(reason.into())
     }
 
-    pub fn internal(cause: impl ToString) -> ControlError {
+    pub(crate) fn internal(cause: impl ToString) -> ControlError {
         ControlError::Internal(cause.to_string())
     }
 
-    pub fn not_found(kind: &'static str, id: impl Into<String>) -> ControlError {
+    pub(crate) fn not_found(kind: &'static str, id: impl Into<String>) -> ControlError {
         ControlError::NotFound {
             kind,
             id: id.into(),
@@ -84,7 +84,7 @@ impl ControlError {
         }
     }
 
-    pub fn code(&self) -> Code {
+    pub(crate) fn code(&self) -> Code {
         match self {
             ControlError::Incomplete | ControlError::InvalidArgument(_) => Code::InvalidArgument,
             ControlError::NotFound { .. } => Code::NotFound,

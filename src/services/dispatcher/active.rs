@@ -37,7 +37,7 @@ use crate::storage::{
 };
 
 /// Node status message after a leadership change.
-pub const MESSAGE_UNKNOWN: &str =
+pub(crate) const MESSAGE_UNKNOWN: &str =
     r#"Node moved to "unknown" state due to leadership change in cluster"#;
 
 /// How long to wait for handlers and streams at the end of a term. Any that remain cannot write.
@@ -167,7 +167,7 @@ impl ActiveTerm {
     }
 
     /// Waits for the calls and streams of the ended term.
-    pub async fn wait_for_handlers(&self) {
+    pub(crate) async fn wait_for_handlers(&self) {
         self.tracker.close();
         if timeout(STOP_WAIT_MAX, self.tracker.wait()).await.is_err() {
             let remaining = self.tracker.len();
@@ -176,12 +176,12 @@ impl ActiveTerm {
     }
 
     /// Returns the cluster's heartbeat period with new random jitter.
-    pub fn jittered_period(&self) -> Duration {
+    pub(crate) fn jittered_period(&self) -> Duration {
         jittered_period(self.cluster_info.borrow().heartbeat_period)
     }
 
     /// Returns the deadline for a node that just sent a heartbeat, if the next is due in `period`.
-    pub fn heartbeat_deadline(&self, period: Duration) -> Instant {
+    pub(crate) fn heartbeat_deadline(&self, period: Duration) -> Instant {
         Instant::now() + period * GRACE_PERIODS
     }
 
@@ -195,7 +195,7 @@ impl ActiveTerm {
 
     /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
     /// earlier.
-    pub fn with_registry<R>(&self, work: impl FnOnce(&mut Registry) -> R) -> R {
+    pub(crate) fn with_registry<R>(&self, work: impl FnOnce(&mut Registry) -> R) -> R {
         let mut registry = self.registry.lock();
         let result = work(&mut registry);
         if registry.take_deadline_moved_earlier() {

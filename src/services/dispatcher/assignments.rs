@@ -39,7 +39,7 @@ use crate::storage::{
 };
 
 /// A source of secrets and configs.
-pub trait DependencySource {
+pub(crate) trait DependencySource {
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError>;
     fn config(&self, id: &str) -> Result<Option<Arc<Config>>, StoreError>;
 }
@@ -85,7 +85,7 @@ struct SentTask {
 
 /// The objects sent on one stream, and the changes still to send.
 #[derive(Default)]
-pub struct AssignmentSet {
+pub(crate) struct AssignmentSet {
     tasks: HashMap<Arc<str>, SentTask>,
     /// For each secret or config, the IDs of the tasks that use it.
     users: HashMap<Key, HashSet<Arc<str>>>,
@@ -97,7 +97,7 @@ pub struct AssignmentSet {
 impl AssignmentSet {
     /// Records the current version of a task, unless it has not reached `ASSIGNED`. Returns whether
     /// a change was queued.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         task: &Arc<Task>,
         source: &impl DependencySource,
@@ -135,7 +135,7 @@ impl AssignmentSet {
     }
 
     /// Records the removal of a task. Returns whether a change was queued.
-    pub fn remove(&mut self, task_id: &str) -> bool {
+    pub(crate) fn remove(&mut self, task_id: &str) -> bool {
         let Some((id, sent)) = self.tasks.remove_entry(task_id) else {
             return false;
         };
@@ -145,7 +145,7 @@ impl AssignmentSet {
     }
 
     /// Replaces the set's tasks with `tasks`, and queues the differences.
-    pub fn resync(
+    pub(crate) fn resync(
         &mut self,
         tasks: &[Arc<Task>],
         source: &impl DependencySource,
@@ -162,7 +162,7 @@ impl AssignmentSet {
     }
 
     /// Drains the pending changes into a message: `COMPLETE` the first time, then `INCREMENTAL`.
-    pub fn take_message(&mut self) -> Result<AssignmentsMessage, DecodeError> {
+    pub(crate) fn take_message(&mut self) -> Result<AssignmentsMessage, DecodeError> {
         let (kind, applies_to) = match self.sequence {
             0 => (MessageType::Complete, String::new()),
             previous => (MessageType::Incremental, previous.to_string()),

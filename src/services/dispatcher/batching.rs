@@ -56,7 +56,7 @@ impl Pacer {
 }
 
 /// A timer that decides when a stream sends the events that it has accumulated, its *batch*.
-pub struct BatchTimer {
+pub(crate) struct BatchTimer {
     events_max: usize,
     events: usize,
     /// The wait for the pacer, or `None` if the batch is empty. It is stored, so that cancelling
@@ -65,7 +65,7 @@ pub struct BatchTimer {
 }
 
 impl BatchTimer {
-    pub fn new(events_max: usize) -> BatchTimer {
+    pub(crate) fn new(events_max: usize) -> BatchTimer {
         BatchTimer {
             events_max,
             events: 0,
@@ -74,7 +74,7 @@ impl BatchTimer {
     }
 
     /// Counts an event; the first one starts the wait. Returns whether the batch is full.
-    pub fn record_event(&mut self, pacer: &Pacer) -> bool {
+    pub(crate) fn record_event(&mut self, pacer: &Pacer) -> bool {
         self.events += 1;
         self.wait.get_or_insert_with(|| {
             let pacer = pacer.clone();
@@ -84,7 +84,7 @@ impl BatchTimer {
     }
 
     /// Waits until the batch is due, and starts a new one. An empty batch is never due.
-    pub async fn wait_until_due(&mut self) {
+    pub(crate) async fn wait_until_due(&mut self) {
         match &mut self.wait {
             Some(wait) => wait.await,
             None => std::future::pending().await,
@@ -93,7 +93,7 @@ impl BatchTimer {
     }
 
     /// Starts a new batch.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.events = 0;
         self.wait = None;
     }

@@ -15,7 +15,7 @@ use crate::services::secret_driver::{DriverError, SecretDrivers, SecretValue};
 
 /// The driver secrets in use on one assignment stream, by ID.
 #[derive(Default)]
-pub struct DriverSecrets(BTreeMap<String, DriverSecret>);
+pub(crate) struct DriverSecrets(BTreeMap<String, DriverSecret>);
 
 #[derive(Default)]
 struct DriverSecret {
@@ -29,7 +29,7 @@ impl DriverSecrets {
     /// Removes the driver secrets, which have no value, from `changes`. Prepends the values that
     /// the tasks in `changes` need, and the removals of unused task-specific values. `users_of`
     /// returns the IDs of the tasks that use a secret.
-    pub async fn resolve<'a>(
+    pub(crate) async fn resolve<'a>(
         &mut self,
         changes: &mut Vec<AssignmentChange>,
         users_of: impl Fn(&str) -> Option<&'a HashSet<Arc<str>>>,

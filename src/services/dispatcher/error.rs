@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 use crate::storage::StoreError;
 
 /// SwarmKit's error text for a status report about another node's task.
-pub const FOREIGN_TASK: &str = "cannot update a task not assigned this node";
+pub(crate) const FOREIGN_TASK: &str = "cannot update a task not assigned this node";
 
 /// The error that fails a call or ends a stream. `Display` is the wire message.
 #[derive(Debug, Clone, thiserror::Error)]

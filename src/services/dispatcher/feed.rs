@@ -18,7 +18,7 @@ use super::error::DispatcherError;
 const QUEUED_MAX: usize = 2;
 
 /// The sending half. Dropping it ends the stream with [`DispatcherError::Stopped`].
-pub struct FeedSender<T> {
+pub(crate) struct FeedSender<T> {
     /// Messages are boxed to save memory: the channel allocates 32 slots even for a smaller queue.
     queue: mpsc::Sender<Box<T>>,
     reason: Arc<OnceLock<DispatcherError>>,
@@ -31,7 +31,7 @@ pub struct Feed<T> {
     ended: bool,
 }
 
-pub fn feed<T>() -> (FeedSender<T>, Feed<T>) {
+pub(crate) fn feed<T>() -> (FeedSender<T>, Feed<T>) {
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let reason = Arc::new(OnceLock::new());
     let feed_sender = FeedSender {
@@ -48,23 +48,23 @@ pub fn feed<T>() -> (FeedSender<T>, Feed<T>) {
 
 impl<T> FeedSender<T> {
     /// Sends a message, waiting for capacity. Returns false if the receiver was dropped.
-    pub fn send(&self, message: T) -> impl Future<Output = bool> {
+    pub(crate) fn send(&self, message: T) -> impl Future<Output = bool> {
         self.queue.send(Box::new(message)).map(|sent| sent.is_ok())
     }
 
     /// Waits until the receiver is dropped.
-    pub async fn closed(&self) {
+    pub(crate) async fn closed(&self) {
         self.queue.closed().await;
     }
 
     /// Ends the stream with an error.
-    pub fn end(self, reason: DispatcherError) {
+    pub(crate) fn end(self, reason: DispatcherError) {
         // Cannot fail: this method consumes the only sender.
         let _ = self.reason.set(reason);
     }
 
     /// Ends the stream with an error, preceded by `last` if the queue has space.
-    pub fn end_with(self, last: T, reason: DispatcherError) {
+    pub(crate) fn end_with(self, last: T, reason: DispatcherError) {
         // A reader with a full queue is too far behind to need the message.
         let _ = self.queue.try_send(Box::new(last));
         self.end(reason);

@@ -15,9 +15,9 @@ use crate::identity::Caller;
 
 /// Extra time before an Engine that is turned away is marked down, in which an operator can unlock
 /// a restarted manager.
-pub const UNLOCK_GRACE: Duration = Duration::from_secs(120);
+pub(crate) const UNLOCK_GRACE: Duration = Duration::from_secs(120);
 /// Delay before an Engine is turned away. It retries at once, because it has received a message.
-pub const REDIRECT_DELAY: Duration = Duration::from_secs(1);
+pub(crate) const REDIRECT_DELAY: Duration = Duration::from_secs(1);
 /// The weight of the managers on other hosts, low enough that the Engine tries its own first.
 const REMOTE_WEIGHT: i64 = 1;
 
@@ -41,7 +41,7 @@ impl LocalPath<'_> {
     }
 
     /// Returns whether a call that has reached the leader `leader_id` took this path.
-    pub fn carries(&self, caller: &Caller, leader_id: &str) -> bool {
+    pub(crate) fn carries(&self, caller: &Caller, leader_id: &str) -> bool {
         let is_local = |from: SocketAddr| {
             from.ip().is_loopback() || self.addr.is_some_and(|addr| addr.ip() == from.ip())
         };

@@ -56,17 +56,17 @@ use active::ActiveTerm;
 use counters::Counters;
 use error::DispatcherError;
 
-pub use error::FOREIGN_TASK;
+pub(crate) use error::FOREIGN_TASK;
 pub use settings::Settings;
 
 /// The weight of each manager in session messages. Agents choose a manager at random in proportion
 /// to its weight, so all are equally likely.
-pub const MANAGER_WEIGHT: i64 = 10;
+pub(crate) const MANAGER_WEIGHT: i64 = 10;
 
 /// The `Dispatcher` gRPC service. Calls fail unless it is running as a [`LeaderService`]. Cheap to
 /// clone.
 #[derive(Clone)]
-pub struct Dispatcher {
+pub(crate) struct Dispatcher {
     settings: Arc<Settings>,
     managers: watch::Receiver<Vec<WeightedPeer>>,
     counters: Arc<Counters>,
@@ -79,7 +79,10 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// Creates a stopped dispatcher. `managers` must list all managers with reachable addresses;
     /// sessions wait while it is empty.
-    pub fn new(settings: Settings, managers: watch::Receiver<Vec<WeightedPeer>>) -> Dispatcher {
+    pub(crate) fn new(
+        settings: Settings,
+        managers: watch::Receiver<Vec<WeightedPeer>>,
+    ) -> Dispatcher {
         std::sync::LazyLock::force(&counters::SCHEDULING_DELAY);
         Dispatcher {
             settings: Arc::new(settings),
@@ -108,12 +111,12 @@ impl Dispatcher {
         )
     }
 
-    pub fn counters(&self) -> &Counters {
+    pub(crate) fn counters(&self) -> &Counters {
         &self.counters
     }
 
     /// Returns the number of nodes with a session, or `None` if the dispatcher is not running.
-    pub fn registered_count(&self) -> Option<usize> {
+    pub(crate) fn registered_count(&self) -> Option<usize> {
         let active = self.active.load_full()?;
         Some(active.registry.lock().registered_count())
     }

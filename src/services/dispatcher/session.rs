@@ -222,7 +222,7 @@ fn usable_managers(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
 }
 
 /// A validated session request.
-pub struct Registration {
+pub(crate) struct Registration {
     node_id: String,
     /// The session to resume, or empty.
     session_id: String,
@@ -236,7 +236,7 @@ pub struct Registration {
 impl Registration {
     /// Validates a request. A caller without a remote address is a manager's own agent, or the
     /// Engine that is paired with `manager_id`, so its host comes from `managers`.
-    pub fn new(
+    pub(crate) fn new(
         caller: &Caller,
         manager_id: Option<&str>,
         session_id: String,
@@ -275,7 +275,7 @@ fn advertised_host(node_id: &str, managers: &[WeightedPeer]) -> Option<String> {
 
 impl ActiveTerm {
     /// Resumes the requested session, or creates a new one.
-    pub async fn open_session(
+    pub(crate) async fn open_session(
         self: &Arc<ActiveTerm>,
         registration: Registration,
     ) -> Result<Arc<LiveSession>, DispatcherError> {

@@ -8,7 +8,7 @@ use crate::api::time;
 use crate::api::types::{Cluster, Node};
 use crate::services::secret_driver::SecretDrivers;
 
-pub const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Maximum jitter, which spreads heartbeats out. Capped at a tenth of the period.
 const JITTER_MAX: Duration = Duration::from_millis(500);
@@ -20,39 +20,39 @@ const HEARTBEAT_PERIOD_MAX: Duration = Duration::from_secs(86_400);
 
 /// Time after which an agent abandons a heartbeat, a dial or a registration. The dispatcher
 /// therefore waits no longer than this on an agent's behalf.
-pub const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time that an agent may need to fail over from a hung manager, whatever the heartbeat period: a
 /// heartbeat and a dial that time out, up to 8 s of backoff, and the registration.
-pub const RECONNECT_TIME: Duration = Duration::from_secs(20);
+pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(20);
 
 /// Additional time per node when all nodes reconnect together, for handshakes and registrations.
-pub const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
+pub(crate) const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
 
 /// Node label with extra time, such as `2m`, before a node on an unreliable link is marked down.
-pub const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
+pub(crate) const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 
 /// Maximum size of an encoded task status, which must fit in a raft entry (1.5 MiB) with its task.
 /// Typical statuses have a few hundred bytes.
-pub const STATUS_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const STATUS_BYTES_MAX: usize = 256 * 1024;
 
 /// Length to which the messages of an oversized status are truncated.
-pub const STATUS_TEXT_BYTES_MAX: usize = 64 * 1024;
+pub(crate) const STATUS_TEXT_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum size of an encoded node description, which must fit in a raft entry with its node.
-pub const DESCRIPTION_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const DESCRIPTION_BYTES_MAX: usize = 1024 * 1024;
 
 /// Number of heartbeat periods without a heartbeat after which a node is marked down.
-pub const GRACE_PERIODS: u32 = 3;
+pub(crate) const GRACE_PERIODS: u32 = 3;
 /// Replaces [`GRACE_PERIODS`] for a node that has not registered since leadership changed.
-pub const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
+pub(crate) const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
 
 /// The most registrations of one node in a row, each within [`Settings::rate_limit_period`] of the
 /// previous one.
-pub const RATE_LIMIT_COUNT: u32 = 3;
+pub(crate) const RATE_LIMIT_COUNT: u32 = 3;
 
 /// Number of unsent task changes at which a stream sends its next message without further delay.
-pub const ASSIGNMENT_EVENTS_MAX: usize = 100;
+pub(crate) const ASSIGNMENT_EVENTS_MAX: usize = 100;
 
 /// Dispatcher settings. Defaults follow SwarmKit where it has an equivalent.
 #[derive(Debug, Clone)]
@@ -90,7 +90,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
 }
 
 /// Returns the duration in the node's [`HEARTBEAT_GRACE_LABEL`], or zero.
-pub fn grace_from_label(node: &Node) -> Duration {
+pub(crate) fn grace_from_label(node: &Node) -> Duration {
     let annotations = node.spec().annotations.as_ref();
     time::duration_label(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }
@@ -98,7 +98,7 @@ pub fn grace_from_label(node: &Node) -> Duration {
 /// The shortest heartbeat period any node may still be using. Nodes learn of a change with their
 /// next heartbeat.
 #[derive(Debug)]
-pub struct PeriodInUse {
+pub(crate) struct PeriodInUse {
     configured: Duration,
     shortest: Duration,
     /// When all live nodes will have learned the configured period.
@@ -106,7 +106,7 @@ pub struct PeriodInUse {
 }
 
 impl PeriodInUse {
-    pub fn new(configured: Duration, now: Instant) -> PeriodInUse {
+    pub(crate) fn new(configured: Duration, now: Instant) -> PeriodInUse {
         PeriodInUse {
             configured,
             shortest: configured,
@@ -115,7 +115,7 @@ impl PeriodInUse {
     }
 
     /// Records the configured period and returns the shortest one in use.
-    pub fn update(&mut self, configured: Duration, now: Instant) -> Duration {
+    pub(crate) fn update(&mut self, configured: Duration, now: Instant) -> Duration {
         if configured != self.configured {
             self.propagated_at = now + self.configured * GRACE_PERIODS;
             self.shortest = self.shortest.min(configured);
@@ -128,7 +128,7 @@ impl PeriodInUse {
 }
 
 /// Returns the configured period with uniform jitter.
-pub fn jittered_period(configured: Duration) -> Duration {
+pub(crate) fn jittered_period(configured: Duration) -> Duration {
     let jitter = JITTER_MAX.min(configured / 10);
     if jitter.is_zero() {
         return configured;

@@ -118,7 +118,7 @@ impl Writer {
     }
 
     /// Returns a flag that is set while at least `BATCH_WRITES_MAX` task or node writes wait.
-    pub fn backlogged(&self) -> watch::Receiver<bool> {
+    pub(crate) fn backlogged(&self) -> watch::Receiver<bool> {
         self.backlogged.subscribe()
     }
 
@@ -151,7 +151,10 @@ impl Writer {
     }
 
     /// Queues all of the reports or none, waiting up to [`AGENT_TIMEOUT`] for capacity.
-    pub async fn report_tasks(&self, mut reports: Vec<TaskReport>) -> Result<(), DispatcherError> {
+    pub(crate) async fn report_tasks(
+        &self,
+        mut reports: Vec<TaskReport>,
+    ) -> Result<(), DispatcherError> {
         let deadline = Instant::now() + AGENT_TIMEOUT;
         // The queue takes all reports if it is below its limits, even if it then exceeds them.
         let mut try_queue = |queued: &mut WriteQueue| {

@@ -63,7 +63,7 @@ impl NodeUpdate {
     }
 
     /// Merges two updates. Fields set in `newer` win. Keeps the waiters of both that still listen.
-    pub fn merge(older: NodeUpdate, mut newer: NodeUpdate) -> NodeUpdate {
+    pub(crate) fn merge(older: NodeUpdate, mut newer: NodeUpdate) -> NodeUpdate {
         newer.addr = newer.addr.or(older.addr);
         newer.description = newer.description.or(older.description);
         newer.waiters.extend(older.waiters);
@@ -101,7 +101,7 @@ pub struct WriteContext<'a> {
 
 impl Write {
     /// Describes the write for logging.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self {
             Write::Node(node_id, _) => format!("status of node {node_id}"),
             Write::Task(report) => format!("status of task {}", report.task_id),
@@ -139,7 +139,7 @@ fn update_if_changed<T: crate::storage::StoreObject>(
 }
 
 /// Returns the updated node, or `None` if nothing changes.
-pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
+pub(crate) fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
     let old_status = node.status();
     let new_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
     let status = NodeStatus {
@@ -161,7 +161,11 @@ pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
 
 /// Returns the task with the reported status, or `None` if the report is redundant, outdated or
 /// from another node. Also records the scheduling delay of a task that starts running.
-pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>) -> Option<Task> {
+pub(crate) fn updated_task(
+    task: &Task,
+    report: &TaskReport,
+    context: &WriteContext<'_>,
+) -> Option<Task> {
     let stored_state = task.status().state;
     if task.node_id.as_str() != &*report.node_id || report.status.state < stored_state {
         return None;
@@ -188,7 +192,7 @@ pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>
 
 /// Returns the task in state `ORPHANED`, or `None` unless it is on the node and between `ASSIGNED`
 /// and `RUNNING`.
-pub fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
+pub(crate) fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
     let active =
         (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&task.status().state);
     if task.node_id != node_id || !active {

@@ -44,7 +44,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 2;
 
 /// The gRPC service. Cheap to clone.
 #[derive(Clone)]
-pub struct Explainer {
+pub(crate) struct Explainer {
     store: Store,
     scheduler: SchedulerView,
     permits: Arc<Semaphore>,
@@ -85,7 +85,7 @@ impl ExplainContext<'_> {
 }
 
 impl Explainer {
-    pub fn new(store: Store, scheduler: SchedulerView) -> Explainer {
+    pub(crate) fn new(store: Store, scheduler: SchedulerView) -> Explainer {
         Explainer {
             store,
             scheduler,
@@ -93,7 +93,7 @@ impl Explainer {
         }
     }
 
-    pub fn server(&self) -> OrchestrationServer<Explainer> {
+    pub(crate) fn server(&self) -> OrchestrationServer<Explainer> {
         OrchestrationServer::new(self.clone())
     }
 

@@ -176,7 +176,7 @@ pub fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
 }
 
 /// Returns one suggestion per reason.
-pub fn suggestions(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
+pub(crate) fn suggestions(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
     let reasons = groups.iter().take(REASONS_MAX);
     reasons.map(|group| suggestion(group, spec)).collect()
 }

@@ -33,7 +33,7 @@ const PORT: u16 = 7946;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The rendezvous of one manager. It runs on followers too.
-pub struct Rendezvous {
+pub(crate) struct Rendezvous {
     pub store: Store,
     pub cluster_id: String,
     pub managers: watch::Receiver<Vec<WeightedPeer>>,
@@ -65,7 +65,7 @@ type Engines = HashMap<String, Engine>;
 
 impl Rendezvous {
     /// Runs until the store closes or the future is dropped.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         // Only a local Engine can reach a loopback address, and that Engine needs the port itself.
         if self.advertise.is_loopback() {
             return;

@@ -101,7 +101,7 @@ struct Relay {
 }
 
 /// One member's view of the gossip cluster.
-pub struct Swim {
+pub(crate) struct Swim {
     /// This member's own announcement.
     local: Alive,
     /// The other members, by name.
@@ -123,7 +123,7 @@ pub struct Swim {
 
 impl Swim {
     /// Creates a member with a random name that is reachable at `addr`.
-    pub fn new(addr: SocketAddr, now: Instant) -> Swim {
+    pub(crate) fn new(addr: SocketAddr, now: Instant) -> Swim {
         Swim {
             local: Alive {
                 incarnation: 1,
@@ -147,17 +147,17 @@ impl Swim {
     }
 
     /// Returns the addresses of the other members that are not dead.
-    pub fn peers(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(crate) fn peers(&self) -> impl Iterator<Item = SocketAddr> {
         self.live_members().map(|member| member.addr)
     }
 
     /// Takes the unencrypted packets queued since the last call.
-    pub fn take_packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
+    pub(crate) fn take_packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         std::mem::take(&mut self.packets)
     }
 
     /// Returns the full state for a push/pull exchange.
-    pub fn state(&self) -> PushPull {
+    pub(crate) fn state(&self) -> PushPull {
         let members = self
             .members
             .values()
@@ -184,7 +184,7 @@ impl Swim {
     }
 
     /// Merges another member's full state.
-    pub fn merge(&mut self, state: PushPull, now: Instant) {
+    pub(crate) fn merge(&mut self, state: PushPull, now: Instant) {
         for (alive, health) in state.members {
             if health == Health::Alive {
                 self.on_alive(alive, now);
@@ -211,7 +211,7 @@ impl Swim {
     }
 
     /// Handles a request that arrived over TCP and returns the response.
-    pub fn respond(&mut self, request: Message, now: Instant) -> Option<Message> {
+    pub(crate) fn respond(&mut self, request: Message, now: Instant) -> Option<Message> {
         match request {
             Message::Ping(ping) => self.ack_for(&ping),
             Message::PushPull(state) => {
@@ -223,7 +223,7 @@ impl Swim {
     }
 
     /// Handles a message that arrived over UDP.
-    pub fn receive(&mut self, from: SocketAddr, message: Message, now: Instant) {
+    pub(crate) fn receive(&mut self, from: SocketAddr, message: Message, now: Instant) {
         let source =
             |ping: &Ping| wire::socket_addr(&ping.source_addr, ping.source_port).unwrap_or(from);
         match message {
@@ -249,7 +249,7 @@ impl Swim {
     }
 
     /// Advances probes and timeouts and gossips pending broadcasts.
-    pub fn tick(&mut self, now: Instant) {
+    pub(crate) fn tick(&mut self, now: Instant) {
         for (_, relay) in self.relays.extract_if(|_, relay| relay.deadline <= now) {
             if relay.wants_nack {
                 let nack = Message::Nack(Ack {

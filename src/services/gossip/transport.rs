@@ -56,7 +56,7 @@ pub trait Directory: Sync {
 }
 
 /// A gossip member with bound sockets. Dropping it frees the port at once.
-pub struct Transport<'a> {
+pub(crate) struct Transport<'a> {
     udp: UdpSocket,
     tcp: TcpListener,
     swim: Mutex<Swim>,
@@ -64,7 +64,7 @@ pub struct Transport<'a> {
 }
 
 impl<'a> Transport<'a> {
-    pub async fn bind(
+    pub(crate) async fn bind(
         listen: SocketAddr,
         advertise: SocketAddr,
         directory: &'a dyn Directory,
@@ -78,7 +78,7 @@ impl<'a> Transport<'a> {
     }
 
     /// Runs the member until the future is dropped.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         tokio::join!(self.serve_udp(), self.serve_tcp(), self.sync_loop());
     }
 

@@ -33,9 +33,9 @@ const PUSH_PULL: u8 = 6;
 const COMPOUND: u8 = 7;
 const USER: u8 = 8;
 const COMPRESSED: u8 = 9;
-pub const ENCRYPTED: u8 = 10;
+pub(crate) const ENCRYPTED: u8 = 10;
 const NACK: u8 = 11;
-pub const CHECKSUMMED: u8 = 12;
+pub(crate) const CHECKSUMMED: u8 = 12;
 const ERROR: u8 = 13;
 
 // Message types of NetworkDB, as in `Envelope::kind`.
@@ -44,12 +44,12 @@ const NETWORK_STATE: i32 = 3;
 const NODE_EVENT: i32 = 6;
 
 /// The [`Event::kind`] of a node that joins a network or the cluster.
-pub const EVENT_JOIN: i32 = 1;
+pub(crate) const EVENT_JOIN: i32 = 1;
 /// The [`Event::kind`] of a node that leaves a network or the cluster.
-pub const EVENT_LEAVE: i32 = 2;
+pub(crate) const EVENT_LEAVE: i32 = 2;
 
 /// Length of a TCP frame's header.
-pub const HEADER_BYTES: usize = 5;
+pub(crate) const HEADER_BYTES: usize = 5;
 /// Maximum size of a TCP frame, which must be buffered whole before it can be authenticated.
 const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of bytes that a TCP frame may decompress to.
@@ -61,13 +61,13 @@ const MESSAGES_MAX: usize = 1024;
 /// Maximum number of members in a push/pull state, besides its sender.
 pub const MEMBERS_MAX: usize = 20_000;
 /// Maximum number of network entries in a push/pull state.
-pub const NETWORK_ENTRIES_MAX: usize = 250_000;
+pub(crate) const NETWORK_ENTRIES_MAX: usize = 250_000;
 /// Deepest nesting of wrappers, and of MessagePack values. Engines use four levels.
 const DEPTH_MAX: usize = 8;
 
 /// The reason why a packet or frame was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum WireError {
+pub(crate) enum WireError {
     #[error("unauthenticated")]
     Unauthenticated,
     #[error("malformed")]
@@ -110,7 +110,7 @@ impl Keyring {
     }
 
     /// Compresses and encrypts a message into a TCP frame.
-    pub fn seal_frame(&self, message: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn seal_frame(&self, message: &[u8]) -> Result<Vec<u8>> {
         let message = compress(message)?;
         let length = 1 + NONCE_LEN + message.len() + AES_128_GCM.tag_len();
         let [a, b, c, d] = u32::try_from(length)
@@ -144,7 +144,7 @@ impl Keyring {
 }
 
 /// Returns the number of bytes that follow a TCP frame's header.
-pub fn frame_length(header: [u8; HEADER_BYTES]) -> Result<u64> {
+pub(crate) fn frame_length(header: [u8; HEADER_BYTES]) -> Result<u64> {
     let [ENCRYPTED, length @ ..] = header else {
         return Err(WireError::Unauthenticated);
     };
@@ -159,14 +159,14 @@ pub fn frame_length(header: [u8; HEADER_BYTES]) -> Result<u64> {
 pub type Bytes = Option<ByteBuf>;
 
 /// Decodes an address of 4 or 16 bytes.
-pub fn socket_addr(ip: &Bytes, port: u16) -> Option<SocketAddr> {
+pub(crate) fn socket_addr(ip: &Bytes, port: u16) -> Option<SocketAddr> {
     let ip = ip.as_ref()?.as_slice();
     let v4 = <[u8; 4]>::try_from(ip).map(IpAddr::from);
     let ip = v4.or_else(|_| <[u8; 16]>::try_from(ip).map(IpAddr::from));
     Some(SocketAddr::new(ip.ok()?.to_canonical(), port))
 }
 
-pub fn ip_bytes(ip: IpAddr) -> Bytes {
+pub(crate) fn ip_bytes(ip: IpAddr) -> Bytes {
     Some(match ip {
         IpAddr::V4(ip) => ByteBuf::from(ip.octets()),
         IpAddr::V6(ip) => ByteBuf::from(ip.octets()),
@@ -413,7 +413,7 @@ impl PushPull {
 }
 
 /// Bundles up to 255 encoded messages that together fit into one packet.
-pub fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
+pub(crate) fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
     let mut out = vec![COMPOUND, parts.len() as u8];
     for part in parts {
         out.extend((part.len() as u16).to_be_bytes());
@@ -423,19 +423,19 @@ pub fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// Wraps an encoded message in LZW compression.
-pub fn compress(message: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn compress(message: &[u8]) -> Result<Vec<u8>> {
     let buf = weezl::encode::Encoder::new(BitOrder::Lsb, 8).encode(message);
     let buf = ByteBuf::from(buf.map_err(|_| WireError::Malformed)?);
     Ok(pack(vec![COMPRESSED], &Compressed { algo: 0, buf }))
 }
 
 /// Decodes a decrypted UDP packet. Skips updates to endpoint tables, which only Engines keep.
-pub fn decode_packet(plain: &[u8]) -> Result<Vec<Message>> {
+pub(crate) fn decode_packet(plain: &[u8]) -> Result<Vec<Message>> {
     Decoder::run(plain, PACKET_INFLATED_BYTES_MAX, MESSAGES_MAX)
 }
 
 /// Decodes a decrypted TCP frame, which holds one message and at most one (compression) wrapper.
-pub fn decode_frame(plain: &[u8]) -> Result<Option<Message>> {
+pub(crate) fn decode_frame(plain: &[u8]) -> Result<Option<Message>> {
     Ok(Decoder::run(plain, FRAME_INFLATED_BYTES_MAX, 2)?.pop())
 }
 

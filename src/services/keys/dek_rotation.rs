@@ -25,7 +25,7 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A handle to the DEK rotation thread. Cheap to clone.
 #[derive(Clone)]
-pub struct DekRotator {
+pub(crate) struct DekRotator {
     shared: Arc<Shared>,
     /// `None` if the thread could not be spawned.
     thread: Option<Thread>,
@@ -71,21 +71,21 @@ impl DekRotator {
     }
 
     /// Durably requests a rotation. If one is in progress, another follows it.
-    pub fn request(&self) -> Result<(), KeyFileError> {
+    pub(crate) fn request(&self) -> Result<(), KeyFileError> {
         self.shared.keys.request_rotation()?;
         self.wake();
         Ok(())
     }
 
     /// Wakes the thread after a change to the key file.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         if let Some(thread) = &self.thread {
             thread.unpark();
         }
     }
 
     /// Subscribes to the progress of the current or last rotation.
-    pub fn progress(&self) -> watch::Receiver<RotationProgress> {
+    pub(crate) fn progress(&self) -> watch::Receiver<RotationProgress> {
         self.shared.progress.subscribe()
     }
 }

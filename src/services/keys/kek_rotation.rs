@@ -26,7 +26,7 @@ use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The background task that keeps the key file encrypted with the cluster's unlock key.
-pub struct Autolock {
+pub(crate) struct Autolock {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
     pub dek_rotator: DekRotator,
@@ -35,7 +35,7 @@ pub struct Autolock {
 
 impl Autolock {
     /// Runs until the store is closed.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let interest = [Interest::Object(Table::Cluster, cluster_id.clone())];
         loop {
@@ -102,7 +102,7 @@ impl Autolock {
 const SUBSYSTEM: &str = "swarm-manager";
 
 /// Builds the `Cluster.unlock_keys` entry for `key`.
-pub fn unlock_key_entry(key: &UnlockKey) -> EncryptionKey {
+pub(crate) fn unlock_key_entry(key: &UnlockKey) -> EncryptionKey {
     EncryptionKey {
         subsystem: SUBSYSTEM.to_owned(),
         key: key.as_bytes().to_vec(),
@@ -110,19 +110,19 @@ pub fn unlock_key_entry(key: &UnlockKey) -> EncryptionKey {
     }
 }
 
-pub fn autolock_enabled(cluster: &Cluster) -> bool {
+pub(crate) fn autolock_enabled(cluster: &Cluster) -> bool {
     cluster.spec().encryption_config().auto_lock_managers
 }
 
 /// Returns the cluster's unlock key if autolock is enabled.
-pub fn current_unlock_key(cluster: &Cluster) -> Option<UnlockKey> {
+pub(crate) fn current_unlock_key(cluster: &Cluster) -> Option<UnlockKey> {
     let mut entries = cluster.unlock_keys.iter();
     let entry = entries.find(|entry| entry.subsystem == SUBSYSTEM)?;
     UnlockKey::from_bytes(&entry.key).filter(|_| autolock_enabled(cluster))
 }
 
 /// Adds or removes the unlock key to match the cluster's spec. `rotate` replaces an existing key.
-pub fn update_unlock_key(cluster: &mut Cluster, rotate: bool) -> Result<(), UnlockKeyError> {
+pub(crate) fn update_unlock_key(cluster: &mut Cluster, rotate: bool) -> Result<(), UnlockKeyError> {
     let autolock_enabled = autolock_enabled(cluster);
     let entries = &mut cluster.unlock_keys;
     let exists = entries.iter().any(|entry| entry.subsystem == SUBSYSTEM);

@@ -6,6 +6,6 @@
 //! - [`root_key`]: the passphrase that encrypts the root CA key.
 
 pub mod dek_rotation;
-pub mod kek_rotation;
+pub(crate) mod kek_rotation;
 pub mod network;
 pub mod root_key;

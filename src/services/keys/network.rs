@@ -21,7 +21,7 @@ use crate::services::records::{self, Record};
 use crate::storage::{StoreError, Tx};
 
 /// Subsystem of the keys that encrypt gossip.
-pub const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
+pub(crate) const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
 /// Subsystem of the keys that encrypt overlay traffic.
 const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 /// Keys per subsystem. Engines encrypt with the second newest and decrypt with any, so a node that
@@ -53,7 +53,7 @@ impl Record for Rotation {
 ///
 /// The Lamport clock starts at a random value, so that an Engine that moves between clusters does
 /// not confuse their keys.
-pub fn ensure_network_keys(cluster: &mut Cluster) -> bool {
+pub(crate) fn ensure_network_keys(cluster: &mut Cluster) -> bool {
     if !cluster.network_bootstrap_keys.is_empty() {
         return false;
     }
@@ -119,7 +119,7 @@ fn rotate_if_due(
 }
 
 /// The leader service that rotates the network keys every 12 hours.
-pub struct KeyManager;
+pub(crate) struct KeyManager;
 
 impl LeaderService for KeyManager {
     fn name(&self) -> &'static str {

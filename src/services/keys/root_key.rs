@@ -162,7 +162,7 @@ fn reencrypt_keys(
 }
 
 /// Returns the current CA key and, during a root CA rotation, the new one.
-pub fn ca_keys_mut(root: &mut RootCa) -> impl Iterator<Item = &mut Vec<u8>> {
+pub(crate) fn ca_keys_mut(root: &mut RootCa) -> impl Iterator<Item = &mut Vec<u8>> {
     let next = root.root_rotation.as_mut().map(|next| &mut next.ca_key);
     [Some(&mut root.ca_key), next].into_iter().flatten()
 }

@@ -67,7 +67,7 @@ pub trait LeaderService: Send + Sync {
 
 /// The reason why a term ended.
 #[derive(Debug)]
-pub enum TermEnd {
+pub(crate) enum TermEnd {
     /// Leadership was lost or the manager is shutting down.
     Cancelled,
     /// A service failed, and leadership should be transferred.

@@ -132,7 +132,11 @@ enum LoopExit {
 }
 
 /// Runs a reconciler until the leadership term ends.
-pub async fn drive<R: Reconciler>(term: Term, ready: Ready, reconciler: R) -> anyhow::Result<()> {
+pub(crate) async fn drive<R: Reconciler>(
+    term: Term,
+    ready: Ready,
+    reconciler: R,
+) -> anyhow::Result<()> {
     tokio::select! {
         biased;
         () = term.cancel.cancelled() => Ok(()),

@@ -43,7 +43,7 @@ const INCOMPLETE: &str =
 const DISCONNECTED: &str = "disconnected unexpectedly";
 
 /// Returns the status of calls outside a leadership term.
-pub fn not_running() -> Status {
+pub(crate) fn not_running() -> Status {
     Status::unavailable("broker is not running")
 }
 
@@ -236,7 +236,7 @@ impl Broker {
     }
 
     /// Returns the stream that opens and closes subscriptions on a node.
-    pub fn listen(
+    pub(crate) fn listen(
         self: Arc<Self>,
         node_id: String,
     ) -> Result<BoxStream<'static, Result<SubscriptionMessage, Status>>, Status> {

@@ -40,7 +40,7 @@ use crate::services::server::{MESSAGE_BYTES_MAX, streaming};
 
 /// The `LogBroker` gRPC service for nodes and the `Logs` service for clients. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct LogServices {
+pub(crate) struct LogServices {
     broker: Arc<ArcSwapOption<Broker>>,
 }
 

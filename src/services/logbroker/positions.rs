@@ -30,13 +30,13 @@ struct Position {
 
 impl Positions {
     /// Returns the ID for a new stream.
-    pub fn open_stream(&mut self) -> u64 {
+    pub(crate) fn open_stream(&mut self) -> u64 {
         self.last_stream_id += 1;
         self.last_stream_id
     }
 
     /// Records a line. Returns false if another stream has delivered it.
-    pub fn record_if_new(&mut self, stream_id: u64, message: &LogMessage) -> bool {
+    pub(crate) fn record_if_new(&mut self, stream_id: u64, message: &LogMessage) -> bool {
         let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
             return true;
         };
@@ -61,7 +61,7 @@ impl Positions {
         is_new
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.outputs.is_empty()
     }
 }

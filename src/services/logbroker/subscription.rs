@@ -18,12 +18,12 @@ use super::positions::Positions;
 use crate::api::types::{LogMessage, SubscribeLogsMessage, SubscriptionMessage};
 
 /// Bytes buffered per subscription. Publishers wait while the buffer is full.
-pub const BUFFER_BYTES: usize = 1 << 20;
+pub(crate) const BUFFER_BYTES: usize = 1 << 20;
 /// Time after which a client that does not read from a full buffer counts as *paused*.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(10);
 /// Maximum number of paused clients; further ones are disconnected. The streams of each hold part
 /// of the HTTP/2 windows of connections that also carry heartbeats and other clients' calls.
-pub const PAUSED_CLIENTS_MAX: usize = 32;
+pub(crate) const PAUSED_CLIENTS_MAX: usize = 32;
 
 /// A batch with its share of the buffer, or the end of the stream.
 enum Item {
@@ -125,7 +125,7 @@ impl Subscription {
         self.nodes.lock().keys().cloned().collect()
     }
 
-    pub fn expects_logs_from(&self, node_id: &str) -> bool {
+    pub(crate) fn expects_logs_from(&self, node_id: &str) -> bool {
         self.nodes.lock().get(node_id) == Some(&Progress::Open)
     }
 
@@ -206,7 +206,7 @@ impl Subscription {
     }
 
     /// Waits until the client has dropped its stream.
-    pub async fn client_dropped(&self) {
+    pub(crate) async fn client_dropped(&self) {
         self.queue.closed().await;
     }
 

@@ -61,13 +61,13 @@ pub(crate) struct MigrationService {
 }
 
 impl MigrationService {
-    pub fn server(&self) -> MigrationServer<MigrationService> {
+    pub(crate) fn server(&self) -> MigrationServer<MigrationService> {
         MigrationServer::new(self.clone())
     }
 
     /// Adds the request checks that a raft group with both `swarmd` and Engine managers needs, if
     /// Engine managers are allowed.
-    pub fn add_mixed_group_checks(&self, routes: Routes) -> Routes {
+    pub(crate) fn add_mixed_group_checks(&self, routes: Routes) -> Routes {
         if !self.allow_engine_managers {
             return routes;
         }

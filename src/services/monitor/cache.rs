@@ -15,12 +15,12 @@ const LIFETIME_FACTOR: u32 = 9;
 pub(super) struct Cache<T>(Arc<Mutex<Option<(T, Instant)>>>);
 
 impl<T: Clone + Send + 'static> Cache<T> {
-    pub fn new() -> Cache<T> {
+    pub(crate) fn new() -> Cache<T> {
         Cache(Arc::default())
     }
 
     /// Returns the value, running `compute` on the blocking pool if it has expired.
-    pub async fn get(&self, compute: impl FnOnce() -> T + Send + 'static) -> T {
+    pub(crate) async fn get(&self, compute: impl FnOnce() -> T + Send + 'static) -> T {
         let mut entry = self.0.clone().lock_owned().await;
         if let Some((value, expiry)) = &*entry
             && Instant::now() < *expiry

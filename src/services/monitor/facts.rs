@@ -68,37 +68,37 @@ impl From<StatusResponse> for Facts {
 }
 
 impl Facts {
-    pub fn managers(&self) -> impl Iterator<Item = &Manager> {
+    pub(crate) fn managers(&self) -> impl Iterator<Item = &Manager> {
         std::iter::once(&self.local).chain(&self.peers)
     }
 
-    pub fn manager(&self, node_id: &str) -> Option<&Manager> {
+    pub(crate) fn manager(&self, node_id: &str) -> Option<&Manager> {
         self.managers()
             .find(|manager| manager.status.node_id == node_id)
     }
 
     /// Returns the manager that claims to lead, or the one with the highest term if several do.
-    pub fn leader(&self) -> Option<&Manager> {
+    pub(crate) fn leader(&self) -> Option<&Manager> {
         self.managers()
             .filter(|manager| manager.status.is_leader)
             .max_by_key(|manager| manager.status.term)
     }
 
     /// Returns the leader's view of the raft group if it is known, or else the local one.
-    pub fn raft_status(&self) -> &StatusResponse {
+    pub(crate) fn raft_status(&self) -> &StatusResponse {
         &self.leader().unwrap_or(&self.local).status
     }
 
     /// Returns the number of committed entries that `member`, from [`Facts::raft_status`], lacks.
     /// Returns `None` if no leader is known or the member has not responded to it yet.
-    pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
+    pub(crate) fn lag(&self, member: &MemberStatus) -> Option<u64> {
         let commit = self.leader()?.status.commit_index;
         (member.match_index > 0).then(|| commit.saturating_sub(member.match_index))
     }
 
     /// Returns the leader's last consistency check if it failed. The result is ignored once a
     /// checked member is removed, because replacing the diverged member is the remedy.
-    pub fn failed_consistency_check(&self) -> Option<&ConsistencyReport> {
+    pub(crate) fn failed_consistency_check(&self) -> Option<&ConsistencyReport> {
         let status = &self.leader()?.status;
         let is_member = |id| status.members.iter().any(|member| member.raft_id == id);
         status.consistency.as_ref().filter(|report| {
@@ -108,7 +108,7 @@ impl Facts {
     }
 
     /// Returns the name of a manager, or `id` if it is not a member.
-    pub fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
+    pub(crate) fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
         let mut members = self.raft_status().members.iter();
         let member = members.find(|member| member.node_id == id);
         member.map_or(id, |member| &member.name)

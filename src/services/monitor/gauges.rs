@@ -19,7 +19,7 @@ use crate::storage::Store;
 pub(super) struct Gauges(Registry);
 
 impl Gauges {
-    pub fn new(facts: &Facts) -> Result<Gauges> {
+    pub(crate) fn new(facts: &Facts) -> Result<Gauges> {
         let gauges = Gauges(Registry::new());
         gauges.add_manager(facts)?;
         gauges.add_objects(facts)?;
@@ -31,7 +31,7 @@ impl Gauges {
         Ok(gauges)
     }
 
-    pub fn add_caches(&self, store: &Store) -> Result<()> {
+    pub(crate) fn add_caches(&self, store: &Store) -> Result<()> {
         let help = "Memory used by a cache";
         let set_size = self.register("swarm_store_cache_bytes", help, ["cache"])?;
         let (_, object_bytes) = store.cached_objects();
@@ -41,7 +41,7 @@ impl Gauges {
     }
 
     /// Returns the metrics in the Prometheus text format.
-    pub fn encode(&self) -> Result<String> {
+    pub(crate) fn encode(&self) -> Result<String> {
         prometheus::TextEncoder::new().encode_to_string(&self.0.gather())
     }
 
@@ -226,7 +226,7 @@ impl Gauges {
         Ok(())
     }
 
-    pub fn add_dispatcher(&self, dispatcher: &Dispatcher) -> Result<()> {
+    pub(crate) fn add_dispatcher(&self, dispatcher: &Dispatcher) -> Result<()> {
         let counters = dispatcher.counters();
         for (name, help, value) in [
             ("registrations", "Sessions opened", &counters.registrations),

@@ -57,7 +57,7 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    pub async fn bind(
+    pub(crate) async fn bind(
         metrics: Option<SocketAddr>,
         status_page: Option<SocketAddr>,
     ) -> Result<Listeners, BindError> {
@@ -68,7 +68,7 @@ impl Listeners {
     }
 
     /// Serves the configured ports until cancelled.
-    pub async fn serve(self, collector: Arc<Collector>, cancel: CancellationToken) {
+    pub(crate) async fn serve(self, collector: Arc<Collector>, cancel: CancellationToken) {
         // Weak, because lingering connections must not keep the store open.
         let state = Arc::downgrade(&collector);
         let metrics = async {

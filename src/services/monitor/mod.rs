@@ -75,12 +75,12 @@ enum State {
 }
 
 impl Collector {
-    pub fn running(sources: FactSources) -> Arc<Collector> {
+    pub(crate) fn running(sources: FactSources) -> Arc<Collector> {
         Collector::new(State::Running(Arc::new(sources)))
     }
 
     /// Creates the collector of a manager that waits for its unlock key.
-    pub fn locked(status: StatusResponse) -> Arc<Collector> {
+    pub(crate) fn locked(status: StatusResponse) -> Arc<Collector> {
         Collector::new(State::Locked(Box::new(status)))
     }
 
@@ -94,7 +94,7 @@ impl Collector {
         })
     }
 
-    pub fn server(self: &Arc<Self>) -> MonitoringServer<Collector> {
+    pub(crate) fn server(self: &Arc<Self>) -> MonitoringServer<Collector> {
         MonitoringServer::from_arc(self.clone())
     }
 

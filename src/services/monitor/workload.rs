@@ -74,12 +74,12 @@ pub(super) struct ServiceFacts {
 }
 
 impl ServiceFacts {
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.service.spec().annotations().name
     }
 
     /// Returns the state of an unfinished update or rollback.
-    pub fn rollout(&self) -> Option<UpdateState> {
+    pub(crate) fn rollout(&self) -> Option<UpdateState> {
         match self.service.update_status().state() {
             UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => None,
             state => Some(state),

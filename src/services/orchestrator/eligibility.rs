@@ -16,7 +16,7 @@ const PROCESS_EXECUTOR: &str = "process";
 
 /// The eligibility of a node for a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Eligibility {
+pub(crate) enum Eligibility {
     /// The node should run a task.
     Eligible,
     /// The node is paused: its task stays, but is not replaced.
@@ -27,7 +27,7 @@ pub enum Eligibility {
 
 /// The conditions that a node must meet to run a global service.
 #[derive(Debug)]
-pub struct NodeRequirements {
+pub(crate) struct NodeRequirements {
     constraints: Vec<Constraint>,
     /// Whether the tasks are host processes rather than containers.
     is_process: bool,
@@ -35,7 +35,7 @@ pub struct NodeRequirements {
 }
 
 impl NodeRequirements {
-    pub fn of(service: &Service) -> NodeRequirements {
+    pub(crate) fn of(service: &Service) -> NodeRequirements {
         let spec = service.spec().task.as_ref();
         NodeRequirements {
             constraints: constraint::from_spec(spec),
@@ -45,7 +45,7 @@ impl NodeRequirements {
     }
 
     /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
-    pub fn eligibility(&self, node: &Node) -> Eligibility {
+    pub(crate) fn eligibility(&self, node: &Node) -> Eligibility {
         let meets_requirements =
             constraint::matches_all(&self.constraints, node) && has_executor(node, self.is_process);
         if task::is_down_drained_or_removed(Some(node)) || !meets_requirements {
@@ -61,7 +61,7 @@ impl NodeRequirements {
 
     /// Returns true if the service may create a task on the node. Jobs require a ready node,
     /// because an unreachable one would prevent completion.
-    pub fn can_create_on(&self, node: &Node) -> bool {
+    pub(crate) fn can_create_on(&self, node: &Node) -> bool {
         let state = node.status.as_ref().map(|status| status.state);
         let is_ready = state == Some(node_status::State::Ready as i32);
         self.eligibility(node) == Eligibility::Eligible && (is_ready || !self.is_job)

@@ -35,7 +35,7 @@ struct SlotRestarts {
 
 /// The fields of a task that are needed to rebuild its slot's history.
 #[derive(Debug, Clone, Copy)]
-pub struct RestartRecord {
+pub(crate) struct RestartRecord {
     pub created: Timestamp,
     pub spec_version: Version,
     /// Whether the restart policy counts only the restarts within a time window.
@@ -46,7 +46,7 @@ pub struct RestartRecord {
 
 impl RestartRecord {
     /// Returns `None` if the task has unlimited restarts or no spec version.
-    pub fn of(task: &Task) -> Option<RestartRecord> {
+    pub(crate) fn of(task: &Task) -> Option<RestartRecord> {
         if task.spec().restart().max_attempts == 0 {
             return None;
         }
@@ -61,7 +61,7 @@ impl RestartRecord {
 
 /// Returns true if the task exited or failed, as opposed to being stopped, evicted or orphaned.
 /// Only such tasks consume a restart attempt.
-pub fn has_exited(task: &Task) -> bool {
+pub(crate) fn has_exited(task: &Task) -> bool {
     (task::observed_state(task) == task::COMPLETE || task::has_failed(task)) && !was_evicted(task)
 }
 
@@ -69,7 +69,7 @@ impl RestartHistory {
     /// Returns true if the restart policy allows replacing the task. A task that the constraint
     /// enforcer evicted is always replaced. `max_attempts` applies only to a task that
     /// [`has_exited`], and not, for example, to one whose node is down or drained.
-    pub fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
+    pub(crate) fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
         if was_evicted(task) {
             return true;
         }
@@ -119,7 +119,7 @@ impl RestartHistory {
     }
 
     /// Rebuilds a slot's history from its tasks of the newest spec version.
-    pub fn rebuild(&mut self, key: &SlotKey, mut tasks: Vec<RestartRecord>) {
+    pub(crate) fn rebuild(&mut self, key: &SlotKey, mut tasks: Vec<RestartRecord>) {
         let Some(newest) = tasks.iter().map(|record| record.spec_version.index).max() else {
             return;
         };

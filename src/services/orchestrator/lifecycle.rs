@@ -93,7 +93,7 @@ pub struct TaskFactory {
 impl TaskFactory {
     /// Builds a task from the current spec. A global task has slot 0 and a `node_id`. The desired
     /// state is RUNNING, or COMPLETE for a job.
-    pub fn new_task(&self, service: &Service, slot: u64, node_id: &str) -> Task {
+    pub(crate) fn new_task(&self, service: &Service, slot: u64, node_id: &str) -> Task {
         let spec = service.spec.clone().unwrap_or_default();
         let cluster = self.cluster.as_ref();
         let cluster_default = || cluster?.spec().task_defaults().log_driver.clone();

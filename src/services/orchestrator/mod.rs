@@ -18,7 +18,7 @@
 //! All of this is level-triggered (see [`super::leader::reconcile`]): every transaction rereads the
 //! objects it depends on, and a new leader continues from the store alone ([`resume`]).
 
-pub mod eligibility;
+pub(crate) mod eligibility;
 pub(crate) mod enforcer;
 pub(crate) mod global;
 pub(crate) mod history;
@@ -36,4 +36,4 @@ pub(crate) mod slots;
 pub(crate) mod start;
 mod steady;
 pub(crate) mod stop;
-pub mod updater;
+pub(crate) mod updater;

@@ -122,7 +122,7 @@ pub struct Pass<M> {
 }
 
 /// Reads a node (`None` if it was removed) and all tasks on it.
-pub async fn read_node_and_tasks(
+pub(crate) async fn read_node_and_tasks(
     store: &Store,
     id: String,
 ) -> Result<(Option<Arc<Node>>, Vec<Arc<Task>>), StoreError> {

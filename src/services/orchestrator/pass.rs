@@ -21,7 +21,7 @@ use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
 /// restarts of others. It is low in unit tests, so that they cover scale-ups of several passes.
-pub const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
+pub(crate) const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 
 /// Number of applied log entries after which a pass leaves its remaining services to the next pass.
 /// Passes must be short, because a task that fails during one is restarted only by the next, and
@@ -199,7 +199,7 @@ fn repair_if_needed<M: ServiceMode>(
 
 /// Creates a task in each of the slots (replica numbers). Returns the slots that are now filled,
 /// omitting those for which the store rejected the task.
-pub async fn create_in_slots(
+pub(crate) async fn create_in_slots(
     batch: &mut Batch,
     service: &Service,
     slots: &[u64],

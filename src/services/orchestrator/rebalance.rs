@@ -64,12 +64,12 @@ pub fn begin(
 }
 
 /// Returns true if `task` is the new task of a move and is not running yet.
-pub fn is_in_progress(task: &Task) -> bool {
+pub(crate) fn is_in_progress(task: &Task) -> bool {
     task::is_runnable(task) && task::observed_state(task) < RUNNING && moved_task_id(task).is_some()
 }
 
 /// Returns true if `task` is the new task of a move and is running, terminated or unschedulable.
-pub fn can_finish_move(task: &Task) -> bool {
+pub(crate) fn can_finish_move(task: &Task) -> bool {
     let state = task::observed_state(task);
     let unschedulable = state == PENDING && !task.status().err.is_empty();
     task::is_runnable(task) && (state >= RUNNING || unschedulable) && moved_task_id(task).is_some()

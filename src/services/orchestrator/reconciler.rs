@@ -26,7 +26,7 @@ use crate::storage::{
 
 /// The state of an orchestrator between passes.
 #[derive(Debug, Default)]
-pub struct Orchestrator<M> {
+pub(crate) struct Orchestrator<M> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
     tasks_allowed_by_node: HashMap<String, TasksAllowed>,
@@ -195,7 +195,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
 impl<M: ServiceMode> Orchestrator<M> {
     /// Creates an orchestrator that takes task IDs from `ids`.
     #[cfg(test)]
-    pub fn new(ids: IdSource) -> Orchestrator<M> {
+    pub(crate) fn new(ids: IdSource) -> Orchestrator<M> {
         Orchestrator {
             ids,
             ..Orchestrator::default()

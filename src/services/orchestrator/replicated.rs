@@ -24,10 +24,10 @@ use crate::services::leader::reconcile::{read, update_items};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// The control loop that orchestrates replicated services.
-pub type ReplicatedOrchestrator = Orchestrator<ReplicatedMode>;
+pub(crate) type ReplicatedOrchestrator = Orchestrator<ReplicatedMode>;
 
 #[derive(Debug, Default)]
-pub struct ReplicatedMode {
+pub(crate) struct ReplicatedMode {
     /// Scale-ups that take several passes, by service ID.
     scale_ups: HashMap<String, ScaleUp>,
 }

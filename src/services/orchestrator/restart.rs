@@ -16,7 +16,7 @@ use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
 
 /// Service label that enables exponential restart backoff up to the given duration, such as `5m`.
-pub const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
+pub(crate) const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
 
 /// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
 const BACKOFF_BASE: Duration = Duration::from_millis(500);
@@ -99,7 +99,7 @@ pub fn restart(
 /// Returns true if `last`, the newest task of a slot in which all were told to stop, keeps the slot
 /// from being refilled. It does if the restart policy forbids a replacement, except during a
 /// rollback, which refills such slots.
-pub fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
+pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHistory) -> bool {
     !updater::is_rolling_back(service) && !history.should_restart(last, &SlotKey::of(last, service))
 }
 

@@ -20,7 +20,7 @@ use crate::storage::{By, ReadTx, StoreError};
 
 /// The unfinished work for one service mode.
 #[derive(Debug, Default)]
-pub struct UnfinishedWork {
+pub(crate) struct UnfinishedWork {
     /// The IDs of all services of the mode.
     pub services: HashSet<String>,
     /// The services and tasks to reconcile.
@@ -32,7 +32,7 @@ pub struct UnfinishedWork {
 
 /// Scans the tasks of the services of mode `M`, and those without a service if `M` removes them.
 /// `needs_repair` selects the tasks to queue in `pending.tasks`.
-pub fn find_unfinished_work<M: ServiceMode>(
+pub(crate) fn find_unfinished_work<M: ServiceMode>(
     view: &ReadTx,
     now: Now,
     needs_repair: impl Fn(&Task) -> bool,

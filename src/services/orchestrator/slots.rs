@@ -35,7 +35,10 @@ pub fn group(tasks: Vec<Arc<Task>>, mut keeps_slot: impl FnMut(&Task) -> bool) -
 
 /// Returns those of a slot's `tasks` that occupy it: the runnable ones or, if there are none, the
 /// newest task if `keeps_slot` returns true for it. The result is empty for a free slot.
-pub fn occupants(tasks: &[Arc<Task>], keeps_slot: impl FnOnce(&Task) -> bool) -> Vec<Arc<Task>> {
+pub(crate) fn occupants(
+    tasks: &[Arc<Task>],
+    keeps_slot: impl FnOnce(&Task) -> bool,
+) -> Vec<Arc<Task>> {
     let mut occupants = tasks.to_vec();
     occupants.retain(|task| task::is_runnable(task));
     if occupants.is_empty() {
@@ -51,7 +54,7 @@ pub fn occupants(tasks: &[Arc<Task>], keeps_slot: impl FnOnce(&Task) -> bool) ->
 /// the end. The order takes one slot from each node in turn, so the nodes with the most slots lose
 /// the most. Within a node, slots with a running task come first. Slots without a node or with
 /// several tasks come last of all.
-pub fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
+pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     let is_running = |task: &Arc<Task>| task::observed_state(task) == RUNNING;
     let (running, not_running): (Vec<_>, Vec<_>) = occupied
         .iter()
@@ -76,7 +79,7 @@ pub fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
 }
 
 /// Returns the unoccupied slot numbers, ascending from 1.
-pub fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
+pub(crate) fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
     (1u64..).filter(|slot| !occupied.contains_key(slot))
 }
 
@@ -90,7 +93,7 @@ pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {
 
 /// If a slot's tasks are the old and the new task of a rebalance move, returns only the old one.
 /// Otherwise returns them all.
-pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
+pub(crate) fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
     match tasks.as_slice() {
         [new, old] | [old, new] if moved_task_id(new) == Some(&old.id) => vec![Arc::clone(old)],
         _ => tasks,

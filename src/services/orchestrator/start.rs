@@ -56,7 +56,7 @@ impl DelayedStart {
 
 /// Starts a task if it is still prepared, and returns `None`. If another task of its slot blocks
 /// the start, returns when to try again.
-pub fn try_start(
+pub(crate) fn try_start(
     tx: &mut Tx,
     id: &str,
     now: Timestamp,
@@ -160,7 +160,7 @@ pub struct DueStart {
 
 /// The schedule of start attempts.
 #[derive(Debug, Default)]
-pub struct DelayedStarts {
+pub(crate) struct DelayedStarts {
     by_task: BTreeMap<String, ScheduledStart>,
     /// The due time and task ID of each start that waits for a time.
     by_time: BTreeSet<(Instant, String)>,
@@ -183,7 +183,7 @@ struct ScheduledStart {
 
 impl DelayedStarts {
     /// Schedules a start attempt, replacing any earlier one for the task.
-    pub fn schedule(&mut self, start: DelayedStart, now: Instant) {
+    pub(crate) fn schedule(&mut self, start: DelayedStart, now: Instant) {
         let id = start.task_id;
         let mut scheduled = ScheduledStart {
             needs_repair: self.remove(&id).is_some_and(|old| old.needs_repair),
@@ -208,21 +208,21 @@ impl DelayedStarts {
     }
 
     /// Returns true if a start attempt is scheduled for a fixed time.
-    pub fn has_due_time(&self, task_id: &str) -> bool {
+    pub(crate) fn has_due_time(&self, task_id: &str) -> bool {
         let start = self.by_task.get(task_id);
         start.is_some_and(|start| start.due.is_some())
     }
 
     /// Postpones the replacement of a task until its start delay ends. Returns `false` and does
     /// nothing if the task is not in a start delay.
-    pub fn defer_repair(&mut self, task_id: &str) -> bool {
+    pub(crate) fn defer_repair(&mut self, task_id: &str) -> bool {
         let start = self.by_task.get_mut(task_id);
         let timed = start.filter(|start| start.due.is_some());
         timed.map(|start| start.needs_repair = true).is_some()
     }
 
     /// Retries the starts that are blocked on the task, node or service `object_id`.
-    pub fn retry_blocked_on(&mut self, object_id: &str, now: Instant) {
+    pub(crate) fn retry_blocked_on(&mut self, object_id: &str, now: Instant) {
         if let Some(changed) = &mut self.changed_during_pass {
             changed.insert(object_id.to_owned());
         }
@@ -238,18 +238,18 @@ impl DelayedStarts {
     }
 
     /// Drops the start attempt of a deleted task.
-    pub fn cancel(&mut self, task_id: &str) {
+    pub(crate) fn cancel(&mut self, task_id: &str) {
         self.remove(task_id);
     }
 
     /// Returns the time of the next start attempt.
-    pub fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.by_time.first().map(|(due, _)| *due)
     }
 
     /// Takes the start attempts that are due, oldest first. Their results go to
     /// [`DelayedStarts::settle`].
-    pub fn take_due(&mut self, now: Instant) -> Vec<DueStart> {
+    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<DueStart> {
         let mut due_starts = Vec::new();
         while let Some((_, task_id)) = self.by_time.first().filter(|(due, _)| *due <= now).cloned()
         {
@@ -265,7 +265,7 @@ impl DelayedStarts {
 
     /// Ends an orchestrator pass by scheduling the start attempts that it deferred. Those whose
     /// blocker changed during the pass are due at once.
-    pub fn settle(&mut self, deferred: Vec<DelayedStart>, now: Instant) {
+    pub(crate) fn settle(&mut self, deferred: Vec<DelayedStart>, now: Instant) {
         for start in deferred {
             self.schedule(start, now);
         }

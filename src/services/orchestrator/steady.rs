@@ -9,7 +9,7 @@ use crate::api::types::{Service, Task};
 
 /// The check for one service. Its tasks can be added in any order.
 #[derive(Debug, Default)]
-pub struct SteadyCheck {
+pub(crate) struct SteadyCheck {
     /// The slot of each *runnable* task, which is one that has not been told to stop.
     runnable_slots: Vec<u64>,
     /// The slot of each other task.
@@ -18,7 +18,7 @@ pub struct SteadyCheck {
 }
 
 impl SteadyCheck {
-    pub fn add(&mut self, service: &Service, task: &Task) {
+    pub(crate) fn add(&mut self, service: &Service, task: &Task) {
         if task::is_runnable(task) {
             self.runnable_slots.push(task.slot);
             self.has_outdated_task = self.has_outdated_task || is_outdated(service, task, None);
@@ -30,7 +30,7 @@ impl SteadyCheck {
     /// Returns the occupied slots in ascending order, or `None` if the service is not steady. It is
     /// steady if no update is in progress, the slots do not outnumber the replicas, and every slot
     /// with tasks has exactly one runnable task, which matches the service's spec.
-    pub fn into_steady_slots(self, service: &Service) -> Option<Vec<u64>> {
+    pub(crate) fn into_steady_slots(self, service: &Service) -> Option<Vec<u64>> {
         let mut slots = self.runnable_slots;
         slots.sort_unstable();
         let has_runnable_task = |slot| slots.binary_search(slot).is_ok();

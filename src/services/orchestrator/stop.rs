@@ -6,14 +6,14 @@
 use crate::api::types::Task;
 
 /// Label with the reason code, such as `update`.
-pub const REASON_LABEL: &str = "swarmmanager.stop-reason";
+pub(crate) const REASON_LABEL: &str = "swarmmanager.stop-reason";
 /// Label with a clause that completes "stopped because".
-pub const DETAIL_LABEL: &str = "swarmmanager.stop-detail";
+pub(crate) const DETAIL_LABEL: &str = "swarmmanager.stop-detail";
 
 /// The reason why the manager stops a task.
 #[derive(Debug, Clone, PartialEq, Eq, strum_macros::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
-pub enum StopReason {
+pub(crate) enum StopReason {
     Update,
     Rollback,
     Scale,
@@ -40,7 +40,7 @@ pub enum StopReason {
 
 impl StopReason {
     /// Returns the value of [`REASON_LABEL`].
-    pub fn code(&self) -> &'static str {
+    pub(crate) fn code(&self) -> &'static str {
         self.into()
     }
 
@@ -66,7 +66,7 @@ impl StopReason {
     }
 
     /// Records the reason in the task's labels, unless it already has one.
-    pub fn record(&self, task: &mut Task) {
+    pub(crate) fn record(&self, task: &mut Task) {
         let labels = &mut task.annotations.get_or_insert_default().labels;
         if !labels.contains_key(REASON_LABEL) {
             labels.insert(REASON_LABEL.to_owned(), self.code().to_owned());
@@ -76,7 +76,7 @@ impl StopReason {
 }
 
 /// Returns the recorded reason code and detail.
-pub fn reason_of(task: &Task) -> Option<(&str, &str)> {
+pub(crate) fn reason_of(task: &Task) -> Option<(&str, &str)> {
     let labels = &task.annotations.as_ref()?.labels;
     Some((labels.get(REASON_LABEL)?, labels.get(DETAIL_LABEL)?))
 }

@@ -19,14 +19,14 @@ pub struct Debounce {
 }
 
 impl Debounce {
-    pub fn record_change(&mut self, now: Instant) {
+    pub(crate) fn record_change(&mut self, now: Instant) {
         let first_change = *self.first_change.get_or_insert(now);
         let is_overdue = now.duration_since(first_change) > DELAY_MAX;
         self.due = Some(if is_overdue { now } else { now + QUIET_PERIOD });
     }
 
     /// Returns when the next pass is due, or `None` if nothing has changed since the last one.
-    pub fn due(&self) -> Option<Instant> {
+    pub(crate) fn due(&self) -> Option<Instant> {
         self.due
     }
 

@@ -14,7 +14,7 @@ use tracing::warn;
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 
 /// Number of failures within [`WINDOW`] at which a node is ranked last.
-pub const THRESHOLD: usize = 5;
+pub(crate) const THRESHOLD: usize = 5;
 
 /// Maximum failures recorded per node and version.
 const FAILURES_MAX: usize = 100;

@@ -49,7 +49,7 @@ use state::State;
 /// A read-only handle to the scheduler's model. It outlives leadership terms and refers to the
 /// model of the current one. Its queries return `None` while no model is loaded.
 #[derive(Debug, Default, Clone)]
-pub struct SchedulerView(Arc<Mutex<Weak<Mutex<State>>>>);
+pub(crate) struct SchedulerView(Arc<Mutex<Weak<Mutex<State>>>>);
 
 impl SchedulerView {
     fn state(&self) -> Arc<Mutex<State>> {
@@ -68,14 +68,14 @@ impl SchedulerView {
 
     /// Returns the model's node usage counters, for comparison with a recount.
     #[cfg(test)]
-    pub fn counts(&self) -> Vec<String> {
+    pub(crate) fn counts(&self) -> Vec<String> {
         self.state().lock().nodes.counts()
     }
 }
 
 /// The scheduler's reconciler.
 #[derive(Debug, Default)]
-pub struct SchedulerLoop {
+pub(crate) struct SchedulerLoop {
     /// Each leadership term has its own model, because the previous term's `load` may still be
     /// running on the blocking pool and writing to the old one.
     state: Arc<Mutex<State>>,

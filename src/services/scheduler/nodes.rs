@@ -31,7 +31,7 @@ impl NodeIndex {
 
 /// A node's sort key, the same for all services. The node with the fewest active tasks is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rank {
+pub(crate) struct Rank {
     active_tasks: u32,
     /// The tie-breaker: a number that sorts like the node ID.
     order: u64,
@@ -42,7 +42,7 @@ pub struct Rank {
 pub type HostPort = (i32, u32);
 
 /// Returns the task's fixed host-mode ports, excluding those that the node chooses.
-pub fn host_ports(task: &Task) -> Vec<HostPort> {
+pub(crate) fn host_ports(task: &Task) -> Vec<HostPort> {
     let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     ports
         .filter(|port| port.publish_mode == PublishMode::Host as i32 && port.published_port != 0)
@@ -76,7 +76,7 @@ impl TaskUsage {
 
 /// A node and the resources in use on it.
 #[derive(Debug, Clone, Default)]
-pub struct NodeInfo {
+pub(crate) struct NodeInfo {
     pub id: Arc<str>,
     /// An integer that sorts like the node ID.
     order: u64,
@@ -97,28 +97,28 @@ pub struct NodeInfo {
 
 impl NodeInfo {
     /// Returns the unreserved CPU, which is negative if the node has shrunk below its reservations.
-    pub fn nano_cpus_left(&self) -> i128 {
+    pub(crate) fn nano_cpus_left(&self) -> i128 {
         i128::from(self.capacity().nano_cpus) - self.nano_cpus_reserved
     }
 
-    pub fn memory_bytes_left(&self) -> i128 {
+    pub(crate) fn memory_bytes_left(&self) -> i128 {
         i128::from(self.capacity().memory_bytes) - self.memory_bytes_reserved
     }
 
-    pub fn generic_left(&self) -> &[GenericResource] {
+    pub(crate) fn generic_left(&self) -> &[GenericResource] {
         &self.generic_left
     }
 
-    pub fn uses_port(&self, port: HostPort) -> bool {
+    pub(crate) fn uses_port(&self, port: HostPort) -> bool {
         self.host_ports.contains_key(&port)
     }
 
-    pub fn active_tasks(&self) -> u32 {
+    pub(crate) fn active_tasks(&self) -> u32 {
         self.active
     }
 
     /// Returns whether the node's reserved CPU, memory and task counts are the sums over `usages`.
-    pub fn is_sum_of(&self, usages: &[&TaskUsage]) -> bool {
+    pub(crate) fn is_sum_of(&self, usages: &[&TaskUsage]) -> bool {
         let sum = |of: fn(&TaskUsage) -> i64| -> i128 {
             usages.iter().map(|usage| i128::from(of(usage))).sum()
         };
@@ -180,7 +180,7 @@ impl Nodes {
     }
 
     /// Returns the number of node indexes, including free ones.
-    pub fn index_count(&self) -> usize {
+    pub(crate) fn index_count(&self) -> usize {
         self.infos.len()
     }
 
@@ -188,23 +188,23 @@ impl Nodes {
         self.by_id.get(id).copied()
     }
 
-    pub fn info(&self, index: NodeIndex) -> Option<&NodeInfo> {
+    pub(crate) fn info(&self, index: NodeIndex) -> Option<&NodeInfo> {
         self.infos.get(index.position())?.as_ref()
     }
 
     /// Returns a node and its usage, if the node object is known.
-    pub fn node_and_info(&self, index: NodeIndex) -> Option<(&Arc<Node>, &NodeInfo)> {
+    pub(crate) fn node_and_info(&self, index: NodeIndex) -> Option<(&Arc<Node>, &NodeInfo)> {
         let info = self.info(index)?;
         Some((info.node.as_ref()?, info))
     }
 
     /// Iterates over the known nodes, best first.
-    pub fn ranking(&self) -> impl Iterator<Item = NodeIndex> {
+    pub(crate) fn ranking(&self) -> impl Iterator<Item = NodeIndex> {
         self.ranking.iter().map(|rank| rank.index)
     }
 
     /// Iterates over the known nodes that rank after `rank`, or over all for `None`, best first.
-    pub fn ranked_after<'a>(
+    pub(crate) fn ranked_after<'a>(
         &'a self,
         rank: Option<&Rank>,
     ) -> impl Iterator<Item = &'a Rank> + use<'a> {
@@ -219,18 +219,18 @@ impl Nodes {
     }
 
     /// Iterates over the nodes with active tasks of a service, in no particular order.
-    pub fn with_service(&self, service: &str) -> impl Iterator<Item = NodeIndex> {
+    pub(crate) fn with_service(&self, service: &str) -> impl Iterator<Item = NodeIndex> {
         let counts = self.service_counts.get(service).into_iter().flatten();
         counts.map(|(index, _)| *index)
     }
 
     /// Returns the nodes that have changed since the last call.
-    pub fn take_changed(&mut self) -> BTreeSet<NodeIndex> {
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<NodeIndex> {
         std::mem::take(&mut self.changed_nodes)
     }
 
     /// Adds a node or replaces its `Node` object.
-    pub fn set_node(&mut self, node: &Arc<Node>) -> NodeIndex {
+    pub(crate) fn set_node(&mut self, node: &Arc<Node>) -> NodeIndex {
         let index = self.find_or_allocate(&node.id);
         self.remove_from_ranking(index);
         if let Some(info) = self.info_mut(index) {
@@ -255,7 +255,7 @@ impl Nodes {
     }
 
     /// Returns a node's index, allocating one if the node is not tracked yet.
-    pub fn find_or_allocate(&mut self, id: &str) -> NodeIndex {
+    pub(crate) fn find_or_allocate(&mut self, id: &str) -> NodeIndex {
         if let Some(index) = self.find(id) {
             return index;
         }
@@ -293,7 +293,7 @@ impl Nodes {
     }
 
     /// Adds a task's usage and its `assigned` generic resources to a node.
-    pub fn add_task(
+    pub(crate) fn add_task(
         &mut self,
         index: NodeIndex,
         task_id: &Arc<str>,
@@ -348,7 +348,7 @@ impl Nodes {
     }
 
     /// Updates whether a task is active. Returns true if it has just become inactive.
-    pub fn set_desired_state(
+    pub(crate) fn set_desired_state(
         &mut self,
         index: NodeIndex,
         usage: &mut TaskUsage,
@@ -370,7 +370,7 @@ impl Nodes {
     }
 
     /// Selects generic resources without assigning them. Returns `None` if the node lacks them.
-    pub fn select_generic(
+    pub(crate) fn select_generic(
         &self,
         index: NodeIndex,
         reservations: &[GenericResource],
@@ -430,7 +430,7 @@ impl Nodes {
     }
 
     /// Returns `None` for a node that is not known.
-    pub fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
+    pub(crate) fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
         let (_, info) = self.node_and_info(index)?;
         Some(Rank {
             active_tasks: info.active,
@@ -452,7 +452,7 @@ impl Nodes {
 
 #[cfg(test)]
 impl Nodes {
-    pub fn evaluations(&self) -> u64 {
+    pub(crate) fn evaluations(&self) -> u64 {
         self.evaluations.get()
     }
 

@@ -12,14 +12,14 @@ const STEP: u64 = 1 << 32;
 
 /// An order-preserving map from IDs to integers.
 #[derive(Debug, Default, Clone)]
-pub struct IdOrder {
+pub(crate) struct IdOrder {
     numbers: BTreeMap<Arc<str>, u64>,
 }
 
 impl IdOrder {
     /// Adds an ID and returns its number. If no unused number is left between its neighbors, it
     /// still adds the ID but returns `None`, and the caller must call `renumber`.
-    pub fn insert(&mut self, id: &Arc<str>) -> Option<u64> {
+    pub(crate) fn insert(&mut self, id: &Arc<str>) -> Option<u64> {
         let mut below = self.numbers.range::<str, _>((Unbounded, Excluded(&**id)));
         let below = below.next_back().map_or(0, |(_, number)| *number);
         let mut above = self.numbers.range::<str, _>((Excluded(&**id), Unbounded));
@@ -31,7 +31,7 @@ impl IdOrder {
         (number != below).then_some(number)
     }
 
-    pub fn remove(&mut self, id: &str) {
+    pub(crate) fn remove(&mut self, id: &str) {
         self.numbers.remove(id);
     }
 

@@ -30,7 +30,7 @@ struct SortKey {
 
 /// The service-specific inputs of a node's [`SortKey`].
 #[derive(Debug, Clone)]
-pub struct SortKeyInputs {
+pub(crate) struct SortKeyInputs {
     pub service: Arc<str>,
     /// Recent failure counts of this service's version, for the nodes that reach the threshold.
     pub faulty: HashMap<NodeIndex, usize>,
@@ -87,13 +87,17 @@ impl FromIterator<SortKey> for NodeQueue {
 /// An iterator over candidate nodes, best first. A node is yielded again only after
 /// [`Candidates::requeue`].
 #[derive(Debug)]
-pub enum Candidates {
+pub(crate) enum Candidates {
     Flat(Flat),
     Tree(Tree),
 }
 
 impl Candidates {
-    pub fn new(key_inputs: SortKeyInputs, spread: &[SpreadLabel], nodes: &Nodes) -> Candidates {
+    pub(crate) fn new(
+        key_inputs: SortKeyInputs,
+        spread: &[SpreadLabel],
+        nodes: &Nodes,
+    ) -> Candidates {
         if spread.is_empty() {
             Candidates::Flat(Flat {
                 key_inputs,
@@ -107,7 +111,7 @@ impl Candidates {
     }
 
     /// Returns the best remaining node.
-    pub fn next(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
+    pub(crate) fn next(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
         match self {
             Candidates::Flat(flat) => flat.next(nodes),
             Candidates::Tree(tree) => tree.next(),
@@ -115,7 +119,7 @@ impl Candidates {
     }
 
     /// Requeues the last candidate after a task has been added to it.
-    pub fn requeue(&mut self, nodes: &Nodes, index: NodeIndex) {
+    pub(crate) fn requeue(&mut self, nodes: &Nodes, index: NodeIndex) {
         match self {
             Candidates::Flat(flat) => flat.requeue(nodes, index),
             Candidates::Tree(tree) => tree.requeue(nodes, index),
@@ -126,7 +130,7 @@ impl Candidates {
 /// The candidates of a group without spread preferences. Nodes without a task of the service rank
 /// first, and are taken lazily from [`Nodes::ranking`] to avoid sorting all nodes.
 #[derive(Debug)]
-pub struct Flat {
+pub(crate) struct Flat {
     key_inputs: SortKeyInputs,
     /// The last node without a task of the service that was yielded.
     cursor: Option<Rank>,

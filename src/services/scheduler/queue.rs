@@ -114,7 +114,7 @@ impl Blocked {
 
 /// The explanations to write for a group.
 #[derive(Debug, Default)]
-pub struct Explanations {
+pub(crate) struct Explanations {
     /// The task ID and text of each explanation to write now.
     pub tasks: Vec<(Arc<str>, String)>,
     /// The time at which more are due, if any were held back.
@@ -124,7 +124,7 @@ pub struct Explanations {
 impl Group {
     /// Returns up to `limit` explanations and marks them as written. New tasks get theirs
     /// immediately, whereas rewrites are rate-limited.
-    pub fn take_explanations(&mut self, now: Instant, limit: usize) -> Explanations {
+    pub(crate) fn take_explanations(&mut self, now: Instant, limit: usize) -> Explanations {
         let mut explanations = Explanations::default();
         let Some(blocked) = &self.blocked else {
             return explanations;
@@ -217,7 +217,7 @@ impl Queue {
     }
 
     /// Returns the groups, ordered by their oldest task.
-    pub fn in_order(&self) -> Vec<GroupId> {
+    pub(crate) fn in_order(&self) -> Vec<GroupId> {
         let groups = self.groups.iter();
         let mut order: Vec<(ArrivalNumber, GroupId)> = groups
             .filter_map(|(id, group)| Some((*group.tasks.first_key_value()?.0, *id)))
@@ -240,7 +240,7 @@ impl Queue {
     }
 
     /// Reinserts a group unless it is empty. Drops its cached rejections if over the memory limit.
-    pub fn put_back(&mut self, id: GroupId, mut group: Group) {
+    pub(crate) fn put_back(&mut self, id: GroupId, mut group: Group) {
         if group.tasks.is_empty() {
             return;
         }

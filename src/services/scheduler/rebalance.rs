@@ -18,7 +18,7 @@ use crate::api::types::Task;
 
 /// One service's movable tasks, which are interchangeable.
 #[derive(Debug)]
-pub struct MovableTasks {
+pub(crate) struct MovableTasks {
     /// A representative task.
     pub example: Task,
     /// Task IDs by node ID.
@@ -27,7 +27,7 @@ pub struct MovableTasks {
 
 /// A planned move of a task. `from` and `to` are node IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Move {
+pub(crate) struct Move {
     pub task_id: Arc<str>,
     pub from: Arc<str>,
     pub to: Arc<str>,
@@ -40,7 +40,11 @@ type SpreadScore = (Vec<u64>, u32, u32);
 
 impl SchedulerView {
     /// Plans up to `moves_max` moves, service by service. Returns `None` if no model is loaded.
-    pub fn rebalance(&self, services: Vec<MovableTasks>, moves_max: usize) -> Option<Vec<Move>> {
+    pub(crate) fn rebalance(
+        &self,
+        services: Vec<MovableTasks>,
+        moves_max: usize,
+    ) -> Option<Vec<Move>> {
         let mut state = self.copy(|_| true)?;
         let now = Instant::now();
         let mut moves = Vec::new();

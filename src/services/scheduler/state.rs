@@ -75,7 +75,7 @@ pub struct Unconfirmed {
 
 /// A task that awaits confirmation.
 #[derive(Debug)]
-pub struct Preassigned {
+pub(crate) struct Preassigned {
     pub node_id: String,
     pub service: Arc<str>,
     pub requirements: Arc<Requirements>,
@@ -265,7 +265,7 @@ impl State {
     }
 
     /// Rolls back a rejected decision. `task` is the task as stored, or `None` if it is gone.
-    pub fn undo_decision(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
+    pub(crate) fn undo_decision(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
         if !self.is_tentative(task_id) {
             return;
         }

@@ -20,7 +20,7 @@ use super::state::State;
 use crate::api::types::{Node, Service, Task};
 
 /// Maximum example nodes per reason.
-pub const EXAMPLES_MAX: usize = 5;
+pub(crate) const EXAMPLES_MAX: usize = 5;
 
 /// The filter results of all nodes for one task.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl ExampleNode {
 impl SchedulerView {
     /// Evaluates all nodes, or only `preassigned_node` if it is given. Returns `None` if no model
     /// is loaded.
-    pub fn survey(
+    pub(crate) fn survey(
         &self,
         service_id: &str,
         requirements: &Requirements,
@@ -78,7 +78,7 @@ impl SchedulerView {
     }
 
     /// Copies the model for a dry run of `service`. Returns `None` if no model is loaded.
-    pub fn copy_for_dry_run(&self, service: &Service) -> Option<DryRunModel> {
+    pub(crate) fn copy_for_dry_run(&self, service: &Service) -> Option<DryRunModel> {
         let mut state = self.copy(|id| id == service.id)?;
         state.observe_service(service);
         Some(DryRunModel(state))
@@ -87,11 +87,11 @@ impl SchedulerView {
 
 /// A copy of the model for a dry run.
 #[derive(Debug)]
-pub struct DryRunModel(State);
+pub(crate) struct DryRunModel(State);
 
 impl DryRunModel {
     /// Places tasks on the copy and returns (task ID, node ID) for those that fit.
-    pub fn place(&mut self, tasks: &[Task], now: Instant) -> Vec<(Arc<str>, Arc<str>)> {
+    pub(crate) fn place(&mut self, tasks: &[Task], now: Instant) -> Vec<(Arc<str>, Arc<str>)> {
         for task in tasks {
             self.0.observe_task(task, now);
         }
@@ -108,7 +108,7 @@ impl DryRunModel {
     }
 
     /// Evaluates the nodes for one more task. Leaves out a node if `skip` returns true for its ID.
-    pub fn survey(
+    pub(crate) fn survey(
         &self,
         service_id: &str,
         requirements: &Requirements,
@@ -118,13 +118,13 @@ impl DryRunModel {
     }
 
     /// Returns a node and its number of active tasks.
-    pub fn node(&self, id: &str) -> Option<(&Arc<Node>, u32)> {
+    pub(crate) fn node(&self, id: &str) -> Option<(&Arc<Node>, u32)> {
         let (node, info) = self.0.nodes.node_and_info(self.0.nodes.find(id)?)?;
         Some((node, info.active_tasks()))
     }
 
     /// Iterates over the node IDs, those with the fewest active tasks first.
-    pub fn node_ids(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub(crate) fn node_ids(&self) -> impl Iterator<Item = &Arc<str>> {
         let nodes = &self.0.nodes;
         let ranking = nodes.ranking();
         ranking.filter_map(|index| Some(&nodes.info(index)?.id))

@@ -27,13 +27,13 @@ use crate::runtime::TaskSet;
 use crate::storage::Store;
 
 /// The service name that other managers check.
-pub const RAFT: &str = crate::raft::HEALTH_SERVICE;
+pub(crate) const RAFT: &str = crate::raft::HEALTH_SERVICE;
 /// The service name that control socket clients check.
-pub const CONTROL_API: &str = "ControlAPI";
+pub(crate) const CONTROL_API: &str = "ControlAPI";
 
 /// The health of the services of one listener. Clones share it.
 #[derive(Clone, Default)]
-pub struct HealthService {
+pub(crate) struct HealthService {
     /// Whether each service is serving.
     services: Arc<RwLock<BTreeMap<&'static str, bool>>>,
     /// While any component is unhealthy, all services report `NOT_SERVING`.
@@ -42,7 +42,7 @@ pub struct HealthService {
 
 impl HealthService {
     /// Creates a health service that also reflects `liveness`.
-    pub fn with_liveness(liveness: Liveness) -> HealthService {
+    pub(crate) fn with_liveness(liveness: Liveness) -> HealthService {
         HealthService {
             services: Arc::default(),
             liveness: Some(liveness),
@@ -50,11 +50,11 @@ impl HealthService {
     }
 
     /// Registers a service or updates its status.
-    pub fn set_serving(&self, service: &'static str, serving: bool) {
+    pub(crate) fn set_serving(&self, service: &'static str, serving: bool) {
         self.services.write().insert(service, serving);
     }
 
-    pub fn server(&self) -> HealthServer<HealthService> {
+    pub(crate) fn server(&self) -> HealthServer<HealthService> {
         HealthServer::new(self.clone())
     }
 
@@ -113,7 +113,7 @@ impl Liveness {
     }
 
     /// Returns the components that are currently unhealthy.
-    pub fn unhealthy(&self) -> Vec<UnhealthyPart> {
+    pub(crate) fn unhealthy(&self) -> Vec<UnhealthyPart> {
         let apply = self.raft.status().wedged.then(|| UnhealthyPart {
             name: "apply".to_owned(),
             reason:
@@ -126,7 +126,7 @@ impl Liveness {
     }
 
     /// Records or clears a leader service failure.
-    pub fn set_service_failure(&self, failure: Option<UnhealthyPart>) {
+    pub(crate) fn set_service_failure(&self, failure: Option<UnhealthyPart>) {
         *self.service_failure.lock() = failure;
     }
 

@@ -10,12 +10,12 @@ use tonic::{Code, Status};
 use crate::raft::transport::server::map_size_error;
 
 /// Maximum size of a request message, for all services.
-pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Size of the prefix of a gRPC message: a compression flag and the 32-bit length.
-pub const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// Replaces tonic's message size error with grpc-go's code and text.
-pub fn map_status(response: Response<Body>) -> Response<Body> {
+pub(crate) fn map_status(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
         Some(status) if status.code() == Code::OutOfRange => map_size_error(status).into_http(),
         _ => response,

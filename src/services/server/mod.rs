@@ -46,7 +46,7 @@ use crate::storage::StoreError;
 use proxy::{Proxied, Proxy};
 
 pub use accept::{Listener, ServeError, bind_remote};
-pub use message_size::MESSAGE_BYTES_MAX;
+pub(crate) use message_size::MESSAGE_BYTES_MAX;
 pub(super) use message_size::PREFIX_BYTES;
 
 /// Time that shutdown waits for in-flight calls before closing connections.

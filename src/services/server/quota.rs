@@ -20,7 +20,7 @@ const SHARES: usize = 4;
 
 /// The caller that a permit is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Holder {
+pub(crate) enum Holder {
     /// A node with a certificate, by its ID.
     Node(String),
     /// An anonymous caller, by source address; see [`rate_limit_key`].
@@ -29,7 +29,7 @@ pub enum Holder {
 
 impl Holder {
     /// Returns the holder for a connection, or `None` on the control socket.
-    pub fn of(connection: &Connection) -> Option<Holder> {
+    pub(crate) fn of(connection: &Connection) -> Option<Holder> {
         match &connection.subject {
             Some(subject) => Some(Holder::Node(subject.node_id.clone())),
             None => {
@@ -41,7 +41,7 @@ impl Holder {
 }
 
 /// Normalizes an address for rate limiting. IPv6 is truncated to /64, as one host may own a /64.
-pub fn rate_limit_key(address: IpAddr) -> IpAddr {
+pub(crate) fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let [a, b, c, d, ..] = address.segments();
@@ -73,7 +73,11 @@ impl Quota {
 
     /// Acquires `amount` for `holder`, or returns `None` if that would exceed a limit. Without a
     /// holder, only the total is limited.
-    pub fn try_acquire(self: &Arc<Quota>, holder: Option<Holder>, amount: usize) -> Option<Permit> {
+    pub(crate) fn try_acquire(
+        self: &Arc<Quota>,
+        holder: Option<Holder>,
+        amount: usize,
+    ) -> Option<Permit> {
         let mut permit = Permit {
             quota: self.clone(),
             holder,
@@ -97,7 +101,7 @@ pub struct Permit {
 
 impl Permit {
     /// Grows the permit to `amount`. Returns false, changing nothing, if that exceeds a limit.
-    pub fn grow_to(&mut self, amount: usize) -> bool {
+    pub(crate) fn grow_to(&mut self, amount: usize) -> bool {
         let increase = amount.saturating_sub(self.amount);
         if increase == 0 {
             return true;

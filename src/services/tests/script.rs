@@ -56,7 +56,7 @@ use crate::storage::StoreObject;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
-pub const ALL_LEADER_SERVICES: [&str; 7] = [
+pub(crate) const ALL_LEADER_SERVICES: [&str; 7] = [
     "allocator",
     "scheduler",
     "enforcer",

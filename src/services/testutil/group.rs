@@ -31,7 +31,7 @@ pub fn members(reachable: &[bool]) -> Vec<MemberView> {
 }
 
 /// A [`Group`] that records the operations on it.
-pub struct FakeGroup {
+pub(crate) struct FakeGroup {
     raft_id: u64,
     leadership: watch::Sender<Leadership>,
     /// `None` if this node is not a member.
@@ -47,7 +47,7 @@ pub struct FakeGroup {
 
 impl FakeGroup {
     /// Creates the view of member `raft_id`, which knows no members and no leader yet.
-    pub fn new(raft_id: u64) -> Arc<FakeGroup> {
+    pub(crate) fn new(raft_id: u64) -> Arc<FakeGroup> {
         Arc::new(FakeGroup {
             raft_id,
             leadership: watch::Sender::new(Leadership::Follower { leader: None }),
@@ -60,23 +60,23 @@ impl FakeGroup {
     }
 
     /// Creates the view of the first of [`members`].
-    pub fn of(reachable: &[bool]) -> Arc<FakeGroup> {
+    pub(crate) fn of(reachable: &[bool]) -> Arc<FakeGroup> {
         let group = FakeGroup::new(1);
         *group.members.lock() = Some(members(reachable));
         group
     }
 
-    pub fn set_leader(&self, leader: Option<u64>) {
+    pub(crate) fn set_leader(&self, leader: Option<u64>) {
         self.leadership
             .send_replace(Leadership::Follower { leader });
     }
 
-    pub fn become_leader(&self) {
+    pub(crate) fn become_leader(&self) {
         self.leadership.send_replace(Leadership::Leader { term: 3 });
     }
 
     /// Adds or replaces the member on node `n{raft_id}`.
-    pub fn put_member(&self, raft_id: u64, addr: &str, reachable: bool) {
+    pub(crate) fn put_member(&self, raft_id: u64, addr: &str, reachable: bool) {
         let mut members = self.members.lock();
         let members = members.get_or_insert_default();
         members.retain(|known| known.raft_id != raft_id);
@@ -87,7 +87,7 @@ impl FakeGroup {
     }
 
     /// Returns the removals and leadership transfers so far.
-    pub fn operations(&self) -> Vec<String> {
+    pub(crate) fn operations(&self) -> Vec<String> {
         self.operations.lock().clone()
     }
 }

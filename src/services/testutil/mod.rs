@@ -54,17 +54,17 @@ pub fn scaled(count: usize) -> usize {
 }
 
 thread_local! {
-    pub static NEXT_TASK_ID: Cell<usize> = const { Cell::new(0) };
+    pub(crate) static NEXT_TASK_ID: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns sequential task IDs, for reproducibility.
-pub fn next_id() -> String {
+pub(crate) fn next_id() -> String {
     let number = NEXT_TASK_ID.replace(NEXT_TASK_ID.get() + 1);
     format!("task{number:06}")
 }
 
 /// A leader service under test.
-pub trait SimulatedService {
+pub(crate) trait SimulatedService {
     /// Delivers the queued store events to the service.
     fn drain_events(&mut self, now: Now);
     /// Returns when the service next has work.
@@ -86,7 +86,7 @@ enum Phase<R: Reconciler> {
 }
 
 /// A reconciler with its subscription and its unfinished pass.
-pub struct ReconcilerDriver<R: Reconciler> {
+pub(crate) struct ReconcilerDriver<R: Reconciler> {
     reconciler: R,
     events: Subscription,
     /// The time at which the pass last advanced, and its phase. `None` between passes.
@@ -94,7 +94,7 @@ pub struct ReconcilerDriver<R: Reconciler> {
 }
 
 impl<R: Reconciler> ReconcilerDriver<R> {
-    pub fn start(mut reconciler: R, store: &Store, now: Now) -> Box<dyn SimulatedService> {
+    pub(crate) fn start(mut reconciler: R, store: &Store, now: Now) -> Box<dyn SimulatedService> {
         let interests = reconciler.interests();
         let (loaded, events) = store.view_and_watch(&interests, |view| reconciler.load(view, now));
         loaded.expect("load the reconciler");
@@ -152,7 +152,7 @@ pub enum Agents {
 }
 
 /// The outcome of starting a task.
-pub enum TaskOutcome {
+pub(crate) enum TaskOutcome {
     Runs,
     /// Runs briefly, then fails.
     Crashes,
@@ -163,7 +163,7 @@ pub enum TaskOutcome {
 
 /// Derives the outcome from the image: `crashes`, `completes`, `fails`, or `odd`, which fails in
 /// odd-numbered slots. Any other image runs.
-pub fn task_outcome(task: &Task) -> TaskOutcome {
+pub(crate) fn task_outcome(task: &Task) -> TaskOutcome {
     match image(task).unwrap_or_default() {
         "crashes" => TaskOutcome::Crashes,
         "completes" => TaskOutcome::Completes,
@@ -182,7 +182,7 @@ pub fn image(task: &Task) -> Option<&str> {
 }
 
 /// A simulated cluster: a store, the leader services and the agents.
-pub struct World {
+pub(crate) struct World {
     pub store: TestStore,
     pub runtime: Runtime,
     pub services: Vec<Box<dyn SimulatedService>>,
@@ -202,7 +202,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new() -> World {
+    pub(crate) fn new() -> World {
         NEXT_TASK_ID.set(0);
         let store = TestStore::new();
         let trace_events = store.watch(&[Interest::All]);
@@ -225,7 +225,7 @@ impl World {
     }
 
     /// Creates a cluster with these nodes and task history limit, and starts all leader services.
-    pub fn with_nodes(ids: &[impl AsRef<str>], history_limit: i64) -> World {
+    pub(crate) fn with_nodes(ids: &[impl AsRef<str>], history_limit: i64) -> World {
         let mut world = World::new();
         for id in ids {
             world.put(objects::node(id.as_ref()));
@@ -235,7 +235,7 @@ impl World {
         world
     }
 
-    pub fn now(&self) -> Now {
+    pub(crate) fn now(&self) -> Now {
         let since = time::from_std(self.elapsed);
         let beginning = prost_types::Timestamp {
             seconds: START_UNIX_SECS,
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// Starts the named leader services.
-    pub fn start(&mut self, names: &[&str]) {
+    pub(crate) fn start(&mut self, names: &[&str]) {
         let now = self.now();
         let store = self.store.store();
         for name in names {
@@ -277,29 +277,29 @@ impl World {
         }
     }
 
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.services.clear();
     }
 
     /// Restarts all leader services from the store, as a new leader would.
-    pub fn change_leader(&mut self) {
+    pub(crate) fn change_leader(&mut self) {
         self.stop();
         self.start(&super::tests::script::ALL_LEADER_SERVICES);
     }
 
-    pub fn update(&self, f: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send) {
+    pub(crate) fn update(&self, f: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send) {
         let updated = self.runtime.block_on(self.store.update(f));
         updated.expect("commit the transaction");
     }
 
-    pub fn tasks(&self) -> Vec<Arc<Task>> {
+    pub(crate) fn tasks(&self) -> Vec<Arc<Task>> {
         self.store
             .view(|view| view.find::<Task>(By::All))
             .expect("list the tasks")
     }
 
     /// Runs leader services and agents until all are idle, without advancing the clock.
-    pub fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         for _ in 0..STEPS_MAX {
             if !self.step_all() {
                 return;
@@ -310,7 +310,7 @@ impl World {
 
     /// Steps every leader service or, if all are idle, every agent. Returns false if nothing
     /// happened.
-    pub fn step_all(&mut self) -> bool {
+    pub(crate) fn step_all(&mut self) -> bool {
         let now = self.now();
         let mut idle = true;
         for service in &mut self.services {
@@ -329,7 +329,7 @@ impl World {
     }
 
     /// Returns the next deadline, measured from `started` like `elapsed`.
-    pub fn next_due(&self) -> Option<Duration> {
+    pub(crate) fn next_due(&self) -> Option<Duration> {
         let due = self.services.iter().filter_map(|service| service.due());
         due.min().map(|due| due.duration_since(self.started))
     }
@@ -337,7 +337,7 @@ impl World {
     /// Runs until nothing is due within [`IDLE_TIMEOUT`]. Changes the leader before each step whose
     /// number is in `leader_changes`, and calls `check` after every step. Returns the last step's
     /// number, counted from 0.
-    pub fn run_with_leader_changes(
+    pub(crate) fn run_with_leader_changes(
         &mut self,
         leader_changes: &[usize],
         mut check: impl FnMut(&World, usize),
@@ -362,7 +362,7 @@ impl World {
     }
 
     /// Advances the clock, running everything that becomes due.
-    pub fn advance(&mut self, duration: Duration) {
+    pub(crate) fn advance(&mut self, duration: Duration) {
         let until = self.elapsed + duration;
         loop {
             self.settle();
@@ -376,7 +376,7 @@ impl World {
     }
 
     /// Steps every agent. Returns false if nothing happened.
-    pub fn run_agents(&mut self) -> bool {
+    pub(crate) fn run_agents(&mut self) -> bool {
         let mut busy = false;
         for task in self.tasks() {
             if let Some(state) = self.next_state(&task) {
@@ -388,7 +388,7 @@ impl World {
     }
 
     /// Returns the state that the task's agent would report next, if any.
-    pub fn next_state(&self, task: &Task) -> Option<i32> {
+    pub(crate) fn next_state(&self, task: &Task) -> Option<i32> {
         let state = task::observed_state(task);
         if self.agents == Agents::Silent || !(ASSIGNED..=RUNNING).contains(&state) {
             return None;
@@ -414,7 +414,7 @@ impl World {
     }
 
     /// Reports a task status as an agent would.
-    pub fn report(&self, task_id: &str, state: i32, err: &str) {
+    pub(crate) fn report(&self, task_id: &str, state: i32, err: &str) {
         let now = self.now().wall;
         self.update(|tx| {
             let task = tx.get::<Task>(task_id)?.expect("the task exists");
@@ -430,13 +430,13 @@ impl World {
     }
 
     /// Returns the trace since the last call, and clears it.
-    pub fn take_trace(&mut self) -> String {
+    pub(crate) fn take_trace(&mut self) -> String {
         self.record_trace();
         std::mem::take(&mut self.trace)
     }
 
     /// Appends the changes since the last call to the trace.
-    pub fn record_trace(&mut self) {
+    pub(crate) fn record_trace(&mut self) {
         let mut trace = std::mem::take(&mut self.trace);
         while let Some(batch) = self.trace_events.try_recv().expect("trace events") {
             self.trace_batch(&batch, &mut trace);
@@ -446,7 +446,7 @@ impl World {
 
     /// Appends a line per change. `+` marks the first task change of a transaction, `|` its other
     /// task changes, and `*` a service's update status.
-    pub fn trace_batch(&mut self, batch: &EventBatch, trace: &mut String) {
+    pub(crate) fn trace_batch(&mut self, batch: &EventBatch, trace: &mut String) {
         let mut first = true;
         for change in &batch.changes {
             let task = match &change.object {
@@ -486,7 +486,11 @@ impl World {
     }
 
     /// Describes a change in a service's update status, using task display names.
-    pub fn describe_update(&self, old: Option<&Service>, service: &Service) -> Option<String> {
+    pub(crate) fn describe_update(
+        &self,
+        old: Option<&Service>,
+        service: &Service,
+    ) -> Option<String> {
         let status = service.update_status.as_ref()?;
         if old.and_then(|old| old.update_status.as_ref()) == Some(status) {
             return None;
@@ -505,7 +509,7 @@ impl World {
     /// Returns a task's display name, assigning one on first use: service, slot or node, and a
     /// letter that counts the slot's tasks. For example, `web.1b` is the second task in slot 1 of
     /// `web`.
-    pub fn name(&mut self, task: &Task) -> String {
+    pub(crate) fn name(&mut self, task: &Task) -> String {
         if let Some(name) = self.names.get(&task.id) {
             return name.clone();
         }
@@ -522,7 +526,7 @@ impl World {
     }
 
     /// Returns the ID of the task with this display name.
-    pub fn task_id(&self, name: &str) -> Option<String> {
+    pub(crate) fn task_id(&self, name: &str) -> Option<String> {
         let mut names = self.names.iter();
         names
             .find(|(_, task_name)| *task_name == name)
@@ -531,7 +535,7 @@ impl World {
 }
 
 /// Formats the observed and desired state.
-pub fn format_states(task: &Task) -> String {
+pub(crate) fn format_states(task: &Task) -> String {
     format!(
         "{}/{}",
         state_name(task::observed_state(task)),
@@ -540,7 +544,7 @@ pub fn format_states(task: &Task) -> String {
 }
 
 /// Describes a changed task: its states, and its node, error and stop reason if they are new.
-pub fn describe_change(old: &Task, task: &Task) -> String {
+pub(crate) fn describe_change(old: &Task, task: &Task) -> String {
     let mut description = format_states(task);
     if task.node_id != old.node_id {
         description.push_str(&format!(" on {:?}", task.node_id));
@@ -555,7 +559,7 @@ pub fn describe_change(old: &Task, task: &Task) -> String {
     description
 }
 
-pub fn state_name(state: i32) -> String {
+pub(crate) fn state_name(state: i32) -> String {
     crate::api::types::TaskState::try_from(state)
         .map_or(state.to_string(), |state| state.as_str_name().to_owned())
 }

@@ -31,13 +31,13 @@ pub fn parse_duration(text: &str) -> ScriptResult<Duration> {
     Ok(humantime::parse_duration(text)?)
 }
 
-pub fn parse_state(text: &str) -> ScriptResult<i32> {
+pub(crate) fn parse_state(text: &str) -> ScriptResult<i32> {
     let state = TaskState::from_str_name(&text.to_uppercase());
     Ok(state.ok_or_else(|| format!("unknown task state: {text}"))? as i32)
 }
 
 /// Applies script arguments to a node. A bare word sets its availability or state.
-pub fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
+pub(crate) fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
     for word in args.rest_pos() {
         let availability = match word.value.as_str() {
             "active" => Availability::Active,
@@ -144,7 +144,7 @@ pub fn service(id: &str) -> Service {
 }
 
 /// Applies script arguments to a service.
-pub fn configure_service(
+pub(crate) fn configure_service(
     service: &mut Service,
     args: &mut ArgumentConsumer<'_>,
 ) -> ScriptResult<()> {

@@ -14,7 +14,7 @@ const ALL_ACTIONS: i32 = WatchActionKind::WatchActionCreate as i32
     | WatchActionKind::WatchActionRemove as i32;
 
 /// Returns the bit of an action in a watch entry's mask.
-pub fn action_bit(action: Action) -> i32 {
+pub(crate) fn action_bit(action: Action) -> i32 {
     match action {
         Action::Create => WatchActionKind::WatchActionCreate as i32,
         Action::Update => WatchActionKind::WatchActionUpdate as i32,

@@ -56,20 +56,20 @@ static LAGGED_STREAMS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
 
 /// The `Watch` gRPC service.
 #[derive(Clone)]
-pub struct WatchService {
+pub(crate) struct WatchService {
     store: Store,
     stop: CancellationToken,
 }
 
 impl WatchService {
     /// Creates a service whose streams end when `stop` is cancelled.
-    pub fn new(store: Store, stop: CancellationToken) -> WatchService {
+    pub(crate) fn new(store: Store, stop: CancellationToken) -> WatchService {
         LazyLock::force(&OPEN_STREAMS);
         LazyLock::force(&LAGGED_STREAMS);
         WatchService { store, stop }
     }
 
-    pub fn server(&self) -> WatchServer<WatchService> {
+    pub(crate) fn server(&self) -> WatchServer<WatchService> {
         WatchServer::new(self.clone())
     }
 }

@@ -32,7 +32,7 @@ const CHECK_BYTES: usize = 8;
 /// Plaintext size of every chunk but the last.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes that sealing adds to a chunk.
-pub const CHUNK_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
+pub(crate) const CHUNK_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
 /// Minimum length. Even a slow key derivation cannot protect a shorter passphrase from guessing.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 const PASSPHRASE_BYTES_MAX: usize = 1024;
@@ -115,7 +115,7 @@ impl Cipher {
         derive(passphrase, &salt, ROUNDS)
     }
 
-    pub fn params(&self) -> &CipherParams {
+    pub(crate) fn params(&self) -> &CipherParams {
         &self.params
     }
 

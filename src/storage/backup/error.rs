@@ -104,7 +104,7 @@ impl BackupError {
         }
     }
 
-    pub fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         match self {
             BackupError::NoSpace { .. } => true,
             BackupError::Io { error, .. } => error.kind() == io::ErrorKind::StorageFull,

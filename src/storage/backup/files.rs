@@ -116,12 +116,12 @@ impl Writer<'_> {
 }
 
 /// Fails unless `RESERVE_BYTES` plus `extra` bytes are free in a manager's state directory.
-pub fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), BackupError> {
+pub(crate) fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), BackupError> {
     require_free(state_dir, RESERVE_BYTES.saturating_add(extra))
 }
 
 /// Fails unless `needed` bytes are available on the file system of `dir`.
-pub fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
+pub(crate) fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
     let free = free_bytes(dir).map_err(BackupError::io("query the free space of", dir))?;
     if free < needed {
         return Err(BackupError::NoSpace {
@@ -145,7 +145,7 @@ pub fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
 }
 
 /// Syncs a file and evicts it from the page cache, so that verification reads the disk.
-pub fn sync_and_evict(file: &File) -> io::Result<()> {
+pub(crate) fn sync_and_evict(file: &File) -> io::Result<()> {
     file.sync_all()?;
     // Has no effect on tmpfs.
     let _ = fadvise(file, 0, None, Advice::DontNeed);

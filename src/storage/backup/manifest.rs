@@ -20,7 +20,7 @@ use crate::storage::dir::state_dir::BACKUP_FILE;
 use crate::storage::membership::GroupMember;
 
 /// The backup format version. Increment it for changes that older releases cannot read.
-pub const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 const FORMAT_PREFIX: &str = "swarm-manager backup, format ";
 const SHA256_PREFIX: &str = "sha256 ";
 /// Maximum size of `BACKUP`, ample for 100,000 files.
@@ -95,7 +95,7 @@ pub struct FileEntry {
 
 /// The JSON document in a `BACKUP` file. Its manifest may still be sealed.
 #[derive(Serialize, Deserialize)]
-pub struct ManifestFile {
+pub(crate) struct ManifestFile {
     #[serde(rename = "label")]
     pub header: BackupHeader,
     /// The encryption parameters; `None` unless the backup is sealed.
@@ -153,7 +153,7 @@ fn manifest_position(aad: &str) -> ChunkPosition<'_> {
 
 impl ManifestFile {
     /// Reads a directory's `BACKUP` file. Rejects partial and corrupt backups, and other formats.
-    pub fn read(backup: &Path) -> Result<ManifestFile, BackupError> {
+    pub(crate) fn read(backup: &Path) -> Result<ManifestFile, BackupError> {
         let incomplete = |reason: &str| BackupError::Incomplete {
             path: backup.to_owned(),
             reason: reason.to_owned(),
@@ -201,7 +201,7 @@ impl ManifestFile {
     }
 
     /// Returns the header, the validated manifest and, for a sealed backup, the cipher.
-    pub fn open(
+    pub(crate) fn open(
         self,
         backup: &Path,
         passphrase: Option<&Passphrase>,

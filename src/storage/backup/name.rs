@@ -56,7 +56,7 @@ impl BackupName {
     }
 
     /// Returns the name used while the backup is being written.
-    pub fn partial(&self) -> BackupName {
+    pub(crate) fn partial(&self) -> BackupName {
         BackupName {
             partial: true,
             ..self.clone()

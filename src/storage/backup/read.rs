@@ -118,7 +118,7 @@ pub enum BackupStatus {
 }
 
 impl ListedBackup {
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         matches!(self.status, BackupStatus::Complete { .. })
     }
 }

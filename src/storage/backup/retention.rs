@@ -10,13 +10,13 @@ use super::read::list;
 use crate::storage::dir::{files, state_dir};
 
 /// A lock that protects a partial backup from removal while it is being written.
-pub struct PartialLock {
+pub(crate) struct PartialLock {
     _lock: File,
 }
 
 impl PartialLock {
     /// Creates the directory if needed and locks it. Fails if it is already locked.
-    pub fn acquire(partial: &Path) -> Result<PartialLock, BackupError> {
+    pub(crate) fn acquire(partial: &Path) -> Result<PartialLock, BackupError> {
         state_dir::create_dir(partial)?;
         let file = File::open(partial).map_err(BackupError::io("open", partial))?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)
@@ -32,7 +32,10 @@ impl PartialLock {
 }
 
 /// Removes a node's partial backups that have no [`PartialLock`], and returns their paths.
-pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Vec<PathBuf>, BackupError> {
+pub(crate) fn remove_partials(
+    directory: &Path,
+    node_id: &str,
+) -> Result<Vec<PathBuf>, BackupError> {
     let to_remove = list(directory)?
         .into_iter()
         .filter(|backup| backup.name.partial && backup.name.node_id == node_id)

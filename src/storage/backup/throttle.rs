@@ -14,7 +14,7 @@ const SLEEP_RATIO: u32 = 3;
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 /// Runs `work` on a new low-priority thread. The channel closes without a value if `work` panics.
-pub fn spawn_low_priority<T: Send + 'static>(
+pub(crate) fn spawn_low_priority<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<oneshot::Receiver<T>> {

@@ -225,7 +225,7 @@ struct ActiveKey {
 }
 
 /// A thread-safe cipher for the values of one database or log.
-pub struct Sealer {
+pub(crate) struct Sealer {
     salt: Vec<u8>,
     label: String,
     ring: ArcSwap<DekRing>,
@@ -239,7 +239,7 @@ pub struct Sealer {
 
 /// An opened value.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Opened<'a> {
+pub(crate) struct Opened<'a> {
     /// The caller's header, authenticated.
     pub header: &'a [u8],
     pub body: Vec<u8>,
@@ -247,14 +247,14 @@ pub struct Opened<'a> {
 
 /// The plaintext header of a sealed value. **Not authenticated** until the value is opened.
 #[derive(Debug, PartialEq, Eq)]
-pub struct UnverifiedHeader<'a> {
+pub(crate) struct UnverifiedHeader<'a> {
     pub key_id: KeyId,
     pub header: &'a [u8],
 }
 
 impl Sealer {
     /// Creates a sealer for one database or log (`salt`) and purpose (`label`, such as `rows`).
-    pub fn new(ring: DekRing, salt: &[u8], label: &str) -> Result<Sealer, SealError> {
+    pub(crate) fn new(ring: DekRing, salt: &[u8], label: &str) -> Result<Sealer, SealError> {
         let active = new_generation(&ring.current, salt, label)?;
         Ok(Sealer {
             salt: salt.to_vec(),
@@ -277,12 +277,12 @@ impl Sealer {
     }
 
     /// Returns the current key ring. A replacement database must be created with it.
-    pub fn keys(&self) -> DekRing {
+    pub(crate) fn keys(&self) -> DekRing {
         DekRing::clone(&self.ring.load())
     }
 
     /// Reseals a value with the current data key. Returns `None` if it already uses that key.
-    pub fn reseal(
+    pub(crate) fn reseal(
         &self,
         context: &[&[u8]],
         header_bytes: usize,
@@ -302,7 +302,7 @@ impl Sealer {
 
     /// Seals `body`. `context` names its location and is required to open it. `header` is stored
     /// unencrypted but authenticated.
-    pub fn seal(
+    pub(crate) fn seal(
         &self,
         context: &[&[u8]],
         header: &[u8],
@@ -343,7 +343,7 @@ impl Sealer {
 
     /// Opens a value that was sealed under the same `context` with a header of `header_bytes`
     /// bytes.
-    pub fn open<'a>(
+    pub(crate) fn open<'a>(
         &self,
         context: &[&[u8]],
         header_bytes: usize,
@@ -372,7 +372,10 @@ impl Sealer {
     }
 
     /// Reads the header of a sealed value without authenticating it.
-    pub fn peek(header_bytes: usize, sealed: &[u8]) -> Result<UnverifiedHeader<'_>, SealError> {
+    pub(crate) fn peek(
+        header_bytes: usize,
+        sealed: &[u8],
+    ) -> Result<UnverifiedHeader<'_>, SealError> {
         let parts = SealedParts::split(header_bytes, sealed)?;
         Ok(UnverifiedHeader {
             key_id: parts.id.dek,
@@ -551,7 +554,7 @@ fn decompress(block: &[u8]) -> Result<Vec<u8>, SealError> {
 
 /// A keyed hash for user-supplied strings in index keys. It supports exact lookups without
 /// revealing the strings or allowing comparison between databases.
-pub struct IndexHasher(hmac::Key);
+pub(crate) struct IndexHasher(hmac::Key);
 
 impl IndexHasher {
     /// Bytes of the secret key, which is kept sealed in the database.
@@ -564,13 +567,13 @@ impl IndexHasher {
         Ok(key)
     }
 
-    pub fn new(key: &[u8; IndexHasher::KEY_BYTES]) -> IndexHasher {
+    pub(crate) fn new(key: &[u8; IndexHasher::KEY_BYTES]) -> IndexHasher {
         IndexHasher(hmac::Key::new(hmac::HMAC_SHA256, key))
     }
 
     /// Hashes `value`. `context` is the table and index number, so that equal values in different
     /// indexes cannot be correlated.
-    pub fn hash(&self, context: &[u8], value: &[u8]) -> [u8; INDEX_HASH_BYTES] {
+    pub(crate) fn hash(&self, context: &[u8], value: &[u8]) -> [u8; INDEX_HASH_BYTES] {
         let mut mac = hmac::Context::with_key(&self.0);
         mac.update(&(context.len() as u32).to_be_bytes());
         mac.update(context);

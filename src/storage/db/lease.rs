@@ -22,7 +22,7 @@ pub(super) struct PathLease(PathBuf);
 impl PathLease {
     /// Waits for the path to be released and reserves it. Returns `None` on timeout, in which case
     /// RocksDB's lock rejects the open.
-    pub fn acquire(path: &Path) -> Option<PathLease> {
+    pub(crate) fn acquire(path: &Path) -> Option<PathLease> {
         let mut leased = LEASED.lock();
         RELEASED.wait_while_for(&mut leased, |leased| leased.contains(path), RELEASE_TIMEOUT);
         leased

@@ -348,7 +348,7 @@ impl Db {
     }
 
     /// Returns the schema with which the database was created.
-    pub fn schema(&self) -> &Schema {
+    pub(crate) fn schema(&self) -> &Schema {
         &self.settings.schema
     }
 

@@ -81,7 +81,7 @@ pub fn verify(path: &Path) -> io::Result<BlockReport> {
 
 /// Returns the key to seek to in order to skip the data block at `offset`: the successor of the
 /// block's separator key. Returns `None` if the index is unreadable or does not list the block.
-pub fn key_after_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
+pub(crate) fn key_after_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
     let entries = SstFile::open(path).ok()?.read_index().ok()?;
     let (mut key, _) = entries
         .into_iter()
@@ -217,7 +217,7 @@ fn index_entries(block: &[u8]) -> Option<Index> {
 }
 
 /// Applies RocksDB's CRC mask, which keeps checksums over embedded CRCs strong.
-pub fn mask_crc(crc: u32) -> u32 {
+pub(crate) fn mask_crc(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 

@@ -24,7 +24,7 @@ use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 use crate::storage::log::WatermarkFile;
 
 /// The number of copies that are kept. A new one displaces the oldest.
-pub const COPIES_MAX: usize = 3;
+pub(crate) const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL_SUFFIX: &str = ".partial";
 /// The name of a copy that is being erased, so that its remains are not taken for a copy.
@@ -123,7 +123,7 @@ pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
 }
 
 /// Returns whether the directory at `path` is named like a copy, which its node may erase.
-pub fn is_quarantined_copy(path: &Path) -> bool {
+pub(crate) fn is_quarantined_copy(path: &Path) -> bool {
     time_of(&fs::canonicalize(path).unwrap_or_default()).is_some()
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn replace(dir: &StateDir, source: &StateDir) -> Result<Option<PathBu
 /// Erases the state of a node that leaves its cluster. The data is erased before the certificates,
 /// so an interrupted run can be repeated. Quarantined copies are kept, and so is
 /// [`Marker::ForceFlagUsed`], because the flag may still be in the unit file.
-pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
+pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     resume(dir)?;
     ballast::release(dir);
     for path in raft_entries(dir) {
@@ -180,7 +180,7 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
 }
 
 /// Returns the entries of `raft/` that this program did not create.
-pub fn foreign_entries(dir: &StateDir) -> Vec<PathBuf> {
+pub(crate) fn foreign_entries(dir: &StateDir) -> Vec<PathBuf> {
     let mut entries = children(&dir.raft()).unwrap_or_default();
     let is_own = |path: &Path| RAFT_ENTRIES.iter().any(|name| path.ends_with(name));
     entries.retain(|path| !is_own(path) && !path.ends_with(ballast::FILE_NAME));

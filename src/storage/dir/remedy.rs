@@ -55,7 +55,7 @@ impl Remedy<'_> {
 
 /// Returns whether systemd runs the node in `dir`: it has started this process, or `dir` is the
 /// unit's directory on a host that was booted with systemd.
-pub fn is_systemd_unit(dir: &Path) -> bool {
+pub(crate) fn is_systemd_unit(dir: &Path) -> bool {
     let is_packaged = dir == Path::new(PACKAGED_DIR) && Path::new("/run/systemd/system").exists();
     is_packaged || std::env::var_os("NOTIFY_SOCKET").is_some()
 }

@@ -8,7 +8,7 @@ use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
 /// A small file that records a fact about a node across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Marker {
+pub(crate) enum Marker {
     /// `--force-new-cluster` has been dealt with, and was given at every start since. The flag is
     /// ignored, because it may have been left in a unit file.
     ForceFlagUsed,
@@ -19,23 +19,23 @@ pub enum Marker {
 
 impl Marker {
     /// Returns the marker's text, or `None` if it is not set.
-    pub fn read(self, dir: &StateDir) -> Result<Option<String>, StateDirError> {
+    pub(crate) fn read(self, dir: &StateDir) -> Result<Option<String>, StateDirError> {
         let path = self.path(dir);
         if_exists(fs::read_to_string(&path)).map_err(|error| StateDirError::read(&path, error))
     }
 
-    pub fn is_set(self, dir: &StateDir) -> Result<bool, StateDirError> {
+    pub(crate) fn is_set(self, dir: &StateDir) -> Result<bool, StateDirError> {
         Ok(self.read(dir)?.is_some())
     }
 
     /// Durably sets the marker.
-    pub fn set(self, dir: &StateDir, text: &str) -> Result<(), StateDirError> {
+    pub(crate) fn set(self, dir: &StateDir, text: &str) -> Result<(), StateDirError> {
         state_dir::create_dir(&dir.safety())?;
         state_dir::write_atomic(&self.path(dir), text.as_bytes(), FILE_MODE)
     }
 
     /// Durably removes the marker, if it is set. Works on a full disk.
-    pub fn clear(self, dir: &StateDir) -> Result<(), StateDirError> {
+    pub(crate) fn clear(self, dir: &StateDir) -> Result<(), StateDirError> {
         let path = self.path(dir);
         if !path.exists() {
             return Ok(());

@@ -121,7 +121,7 @@ impl StateDirError {
 
 /// The lock mode of an open state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
+pub(crate) enum Access {
     /// Read-write.
     Exclusive,
     /// Read-only.
@@ -164,7 +164,7 @@ impl StateDir {
     }
 
     /// Like [`StateDir::open`], but fails instead of creating a mistyped directory.
-    pub fn open_existing(path: &Path) -> Result<StateDir, StateDirError> {
+    pub(crate) fn open_existing(path: &Path) -> Result<StateDir, StateDirError> {
         drop(StateDir::open_shared(path)?);
         StateDir::open(path)
     }
@@ -242,17 +242,17 @@ impl StateDir {
     }
 
     /// Returns the directory of [quarantined](super::quarantine) state.
-    pub fn quarantine(&self) -> PathBuf {
+    pub(crate) fn quarantine(&self) -> PathBuf {
         self.path.join("quarantine")
     }
 
     /// Returns the directory of the [safety state](super::safety).
-    pub fn safety(&self) -> PathBuf {
+    pub(crate) fn safety(&self) -> PathBuf {
         self.path.join("safety")
     }
 
     /// Returns whether a manager has stored raft data here.
-    pub fn has_raft_data(&self) -> bool {
+    pub(crate) fn has_raft_data(&self) -> bool {
         self.raft_format().exists() || self.raft_watermark().exists()
     }
 

@@ -88,7 +88,7 @@ pub struct MemberChange {
 
 /// Calls `f` with each retained entry in `range`, in order. `applied` is the database's applied
 /// index.
-pub fn each_line(
+pub(crate) fn each_line(
     log: &RaftLog<Overlay>,
     range: RangeInclusive<u64>,
     applied: u64,
@@ -104,7 +104,7 @@ pub fn each_line(
 }
 
 /// Calls `f` with each decrypted entry or its read error, in order.
-pub fn each_raw(
+pub(crate) fn each_raw(
     log: &RaftLog<Overlay>,
     mut f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
 ) {

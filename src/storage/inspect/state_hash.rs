@@ -27,7 +27,7 @@ use crate::storage::tables::rows;
 
 /// SHA-256 over keys and payloads of all objects, in the order of their keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct StateHash(pub [u8; digest::SHA256_OUTPUT_LEN]);
+pub(crate) struct StateHash(pub [u8; digest::SHA256_OUTPUT_LEN]);
 
 impl fmt::Display for StateHash {
     /// Prints the first eight bytes, which is enough to compare a few members.
@@ -65,7 +65,7 @@ fn hash_objects(view: &View, stop: &CancellationToken) -> Result<Option<StateHas
 
 /// A member's hash at one marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HashResult {
+pub(crate) struct HashResult {
     /// The marker's index.
     pub index: u64,
     /// The hash, or the read error.
@@ -77,7 +77,7 @@ const RESULTS_KEPT: usize = 4;
 
 /// A cheaply cloneable handle to the most recent state hashes.
 #[derive(Clone)]
-pub struct StateHashes {
+pub(crate) struct StateHashes {
     results: watch::Receiver<VecDeque<HashResult>>,
 }
 
@@ -93,17 +93,17 @@ impl StateHashes {
 
     /// Returns the most recent result.
     #[cfg(test)]
-    pub fn newest(&self) -> Option<HashResult> {
+    pub(crate) fn newest(&self) -> Option<HashResult> {
         self.results.borrow().back().cloned()
     }
 
     /// Waits up to `timeout` for the result of a marker after `index`.
-    pub async fn after(&self, index: u64, timeout: Duration) -> Option<HashResult> {
+    pub(crate) async fn after(&self, index: u64, timeout: Duration) -> Option<HashResult> {
         self.wait(timeout, |result| result.index > index).await
     }
 
     /// Waits up to `timeout` for the result at `index`. Returns `None` if it was not hashed.
-    pub async fn at(&self, index: u64, timeout: Duration) -> Option<HashResult> {
+    pub(crate) async fn at(&self, index: u64, timeout: Duration) -> Option<HashResult> {
         let result = self.wait(timeout, |result| result.index >= index).await;
         result.filter(|result| result.index == index)
     }
@@ -247,7 +247,7 @@ pub(crate) mod tests {
     }
 
     /// Renames a service directly in the database, bypassing the store.
-    pub fn rename_service_in_db(store: &TestStore, id: &str, name: &str) {
+    pub(crate) fn rename_service_in_db(store: &TestStore, id: &str, name: &str) {
         use prost::Message as _;
         let key = crate::storage::tables::keys::row(crate::storage::Table::Service, id);
         let db = store.db();

@@ -109,7 +109,7 @@ pub struct Reclaimable {
 }
 
 /// Computes the statistics by streaming the raft log and all rows.
-pub fn compute(dir: &StateDir, stores: &ReadOnlyStores) -> Result<Stats, StoreError> {
+pub(crate) fn compute(dir: &StateDir, stores: &ReadOnlyStores) -> Result<Stats, StoreError> {
     let mut stats = Stats {
         log: stores.log.as_ref().ok().map(log_stats),
         files: file_stats(dir.path()),

@@ -18,13 +18,13 @@ thread_local! {
 pub(super) struct CacheScope(u64);
 
 impl CacheScope {
-    pub fn new() -> CacheScope {
+    pub(crate) fn new() -> CacheScope {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         CacheScope(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Runs `read` on a thread that has read no other log.
-    pub fn run<T: Send>(
+    pub(crate) fn run<T: Send>(
         &self,
         read: impl FnOnce() -> raft_engine::Result<T> + Send,
     ) -> raft_engine::Result<T> {

@@ -34,7 +34,7 @@ impl Default for LogOptions {
 /// Opens raft-engine on `engine_dir`, which is the log directory `dir` or, when read-only, a
 /// directory of links to its files. Errors name `dir`. If raft-engine panics on corruption that
 /// [`scan::scan`] missed, returns an error instead.
-pub fn open_engine<F: FileSystem>(
+pub(crate) fn open_engine<F: FileSystem>(
     dir: &Path,
     engine_dir: &Path,
     files: F,
@@ -95,7 +95,7 @@ pub fn open_engine<F: FileSystem>(
 
 /// Removes all log files but the newest of the append queue. Each queue loses its oldest file
 /// first, as in raft-engine, so the log is valid after a crash at any point.
-pub fn remove_all_but_newest(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_all_but_newest(dir: &Path) -> io::Result<()> {
     let mut appended = scan::list(dir, Queue::Append)?;
     appended.pop();
     for file in appended.into_iter().chain(scan::list(dir, Queue::Rewrite)?) {

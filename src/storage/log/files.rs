@@ -76,7 +76,7 @@ impl FileSystem for Disk {
 }
 
 /// A file with positional reads and writes.
-pub trait RandomAccess: Handle {
+pub(crate) trait RandomAccess: Handle {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<usize>;
     fn preallocate(&self, offset: u64, bytes: u64) -> Result<()>;

@@ -394,7 +394,7 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     /// Returns the text of a marker, or `None` if the marker is not set.
-    pub fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
+    pub(crate) fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
         let marker: Option<records::Marker> = self.record(&marker_key(name))?;
         Ok(marker.map(|marker| marker.0))
     }
@@ -551,7 +551,7 @@ impl RaftLog {
     }
 
     /// Durably sets or removes a marker.
-    pub fn set_marker(&mut self, name: &str, text: Option<&str>) -> Result<(), LogError> {
+    pub(crate) fn set_marker(&mut self, name: &str, text: Option<&str>) -> Result<(), LogError> {
         let mut batch = LogBatch::default();
         match text {
             Some(text) => self.put_marker(&mut batch, name, text)?,

@@ -10,24 +10,24 @@ use crate::storage::codec::Record;
 pub mod key {
     pub const HARD_STATE: &[u8] = b"hs";
     /// The position of the last compacted entry.
-    pub const TRUNCATED: &[u8] = b"ts";
-    pub const IDENTITY: &[u8] = b"id";
-    pub const FORMAT: &[u8] = b"fmt";
+    pub(crate) const TRUNCATED: &[u8] = b"ts";
+    pub(crate) const IDENTITY: &[u8] = b"id";
+    pub(crate) const FORMAT: &[u8] = b"fmt";
     /// The log's random salt, as raw bytes. It is not secret.
-    pub const SALT: &[u8] = b"salt";
+    pub(crate) const SALT: &[u8] = b"salt";
     /// The recovery epoch, as a protobuf `Epoch`.
     pub const EPOCH: &[u8] = b"epoch";
     /// Prefix of markers, which are named strings stored with the log.
-    pub const MARKER: &[u8] = b"mark/";
+    pub(crate) const MARKER: &[u8] = b"mark/";
 }
 
 /// Marks a log that was restored from a backup and not started since. Its text names the backup.
-pub const RESTORED_MARKER: &str = "restored";
+pub(crate) const RESTORED_MARKER: &str = "restored";
 /// Marks a log whose files still contain data sealed with a previous data key. It has no text.
-pub const RESEALED_MARKER: &str = "resealed";
+pub(crate) const RESEALED_MARKER: &str = "resealed";
 
 /// The current log format version.
-pub const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 
 /// An entry's index and term. (0, 0) precedes the first entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -44,14 +44,14 @@ impl Record for LogPosition {
 
 /// The persisted raft hard state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct HardStateRecord {
+pub(crate) struct HardStateRecord {
     pub term: u64,
     pub vote: u64,
     pub commit: u64,
 }
 
 impl HardStateRecord {
-    pub fn of(state: &HardState) -> HardStateRecord {
+    pub(crate) fn of(state: &HardState) -> HardStateRecord {
         HardStateRecord {
             term: state.term,
             vote: state.vote,
@@ -61,7 +61,7 @@ impl HardStateRecord {
 
     /// Returns the hard state after the log is reset to a snapshot at `at`. The term never
     /// decreases, and the vote is kept unless the term changes.
-    pub fn after_reset(self, at: LogPosition) -> HardStateRecord {
+    pub(crate) fn after_reset(self, at: LogPosition) -> HardStateRecord {
         HardStateRecord {
             term: self.term.max(at.term),
             vote: if at.term > self.term { 0 } else { self.vote },
@@ -124,7 +124,7 @@ impl Record for Format {
 
 /// A marker's text. The largest is a stored join response, which lists every member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marker(pub String);
+pub(crate) struct Marker(pub String);
 
 impl Record for Marker {
     const KIND: &'static str = "marker";

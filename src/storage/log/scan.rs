@@ -105,7 +105,7 @@ pub struct Padding {
 
 impl Padding {
     /// Durably writes the empty batch to the log file at `path`, which may be a copy.
-    pub fn write_to(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn write_to(&self, path: &Path) -> io::Result<()> {
         let length = (BATCH_HEADER_BYTES + ITEMS_BYTES_MIN) as u64;
         let item_count = [0];
         let batch = [
@@ -214,7 +214,7 @@ const ZEROS: [u8; 4096] = [0; 4096];
 const FIRST_WORD_BYTES: usize = 8;
 
 /// Finds the newest batch that holds the entry `index`, for error messages.
-pub fn locate(dir: &Path, index: u64) -> Option<Location> {
+pub(crate) fn locate(dir: &Path, index: u64) -> Option<Location> {
     let mut location = None;
     for file in list_all(dir).ok()? {
         let content = fs::read(&file.path).ok()?;
@@ -246,7 +246,7 @@ impl LogFile {
 }
 
 /// Lists the files of both queues. The rewrite queue comes first, because its data is older.
-pub fn list_all(dir: &Path) -> io::Result<Vec<LogFile>> {
+pub(crate) fn list_all(dir: &Path) -> io::Result<Vec<LogFile>> {
     let mut files = list(dir, Queue::Rewrite)?;
     files.extend(list(dir, Queue::Append)?);
     Ok(files)

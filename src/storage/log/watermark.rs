@@ -30,7 +30,7 @@ pub struct Watermark {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum WatermarkError {
+pub(crate) enum WatermarkError {
     #[error("{0} is missing")]
     Missing(String),
     #[error("both slots of {0} are corrupt")]
@@ -49,7 +49,7 @@ impl WatermarkError {
 }
 
 #[derive(Debug)]
-pub struct WatermarkFile {
+pub(crate) struct WatermarkFile {
     path: PathBuf,
     file: File,
     /// The sequence number of the last write, which went to slot `sequence % 2`.
@@ -59,19 +59,22 @@ pub struct WatermarkFile {
 
 impl WatermarkFile {
     /// Creates the file, or replaces it, durably.
-    pub fn create(path: &Path, watermark: Watermark) -> Result<WatermarkFile, WatermarkError> {
+    pub(crate) fn create(
+        path: &Path,
+        watermark: Watermark,
+    ) -> Result<WatermarkFile, WatermarkError> {
         let content = [encode(0, watermark), encode(1, watermark)].concat();
         state_dir::write_atomic(path, &content, FILE_MODE)?;
         WatermarkFile::open_writable(path)
     }
 
     /// Opens an existing file for reading and writing.
-    pub fn open_writable(path: &Path) -> Result<WatermarkFile, WatermarkError> {
+    pub(crate) fn open_writable(path: &Path) -> Result<WatermarkFile, WatermarkError> {
         WatermarkFile::open(path, OpenOptions::new().read(true).write(true))
     }
 
     /// Reads the watermark from an existing file, which may be read-only.
-    pub fn read(path: &Path) -> Result<Watermark, WatermarkError> {
+    pub(crate) fn read(path: &Path) -> Result<Watermark, WatermarkError> {
         Ok(WatermarkFile::open(path, OpenOptions::new().read(true))?.watermark)
     }
 
@@ -94,16 +97,16 @@ impl WatermarkFile {
     }
 
     /// Counts the slots that fail their checksum. One is expected after a torn write.
-    pub fn corrupt_slots(path: &Path) -> io::Result<usize> {
+    pub(crate) fn corrupt_slots(path: &Path) -> io::Result<usize> {
         Ok(2 - read_intact_slots(&File::open(path)?)?.len())
     }
 
-    pub fn watermark(&self) -> Watermark {
+    pub(crate) fn watermark(&self) -> Watermark {
         self.watermark
     }
 
     /// Durably writes a new watermark.
-    pub fn write(&mut self, watermark: Watermark) -> Result<(), WatermarkError> {
+    pub(crate) fn write(&mut self, watermark: Watermark) -> Result<(), WatermarkError> {
         let sequence = self.sequence + 1;
         let offset = (sequence % 2) * SLOT_BYTES as u64;
         self.file

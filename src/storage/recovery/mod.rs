@@ -33,7 +33,8 @@ use super::snapshot::{self, SnapshotError};
 use crate::storage::failure::FailureKind;
 use validate::{DiskState, RecoveryAction, validate};
 
-pub use read_only::{ReadOnlyStores, missing_log_reason};
+pub use read_only::ReadOnlyStores;
+pub(crate) use read_only::missing_log_reason;
 pub use validate::ValidationError;
 
 /// The text before the version number in the file `raft/FORMAT`.

@@ -112,7 +112,7 @@ fn open_log(
 }
 
 /// Explains why the directory has no raft log, if it is a backup.
-pub fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
+pub(crate) fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
     let is_backup = dir.path().join(BACKUP_FILE).exists();
     is_backup
         .then_some("a backup, which has no log; use `swarm-db restore` to create a state directory")

@@ -13,16 +13,16 @@ use crate::api::types::ClusterSnapshot;
 use crate::storage::tables::Table;
 
 /// Maximum accepted size of a chunk or an object. Valid objects fit in a raft entry (1.5 MiB).
-pub const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 // Field numbers of `Snapshot`.
 const FIELD_VERSION: u32 = 1;
 const FIELD_MEMBERSHIP: u32 = 2;
-pub const FIELD_STORE: u32 = 3;
+pub(crate) const FIELD_STORE: u32 = 3;
 /// Maximum size of a field's key and length: two varints.
 const HEADER_BYTES_MAX: usize = 20;
 
 /// Returns the `StoreSnapshot` field number for a table's objects.
-pub fn field_of(table: Table) -> u32 {
+pub(crate) fn field_of(table: Table) -> u32 {
     match table {
         Table::Node => 1,
         Table::Service => 2,
@@ -58,7 +58,7 @@ struct Header {
 
 impl Decoder {
     /// Consumes a chunk and returns the objects that it completes.
-    pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
+    pub(crate) fn push(&mut self, chunk: &[u8]) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
         self.buffer.extend_from_slice(chunk);
         let mut objects = Vec::new();
         while let Some(header) = parse_header(&self.buffer)? {
@@ -75,7 +75,7 @@ impl Decoder {
     }
 
     /// Checks that the input is complete and returns the membership.
-    pub fn finish(self) -> Result<ClusterSnapshot, SnapshotError> {
+    pub(crate) fn finish(self) -> Result<ClusterSnapshot, SnapshotError> {
         if self.buffer.is_empty() && self.store_remaining == 0 {
             Ok(self.membership)
         } else {

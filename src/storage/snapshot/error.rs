@@ -34,7 +34,10 @@ pub fn corrupt(reason: impl ToString) -> SnapshotError {
     SnapshotError::Corrupt(reason.to_string())
 }
 
-pub fn file_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotError {
+pub(crate) fn file_error(
+    operation: &'static str,
+    path: &Path,
+) -> impl FnOnce(io::Error) -> SnapshotError {
     move |error| SnapshotError::File {
         operation,
         path: path.to_owned(),

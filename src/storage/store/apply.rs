@@ -75,7 +75,7 @@ pub(super) struct ApplyBatch {
 }
 
 impl ApplyBatch {
-    pub fn new(base: Arc<State>) -> ApplyBatch {
+    pub(crate) fn new(base: Arc<State>) -> ApplyBatch {
         ApplyBatch {
             commits: Vec::new(),
             overlay: Arc::default(),
@@ -91,7 +91,7 @@ impl ApplyBatch {
     }
 
     /// Adds an entry whose changes are known to be valid.
-    pub fn add_entry(&mut self, index: u64, changes: Arc<[TxChange]>) {
+    pub(crate) fn add_entry(&mut self, index: u64, changes: Arc<[TxChange]>) {
         for change in changes.iter() {
             self.summary.apply(change, &mut self.dirty);
         }
@@ -101,13 +101,13 @@ impl ApplyBatch {
     }
 
     /// Records an invalid entry, which every manager discards.
-    pub fn discard(&mut self, index: u64, error: &dyn std::error::Error) {
+    pub(crate) fn discard(&mut self, index: u64, error: &dyn std::error::Error) {
         self.discarded.push(index);
         tracing::error!(index, %error, "discarded invalid committed entry");
     }
 
     /// Replays an entry that was not proposed locally. Has no effect on error.
-    pub fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
+    pub(crate) fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
         for commit in &self.commits[self.commits_in_overlay..] {
             Arc::make_mut(&mut self.overlay).apply_all(&commit.changes, commit.index);
         }
@@ -138,7 +138,7 @@ impl ApplyBatch {
     /// Writes everything as one RocksDB batch, updates the object cache and returns the new state.
     /// Only the last change to each key is written, in key order, because RocksDB inserts adjacent
     /// keys much faster.
-    pub fn write(&self) -> Result<State, StoreError> {
+    pub(crate) fn write(&self) -> Result<State, StoreError> {
         let db = self.base.view.db();
         let mut changes = db.changes();
         let mut changed_rows: Vec<_> = self.changes_newest_first().collect();
@@ -202,7 +202,7 @@ impl ApplyBatch {
     }
 
     /// Emits the events of each entry, in order.
-    pub fn publish_events(&self, events: &Registry) {
+    pub(crate) fn publish_events(&self, events: &Registry) {
         for commit in &self.commits {
             let changes = commit.changes.iter().map(|change| &change.change);
             events.publish(commit.index, changes);

@@ -86,7 +86,7 @@ impl Batch {
 
     /// Runs [`Batch::update`] for each item in order. Holds the writer lock across several items,
     /// because alternating with other writers would put each change in its own entry.
-    pub async fn update_each<I, R, E>(
+    pub(crate) async fn update_each<I, R, E>(
         &mut self,
         items: &[I],
         mut f: impl FnMut(&mut Tx, &I) -> Result<R, E> + Send,

@@ -58,7 +58,7 @@ pub(crate) struct ObjectCache {
 }
 
 impl ObjectCache {
-    pub fn new(bytes_max: usize) -> ObjectCache {
+    pub(crate) fn new(bytes_max: usize) -> ObjectCache {
         let shard = || {
             Mutex::new(Shard {
                 entries: LruCache::unbounded(),
@@ -83,7 +83,7 @@ impl ObjectCache {
     }
 
     /// Returns the cached object if it is valid for a view at `applied`.
-    pub fn get(&self, row: &[u8], applied: u64) -> Option<AnyObject> {
+    pub(crate) fn get(&self, row: &[u8], applied: u64) -> Option<AnyObject> {
         #[cfg(test)]
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let mut shard = self.shard(row).lock();
@@ -92,7 +92,7 @@ impl ObjectCache {
     }
 
     /// Caches an object written at `index` and read by a view at `applied`, unless it may be stale.
-    pub fn fill(
+    pub(crate) fn fill(
         &self,
         row: &[u8],
         object: &AnyObject,
@@ -108,7 +108,7 @@ impl ObjectCache {
 
     /// Applies a change from log entry `index` before it is published. `object` is the new version
     /// and its encoded size, or `None` for a removal.
-    pub fn apply_change(&self, row: &Key, object: Option<(&AnyObject, usize)>, index: u64) {
+    pub(crate) fn apply_change(&self, row: &Key, object: Option<(&AnyObject, usize)>, index: u64) {
         let mut shard = self.shard(row).lock();
         shard.last_change_index = index;
         match object {
@@ -149,7 +149,7 @@ impl ObjectCache {
     }
 
     /// Returns the number of objects and their estimated size in bytes.
-    pub fn usage(&self) -> (usize, usize) {
+    pub(crate) fn usage(&self) -> (usize, usize) {
         self.shards.iter().fold((0, 0), |(objects, bytes), shard| {
             let shard = shard.lock();
             (objects + shard.entries.len(), bytes + shard.bytes)
@@ -176,7 +176,7 @@ type Block = Box<[AtomicU64; BLOCK_WORDS]>;
 ///
 /// It is loaded from the name records (see `tables::records`), so it covers only tables with unique
 /// names. Removed objects stay in it as false positives.
-pub struct IdBloomFilter(Box<[OnceLock<Block>]>);
+pub(crate) struct IdBloomFilter(Box<[OnceLock<Block>]>);
 
 impl Default for IdBloomFilter {
     fn default() -> IdBloomFilter {
@@ -195,7 +195,7 @@ impl IdBloomFilter {
     }
 
     /// Adds a row key. Must be called before the state that contains it is published.
-    pub fn add(&self, row: &[u8]) {
+    pub(crate) fn add(&self, row: &[u8]) {
         let (block, word, bits) = IdBloomFilter::locate(row);
         let block =
             self.0[block].get_or_init(|| Box::new([const { AtomicU64::new(0) }; BLOCK_WORDS]));
@@ -203,7 +203,7 @@ impl IdBloomFilter {
     }
 
     /// Returns false if the row key is definitely absent.
-    pub fn may_contain(&self, row: &[u8]) -> bool {
+    pub(crate) fn may_contain(&self, row: &[u8]) -> bool {
         let (block, word, bits) = IdBloomFilter::locate(row);
         let block = self.0[block].get();
         block.is_some_and(|block| block[word].load(Ordering::Relaxed) & bits == bits)

@@ -25,7 +25,7 @@ const SUBSCRIBE_LAG_MAX: u64 = 1024;
 
 /// An error starting or continuing a resumed watch.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum ResumeError {
+pub(crate) enum ResumeError {
     #[error(transparent)]
     History(#[from] HistoryError),
     #[error(transparent)]
@@ -39,7 +39,7 @@ impl From<StoreError> for ResumeError {
 }
 
 /// A stream of [`EventBatch`]es that begins in the past; dropping it unsubscribes.
-pub struct ResumedWatch {
+pub(crate) struct ResumedWatch {
     store: Store,
     interests: Vec<Interest>,
     /// Batches read from the log but not yet delivered.
@@ -82,7 +82,7 @@ impl ResumedWatch {
     }
 
     /// Waits for the next batch. An error ends the subscription.
-    pub async fn recv(&mut self) -> Result<EventBatch, ResumeError> {
+    pub(crate) async fn recv(&mut self) -> Result<EventBatch, ResumeError> {
         loop {
             if let Some(batch) = self.replayed.pop_front() {
                 return Ok(batch);
@@ -98,7 +98,7 @@ impl ResumedWatch {
 
     /// Returns true once all history has been delivered.
     #[cfg(test)]
-    pub fn is_live(&self) -> bool {
+    pub(crate) fn is_live(&self) -> bool {
         self.replayed.is_empty() && matches!(&self.live, Some(live) if self.last_read >= live.start)
     }
 

@@ -48,7 +48,7 @@ impl TxChange {
     }
 
     /// Returns the object after the change, or `None` for a removal.
-    pub fn stored(&self) -> Option<&AnyObject> {
+    pub(crate) fn stored(&self) -> Option<&AnyObject> {
         (self.change.action != Action::Remove).then_some(&self.change.object)
     }
 }
@@ -78,14 +78,14 @@ impl Overlay {
         }
     }
 
-    pub fn apply_all(&mut self, changes: &[TxChange], sequence: u64) {
+    pub(crate) fn apply_all(&mut self, changes: &[TxChange], sequence: u64) {
         for change in changes {
             self.apply(change, sequence);
         }
     }
 
     /// Removes the entries that were last written by transaction `sequence`.
-    pub fn prune(&mut self, changes: &[TxChange], sequence: u64) {
+    pub(crate) fn prune(&mut self, changes: &[TxChange], sequence: u64) {
         for change in changes {
             let row = self.rows.get(&change.row);
             if row.is_some_and(|row| row.sequence == sequence) {
@@ -108,7 +108,10 @@ impl Overlay {
     }
 
     /// Iterates over the index entries whose plain key starts with `prefix`, in order.
-    pub fn index_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &IndexState)> {
+    pub(crate) fn index_with_prefix(
+        &self,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = (&Key, &IndexState)> {
         let start = (Bound::Included(prefix), Bound::Unbounded);
         let entries = self.index.range::<[u8], _>(start);
         entries.take_while(move |(key, _)| key.starts_with(prefix))

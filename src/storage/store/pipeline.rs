@@ -116,7 +116,7 @@ impl AppliedWaiters {
     /// The apply thread wakes only the first caller, which wakes the rest. A wakeup from a runtime
     /// worker uses its local queue, while one from another thread takes a lock and often a system
     /// call. Batches are woken directly, because they may not poll soon and must not delay others.
-    pub fn wake(mut self) {
+    pub(crate) fn wake(mut self) {
         drop(self.batches);
         if !self.callers.0.is_empty() {
             let first = self.callers.0.remove(0);
@@ -144,7 +144,7 @@ impl Drop for WakeList {
 pub(super) struct FailedWaiters(Vec<oneshot::Sender<Reply>>, ProposeError);
 
 impl FailedWaiters {
-    pub fn wake(self) {
+    pub(crate) fn wake(self) {
         for reply in self.0 {
             // The caller may have been cancelled.
             let _ = reply.send(Err(self.1.clone()).into());
@@ -176,7 +176,7 @@ impl Outcome {
     }
 
     /// Waits on behalf of a transaction that wrote nothing, so a failure is safe to retry.
-    pub async fn wait_read_only(mut self) -> Result<(), StoreError> {
+    pub(crate) async fn wait_read_only(mut self) -> Result<(), StoreError> {
         match self.wait().await {
             Err(StoreError::Propose(error)) => Err(not_proposed(error).into()),
             outcome => outcome,
@@ -185,7 +185,7 @@ impl Outcome {
 }
 
 /// Turns `LostLeadership` (outcome unknown) into `NotLeader`, for a transaction never proposed.
-pub fn not_proposed(error: ProposeError) -> ProposeError {
+pub(crate) fn not_proposed(error: ProposeError) -> ProposeError {
     match error {
         ProposeError::LostLeadership => ProposeError::NotLeader,
         error => error,
@@ -194,11 +194,11 @@ pub fn not_proposed(error: ProposeError) -> ProposeError {
 
 impl Pipeline {
     /// Returns the error with which new transactions are rejected.
-    pub fn rejection(&self) -> ProposeError {
+    pub(crate) fn rejection(&self) -> ProposeError {
         not_proposed(self.end_reason.clone())
     }
 
-    pub fn new() -> Pipeline {
+    pub(crate) fn new() -> Pipeline {
         Pipeline {
             term: None,
             generation: 0,
@@ -212,22 +212,26 @@ impl Pipeline {
         }
     }
 
-    pub fn term(&self) -> Option<u64> {
+    pub(crate) fn term(&self) -> Option<u64> {
         self.term
     }
 
     #[cfg(test)]
-    pub fn pending_tx_count(&self) -> usize {
+    pub(crate) fn pending_tx_count(&self) -> usize {
         self.pending.len()
     }
 
-    pub fn has_capacity(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.pending.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
     }
 
     /// Begins a transaction on the published state with index `applied`. Returns the changes that
     /// are not yet in that state.
-    pub fn begin(&mut self, position: Option<Position>, applied: u64) -> (Arc<Overlay>, TxStart) {
+    pub(crate) fn begin(
+        &mut self,
+        position: Option<Position>,
+        applied: u64,
+    ) -> (Arc<Overlay>, TxStart) {
         // Objects are versioned with the index preceding the entry's expected index. That is the
         // log's last index, unless pending transactions are not in the log yet: the version must
         // exceed all of theirs.
@@ -255,7 +259,11 @@ impl Pipeline {
     }
 
     /// Appends a transaction that began at `tx_start`.
-    pub fn push(&mut self, tx: Submission, tx_start: TxStart) -> Result<Outcome, ProposeError> {
+    pub(crate) fn push(
+        &mut self,
+        tx: Submission,
+        tx_start: TxStart,
+    ) -> Result<Outcome, ProposeError> {
         self.check_generation(tx_start)?;
         let sequence = self.next_sequence;
         self.next_sequence += 1;
@@ -274,7 +282,10 @@ impl Pipeline {
 
     /// Returns the outcome of the pending transactions, for a transaction that began at `tx_start`
     /// and wrote nothing. No transaction may have been pushed since then.
-    pub fn outcome_of_pending(&mut self, tx_start: TxStart) -> Result<Outcome, ProposeError> {
+    pub(crate) fn outcome_of_pending(
+        &mut self,
+        tx_start: TxStart,
+    ) -> Result<Outcome, ProposeError> {
         self.check_generation(tx_start)?;
         let Some(newest) = self.pending.back_mut() else {
             return Ok(Outcome::completed());
@@ -285,7 +296,7 @@ impl Pipeline {
     }
 
     /// Removes the newest transaction if it has this request ID and is uncommitted.
-    pub fn withdraw(&mut self, request_id: u64) {
+    pub(crate) fn withdraw(&mut self, request_id: u64) {
         let has_id = |newest: &mut PendingTx| newest.tx.request_id == request_id;
         if self.has_uncommitted()
             && let Some(newest) = self.pending.pop_back_if(has_id)
@@ -297,7 +308,7 @@ impl Pipeline {
 
     /// Counts the callers that wait on another transaction.
     #[cfg(test)]
-    pub fn dependent_tx_count(&self) -> usize {
+    pub(crate) fn dependent_tx_count(&self) -> usize {
         let pending = self.pending.iter();
         pending.map(|pending| pending.dependents.len()).sum()
     }
@@ -312,7 +323,7 @@ impl Pipeline {
 
     /// Marks the oldest uncommitted transaction committed and returns its changes, if it has this
     /// request ID and term.
-    pub fn commit(&mut self, request_id: u64, term: u64) -> Option<Arc<[TxChange]>> {
+    pub(crate) fn commit(&mut self, request_id: u64, term: u64) -> Option<Arc<[TxChange]>> {
         let next = &self.pending.get(self.committed)?.tx;
         if next.request_id != request_id || next.term != term {
             return None;
@@ -321,17 +332,17 @@ impl Pipeline {
         Some(next.changes.clone())
     }
 
-    pub fn has_uncommitted(&self) -> bool {
+    pub(crate) fn has_uncommitted(&self) -> bool {
         self.pending.len() > self.committed
     }
 
     /// Undoes `commit` after a failed database write, so that the entries can be applied again.
-    pub fn uncommit(&mut self) {
+    pub(crate) fn uncommit(&mut self) {
         self.committed = 0;
     }
 
     /// Removes the committed transactions, which must have been applied.
-    pub fn remove_applied(&mut self) -> AppliedWaiters {
+    pub(crate) fn remove_applied(&mut self) -> AppliedWaiters {
         let mut waiters = AppliedWaiters::default();
         for pending in self.pending.drain(..self.committed) {
             metrics::observe(&metrics::PROPOSALS, pending.started_at.elapsed());
@@ -352,7 +363,11 @@ impl Pipeline {
 
     /// Fails the uncommitted transactions with `reason`. Afterwards, transactions are accepted in
     /// `term`, or not at all if it is `None`.
-    pub fn fail_uncommitted(&mut self, reason: ProposeError, term: Option<u64>) -> FailedWaiters {
+    pub(crate) fn fail_uncommitted(
+        &mut self,
+        reason: ProposeError,
+        term: Option<u64>,
+    ) -> FailedWaiters {
         // Keep the previous reason when writes resume, for example after a full disk. Transactions
         // that began earlier are still rejected with it, and a caller that was wrongly told it lost
         // leadership would wait forever for the term to end.

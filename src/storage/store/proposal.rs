@@ -32,7 +32,7 @@ pub struct Proposal {
 
 /// The local member's log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
+pub(crate) struct Position {
     /// The current raft term, if this member is the leader and has applied its whole log.
     pub leader_term: Option<u64>,
     /// Highest committed index known.
@@ -59,7 +59,7 @@ pub enum HistoryError {
 }
 
 /// The replication layer, implemented by raft and by a fake in tests.
-pub trait Proposer: Send + Sync + 'static {
+pub(crate) trait Proposer: Send + Sync + 'static {
     /// Queues one proposal. Never blocks. Entries enter the log in the order of these calls.
     fn propose(&self, proposal: Proposal) -> Result<(), ProposeError>;
 

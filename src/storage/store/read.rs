@@ -109,7 +109,7 @@ impl Reader<'_> {
         }
     }
 
-    pub fn get_as<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
+    pub(crate) fn get_as<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
         let object = self.get(T::TABLE, id)?;
         Ok(object.as_ref().and_then(T::from_any).cloned())
     }
@@ -133,7 +133,7 @@ impl Reader<'_> {
     }
 
     /// Calls `f` with every matching object, in order, until it fails.
-    pub fn try_each<T: StoreObject, E: From<StoreError>>(
+    pub(crate) fn try_each<T: StoreObject, E: From<StoreError>>(
         &self,
         by: &By,
         mut f: impl FnMut(Arc<T>) -> Result<(), E>,
@@ -197,7 +197,7 @@ impl Reader<'_> {
 
     /// Calls `f`, in ID order, with each task whose desired and observed states satisfy `matches`.
     /// The per-service counts determine which services to read.
-    pub fn each_task_in_states<E: From<StoreError>>(
+    pub(crate) fn each_task_in_states<E: From<StoreError>>(
         &self,
         matches: &dyn Fn(i32, i32) -> bool,
         f: Visitor<'_, E>,
@@ -286,7 +286,7 @@ impl Reader<'_> {
     }
 
     /// Returns the ID of the object that has a unique value, given as plain `T I value`.
-    pub fn unique_owner(&self, value: &[u8]) -> Result<Option<Id>, StoreError> {
+    pub(crate) fn unique_owner(&self, value: &[u8]) -> Result<Option<Id>, StoreError> {
         for overlay in self.overlays.iter().rev() {
             if let Some(entry) = overlay.index.get(value) {
                 return Ok(entry.owner.clone());

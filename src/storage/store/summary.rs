@@ -85,7 +85,7 @@ impl Summary {
             .map(|(id, tasks)| (&**id, &tasks.counts))
     }
 
-    pub fn task_counts_of_service(&self, service_id: &str) -> TaskCounts {
+    pub(crate) fn task_counts_of_service(&self, service_id: &str) -> TaskCounts {
         self.service_tasks
             .get(service_id)
             .map(|tasks| tasks.counts.clone())
@@ -240,12 +240,12 @@ impl Summary {
     }
 
     /// Returns the ID of the object that has a unique name, given as a plain index key.
-    pub fn name_owner(&self, value: &[u8]) -> Option<&Id> {
+    pub(crate) fn name_owner(&self, value: &[u8]) -> Option<&Id> {
         self.names.get(value)
     }
 
     /// Iterates over the name and custom index entries whose plain key starts with `prefix`.
-    pub fn entries_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
+    pub(crate) fn entries_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
         let start = (Bound::Included(prefix), Bound::Unbounded);
         let entries = self.names.range::<_, [u8]>(start);
         entries.take_while(move |(key, _)| key.starts_with(prefix))

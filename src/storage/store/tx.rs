@@ -130,7 +130,7 @@ impl Tx {
         Ok(object)
     }
 
-    pub fn delete<T: StoreObject>(&mut self, id: &str) -> Result<(), StoreError> {
+    pub(crate) fn delete<T: StoreObject>(&mut self, id: &str) -> Result<(), StoreError> {
         self.remove(T::TABLE, id)
     }
 

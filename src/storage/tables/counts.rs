@@ -77,7 +77,7 @@ impl TaskCounts {
 
 /// A summary of one service's tasks. Sealed, because it contains names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceTasks {
+pub(crate) struct ServiceTasks {
     pub counts: TaskCounts,
     /// The lower-cased service names in the tasks, from which the task names derive. A name may
     /// remain after its last task is deleted.
@@ -88,7 +88,7 @@ pub struct ServiceTasks {
 
 impl ServiceTasks {
     /// Counts a task and records the service name from which its name is derived.
-    pub fn add(&mut self, task: &Task) {
+    pub(crate) fn add(&mut self, task: &Task) {
         self.counts.add(task);
         let Some(name) = service_name(task).map(lower) else {
             return;
@@ -126,14 +126,14 @@ impl TableCounts {
         self.0[table as usize - 1]
     }
 
-    pub fn of_mut(&mut self, table: Table) -> &mut u64 {
+    pub(crate) fn of_mut(&mut self, table: Table) -> &mut u64 {
         &mut self.0[table as usize - 1]
     }
 }
 
 /// The raft indexes of the latest committed entries that the store discarded as invalid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiscardedIndexes(pub Vec<u64>);
+pub(crate) struct DiscardedIndexes(pub Vec<u64>);
 
 impl Record for DiscardedIndexes {
     const KIND: &'static str = "discarded entries";
@@ -146,7 +146,7 @@ impl DiscardedIndexes {
     const MAX: usize = 1024;
 
     /// Adds an index, and forgets the oldest one if the list is full.
-    pub fn record(&mut self, index: u64) {
+    pub(crate) fn record(&mut self, index: u64) {
         self.0.push(index);
         let excess = self.0.len().saturating_sub(DiscardedIndexes::MAX);
         self.0.drain(..excess);

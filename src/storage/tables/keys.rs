@@ -40,10 +40,10 @@ pub type Key = Arc<[u8]>;
 pub type Id = Arc<str>;
 
 /// Length of the table byte and index byte that start an index key.
-pub const INDEX_HEAD_BYTES: usize = 2;
+pub(crate) const INDEX_HEAD_BYTES: usize = 2;
 
 /// Length of the slot number in a service and slot key.
-pub const SLOT_BYTES: usize = 8;
+pub(crate) const SLOT_BYTES: usize = 8;
 
 const TYPICAL_KEY_COUNT: usize = 4;
 const TYPICAL_KEY_BYTES: usize = 64;
@@ -97,7 +97,7 @@ pub enum Index {
 
 /// The on-disk representation of an index's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskEncoding {
+pub(crate) enum DiskEncoding {
     /// User-supplied strings.
     Hashed,
     /// Usually a generated ID, but possibly a user-supplied name.
@@ -109,7 +109,7 @@ pub enum DiskEncoding {
 impl Index {
     pub const ALL: &[Index] = <Index as strum::VariantArray>::VARIANTS;
 
-    pub fn disk_encoding(self) -> DiskEncoding {
+    pub(crate) fn disk_encoding(self) -> DiskEncoding {
         match self {
             Index::Name
             | Index::Custom
@@ -167,7 +167,7 @@ pub struct KeyRef<'a> {
 
 impl KeyRef<'_> {
     /// Returns true for keys of unique indexes, which omit the ID.
-    pub fn is_unique(&self) -> bool {
+    pub(crate) fn is_unique(&self) -> bool {
         self.plain.len() == self.value_end as usize
     }
 
@@ -175,7 +175,7 @@ impl KeyRef<'_> {
     /// memory and in name records (see `records`). `Resource` objects are the exception: SwarmKit
     /// does not check their names on update, so two can share a name, and only the stored entry
     /// tells which of them a lookup finds.
-    pub fn has_disk_entry(&self) -> bool {
+    pub(crate) fn has_disk_entry(&self) -> bool {
         if self.is_unique() {
             self.plain.starts_with(&[Table::Resource as u8])
         } else {
@@ -193,7 +193,7 @@ impl KeyRef<'_> {
     }
 
     /// Converts the key to its disk form.
-    pub fn disk_form(&self, hasher: &IndexHasher) -> Vec<u8> {
+    pub(crate) fn disk_form(&self, hasher: &IndexHasher) -> Vec<u8> {
         let (value, id) = self.plain.split_at(self.value_end as usize);
         let mut key = disk_prefix(value, hasher);
         key.extend_from_slice(id);
@@ -211,7 +211,7 @@ impl KeyRef<'_> {
 /// The sorted, deduplicated index keys of one object. They share one buffer, because most are only
 /// compared with the previous version's keys and then dropped.
 #[derive(Debug, Default)]
-pub struct KeyList {
+pub(crate) struct KeyList {
     bytes: Vec<u8>,
     /// For each key: its start in `bytes`, the length of its `T I value`, and its end.
     spans: Vec<(u32, u32, u32)>,
@@ -219,7 +219,7 @@ pub struct KeyList {
 
 impl KeyList {
     /// Creates an empty list with room for the keys of a typical object.
-    pub fn preallocated() -> KeyList {
+    pub(crate) fn preallocated() -> KeyList {
         KeyList {
             bytes: Vec::with_capacity(TYPICAL_KEY_COUNT * TYPICAL_KEY_BYTES),
             spans: Vec::with_capacity(TYPICAL_KEY_COUNT),
@@ -227,7 +227,7 @@ impl KeyList {
     }
 
     /// Adds an entry. `value` appends the indexed value. `id` is `None` for a unique index.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         table: Table,
         index: Index,
@@ -244,14 +244,14 @@ impl KeyList {
     }
 
     /// Sorts and deduplicates the entries.
-    pub fn sort(&mut self) {
+    pub(crate) fn sort(&mut self) {
         let bytes = &self.bytes;
         let plain = |(start, _, end): &(u32, u32, u32)| &bytes[*start as usize..*end as usize];
         self.spans.sort_unstable_by(|a, b| plain(a).cmp(plain(b)));
         self.spans.dedup_by(|a, b| plain(a) == plain(b));
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = KeyRef<'_>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = KeyRef<'_>> {
         self.spans.iter().map(|&(start, value_end, end)| KeyRef {
             plain: &self.bytes[start as usize..end as usize],
             value_end,
@@ -260,7 +260,7 @@ impl KeyList {
 }
 
 /// Converts a plain `T I value` prefix to its disk form.
-pub fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> {
+pub(crate) fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> {
     let (head, value) = value_prefix.split_at(INDEX_HEAD_BYTES.min(value_prefix.len()));
     let encoding = head
         .get(1)
@@ -286,7 +286,7 @@ pub fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> {
 }
 
 /// Returns the length of the encoded reference at the start of `value`.
-pub fn reference_len(value: &[u8]) -> usize {
+pub(crate) fn reference_len(value: &[u8]) -> usize {
     match value.first() {
         Some(&REFERENCE_CLEAR) => 1 + ID_LEN,
         _ => 1 + INDEX_HASH_BYTES,
@@ -294,61 +294,61 @@ pub fn reference_len(value: &[u8]) -> usize {
 }
 
 /// A builder for `T I value` lookup keys.
-pub struct LookupKeyBuilder(Vec<u8>);
+pub(crate) struct LookupKeyBuilder(Vec<u8>);
 
 impl LookupKeyBuilder {
-    pub fn new(table: Table, index: Index) -> LookupKeyBuilder {
+    pub(crate) fn new(table: Table, index: Index) -> LookupKeyBuilder {
         let mut bytes = Vec::with_capacity(TYPICAL_KEY_BYTES);
         bytes.extend_from_slice(&[table as u8, index as u8]);
         LookupKeyBuilder(bytes)
     }
 
     /// Appends a terminated string.
-    pub fn text(mut self, text: &str) -> LookupKeyBuilder {
+    pub(crate) fn text(mut self, text: &str) -> LookupKeyBuilder {
         put_text(&mut self.0, text);
         self
     }
 
     /// Appends an unterminated string and returns the result, for prefix scans.
-    pub fn text_prefix(mut self, text: &str) -> Vec<u8> {
+    pub(crate) fn text_prefix(mut self, text: &str) -> Vec<u8> {
         escape(text.as_bytes(), &mut self.0);
         self.0
     }
 
-    pub fn number(mut self, number: i32) -> LookupKeyBuilder {
+    pub(crate) fn number(mut self, number: i32) -> LookupKeyBuilder {
         put_number(&mut self.0, number);
         self
     }
 
-    pub fn slot(mut self, slot: u64) -> LookupKeyBuilder {
+    pub(crate) fn slot(mut self, slot: u64) -> LookupKeyBuilder {
         put_slot(&mut self.0, slot);
         self
     }
 
     /// Returns the complete key for a unique index, or a key prefix otherwise.
-    pub fn bytes(self) -> Vec<u8> {
+    pub(crate) fn bytes(self) -> Vec<u8> {
         self.0
     }
 
     /// Appends an ID and returns the plain key for a non-unique index.
-    pub fn with_id(mut self, id: &str) -> Key {
+    pub(crate) fn with_id(mut self, id: &str) -> Key {
         self.0.extend_from_slice(id.as_bytes());
         self.0.into()
     }
 }
 
 /// Appends an escaped, terminated string.
-pub fn put_text(value: &mut Vec<u8>, text: &str) {
+pub(crate) fn put_text(value: &mut Vec<u8>, text: &str) {
     escape(text.as_bytes(), value);
     value.extend_from_slice(&[ESCAPE, END]);
 }
 
 /// Appends an enum value. Negative values, which are not expected, sort last.
-pub fn put_number(value: &mut Vec<u8>, number: i32) {
+pub(crate) fn put_number(value: &mut Vec<u8>, number: i32) {
     value.extend_from_slice(&number.to_be_bytes());
 }
 
-pub fn put_slot(value: &mut Vec<u8>, slot: u64) {
+pub(crate) fn put_slot(value: &mut Vec<u8>, slot: u64) {
     value.extend_from_slice(&slot.to_be_bytes());
 }
 
@@ -362,7 +362,7 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Decodes the escaped, terminated string at the start of `bytes`, and returns it with the rest.
-pub fn take_text(mut bytes: &[u8]) -> Option<(String, &[u8])> {
+pub(crate) fn take_text(mut bytes: &[u8]) -> Option<(String, &[u8])> {
     let mut text = Vec::with_capacity(bytes.len());
     loop {
         match *bytes.split_off_first()? {

@@ -27,7 +27,7 @@ const NAMES: u8 = 0x81;
 const SERVICE_TASKS: u8 = 0x82;
 
 /// Returns a record kind's name for reports.
-pub fn kind_name(kind: u8) -> &'static str {
+pub(crate) fn kind_name(kind: u8) -> &'static str {
     match kind {
         NAMES => "names",
         SERVICE_TASKS => ServiceTasks::KIND,
@@ -37,20 +37,20 @@ pub fn kind_name(kind: u8) -> &'static str {
 }
 
 /// Returns true if an `idx` key is a record rather than an index entry.
-pub fn is_record(key: &[u8]) -> bool {
+pub(crate) fn is_record(key: &[u8]) -> bool {
     key.get(1).is_some_and(|kind| *kind >= NAMES)
 }
 
-pub fn is_name_record(key: &[u8]) -> bool {
+pub(crate) fn is_name_record(key: &[u8]) -> bool {
     key.get(1) == Some(&NAMES)
 }
 
-pub fn is_service_tasks_record(key: &[u8]) -> bool {
+pub(crate) fn is_service_tasks_record(key: &[u8]) -> bool {
     key.get(1) == Some(&SERVICE_TASKS)
 }
 
 /// Returns the key prefixes of the sealed records in `idx`.
-pub fn sealed_prefixes() -> impl Iterator<Item = [u8; 2]> {
+pub(crate) fn sealed_prefixes() -> impl Iterator<Item = [u8; 2]> {
     let names = Table::ALL.into_iter().map(|table| [table as u8, NAMES]);
     names.chain([[Table::Task as u8, SERVICE_TASKS]])
 }
@@ -61,7 +61,7 @@ const CREATED_AT_BYTES: usize = 8;
 const NAMES_FORMAT: u8 = 1;
 
 /// Returns the offset of the ID in a record key.
-pub fn id_offset(kind: u8) -> usize {
+pub(crate) fn id_offset(kind: u8) -> usize {
     match kind {
         NAMES => 2 + CREATED_AT_BYTES,
         _ => 2,
@@ -92,7 +92,7 @@ fn open_sealed(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StoreError
 }
 
 /// Returns the key of an object's name record.
-pub fn names_key(object: &AnyObject) -> Vec<u8> {
+pub(crate) fn names_key(object: &AnyObject) -> Vec<u8> {
     let created = object.meta().and_then(|meta| meta.created_at);
     let created = created.unwrap_or_default();
     // Truncation to 32 bits is harmless: the key only has to be reproducible.
@@ -102,7 +102,11 @@ pub fn names_key(object: &AnyObject) -> Vec<u8> {
 }
 
 /// Writes an object's name record, or deletes it if `names` is empty.
-pub fn put_names(changes: &mut Changes<'_>, key: &[u8], names: &[Key]) -> Result<(), StoreError> {
+pub(crate) fn put_names(
+    changes: &mut Changes<'_>,
+    key: &[u8],
+    names: &[Key],
+) -> Result<(), StoreError> {
     if names.is_empty() {
         changes.delete(ColumnFamily::Idx, key);
         return Ok(());
@@ -112,7 +116,7 @@ pub fn put_names(changes: &mut Changes<'_>, key: &[u8], names: &[Key]) -> Result
 
 /// Encodes a name record: a format byte, then u32be-length-prefixed keys. This bypasses `codec`
 /// because an object's custom index keys can exceed the size limit of `codec`.
-pub fn encode_names(names: &[Key]) -> Vec<u8> {
+pub(crate) fn encode_names(names: &[Key]) -> Vec<u8> {
     let mut bytes = vec![NAMES_FORMAT];
     for name in names {
         bytes.extend_from_slice(&(name.len() as u32).to_be_bytes());
@@ -136,7 +140,7 @@ fn decode_names(bytes: &[u8]) -> Option<Vec<Key>> {
 }
 
 /// Calls `f` with the ID and the unhashed index keys of each object in `table` with a name record.
-pub fn each_name_record(
+pub(crate) fn each_name_record(
     view: &View,
     table: Table,
     mut f: impl FnMut(&str, Vec<Key>),
@@ -150,7 +154,7 @@ pub fn each_name_record(
 }
 
 /// Decrypts and decodes a name record.
-pub fn open_names(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<Key>, StoreError> {
+pub(crate) fn open_names(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<Key>, StoreError> {
     decode_names(&open_sealed(db, key, sealed)?)
         .ok_or_else(|| record_error("read", key, "malformed name list"))
 }
@@ -166,12 +170,16 @@ pub fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
 }
 
 /// Decrypts and decodes the summary of a service's tasks.
-pub fn open_service_tasks(db: &Db, key: &[u8], sealed: &[u8]) -> Result<ServiceTasks, StoreError> {
+pub(crate) fn open_service_tasks(
+    db: &Db,
+    key: &[u8],
+    sealed: &[u8],
+) -> Result<ServiceTasks, StoreError> {
     codec::decode(&open_sealed(db, key, sealed)?).map_err(|error| record_error("read", key, error))
 }
 
 /// Puts or removes the summary of a service's tasks.
-pub fn put_service_tasks(
+pub(crate) fn put_service_tasks(
     changes: &mut Changes<'_>,
     service_id: &str,
     tasks: Option<&ServiceTasks>,
@@ -186,7 +194,7 @@ pub fn put_service_tasks(
 }
 
 /// Calls `f` with the ID and the summary of every service that has tasks.
-pub fn each_service_tasks(
+pub(crate) fn each_service_tasks(
     view: &View,
     mut f: impl FnMut(&str, ServiceTasks),
 ) -> Result<(), StoreError> {
@@ -199,12 +207,12 @@ pub fn each_service_tasks(
 }
 
 /// Reads the object count of each table. All are zero in a new store.
-pub fn read_table_counts(view: &View) -> Result<TableCounts, StoreError> {
+pub(crate) fn read_table_counts(view: &View) -> Result<TableCounts, StoreError> {
     Ok(view.record(meta::COUNTS)?.unwrap_or_default())
 }
 
 /// Reads the log indexes of the raft entries that were discarded as invalid.
-pub fn read_discarded_indexes(view: &View) -> Result<DiscardedIndexes, StoreError> {
+pub(crate) fn read_discarded_indexes(view: &View) -> Result<DiscardedIndexes, StoreError> {
     Ok(view.record(meta::DISCARDED)?.unwrap_or_default())
 }
 

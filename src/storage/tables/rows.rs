@@ -20,7 +20,7 @@ use crate::storage::db::{Changes, ColumnFamily, Db, Rows, View, meta};
 use crate::storage::membership::Membership;
 
 /// Size of a row header: u64be raft index and u32be payload length.
-pub const HEADER_BYTES: usize = 12;
+pub(crate) const HEADER_BYTES: usize = 12;
 
 pub struct DecryptedRow {
     /// The index of the log entry that wrote the row.
@@ -44,16 +44,16 @@ impl DecryptedRow {
 }
 
 /// Returns the table of a row or index key.
-pub fn table_of(key: &[u8]) -> Option<Table> {
+pub(crate) fn table_of(key: &[u8]) -> Option<Table> {
     let number = key.first()?;
     Table::ALL.into_iter().find(|table| *table as u8 == *number)
 }
 
 /// The remedy for a corrupt record.
-pub const ADVICE: &str = "stop the manager and run `swarm-db verify` on its state directory";
+pub(crate) const ADVICE: &str = "stop the manager and run `swarm-db verify` on its state directory";
 
 /// Returns the column family of a table's rows.
-pub fn family_of(table: Table) -> ColumnFamily {
+pub(crate) fn family_of(table: Table) -> ColumnFamily {
     match table {
         Table::Task => ColumnFamily::Task,
         _ => ColumnFamily::Obj,
@@ -61,7 +61,7 @@ pub fn family_of(table: Table) -> ColumnFamily {
 }
 
 /// Returns the column family of a row key.
-pub fn family_of_row(key: &[u8]) -> ColumnFamily {
+pub(crate) fn family_of_row(key: &[u8]) -> ColumnFamily {
     table_of(key).map_or(ColumnFamily::Obj, family_of)
 }
 
@@ -119,12 +119,16 @@ pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreErr
 }
 
 /// Authenticates, decrypts and decodes a row.
-pub fn open_object(db: &Db, key: &[u8], sealed: &[u8]) -> Result<AnyObject, StoreError> {
+pub(crate) fn open_object(db: &Db, key: &[u8], sealed: &[u8]) -> Result<AnyObject, StoreError> {
     open(db, key, sealed)?.decode(key)
 }
 
 /// Reads an object by ID, bypassing the store's object cache.
-pub fn read_object(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
+pub(crate) fn read_object(
+    view: &View,
+    table: Table,
+    id: &str,
+) -> Result<Option<AnyObject>, StoreError> {
     let key = keys::row(table, id);
     let sealed = view.get(family_of(table), &key)?;
     let object = sealed.map(|sealed| open_object(view.db(), &key, &sealed));
@@ -137,7 +141,7 @@ pub fn scan(view: &View, table: Table) -> Rows<'_> {
 }
 
 /// Returns the payload length from a row's header, without authenticating it.
-pub fn payload_len(sealed: &[u8]) -> Option<u64> {
+pub(crate) fn payload_len(sealed: &[u8]) -> Option<u64> {
     let peek = Sealer::peek(HEADER_BYTES, sealed).ok()?;
     let length = peek.header.get(8..)?.try_into().ok()?;
     Some(u64::from(u32::from_be_bytes(length)))
@@ -145,7 +149,7 @@ pub fn payload_len(sealed: &[u8]) -> Option<u64> {
 
 /// Looks up a value in an index and returns the rest of each matching key, in order. `value_prefix`
 /// consists of the table byte, the index byte and the value, which must not be hashed yet.
-pub fn index_suffixes(view: &View, value_prefix: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
+pub(crate) fn index_suffixes(view: &View, value_prefix: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
     let prefix = keys::disk_prefix(value_prefix, view.db().hasher());
     let mut rows = view.rows_with_prefix(ColumnFamily::Idx, &prefix);
     let mut suffixes = Vec::new();
@@ -156,7 +160,7 @@ pub fn index_suffixes(view: &View, value_prefix: &[u8]) -> Result<Vec<Vec<u8>>, 
 }
 
 /// Returns the distinct node IDs of all tasks, with one index seek per node.
-pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
+pub(crate) fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
     let index = || keys::LookupKeyBuilder::new(Table::Task, keys::Index::Node);
     let prefix = index().bytes();
     let mut entries = view.rows_with_prefix(ColumnFamily::Idx, &prefix);
@@ -174,7 +178,10 @@ pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
 
 /// Returns the ID of the object that has a value in a unique index. `value_prefix` is as in
 /// [`index_suffixes`].
-pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<keys::Id>, StoreError> {
+pub(crate) fn unique_owner(
+    view: &View,
+    value_prefix: &[u8],
+) -> Result<Option<keys::Id>, StoreError> {
     let key = keys::disk_prefix(value_prefix, view.db().hasher());
     let id = view.get(ColumnFamily::Uniq, &key)?;
     id.map(|id| Ok(id_of(&id)?.into())).transpose()
@@ -213,7 +220,7 @@ impl Record for MembershipRecord {
 const MEMBERSHIP_CONTEXT: [&[u8]; 2] = [b"meta", meta::MEMBERSHIP];
 
 /// Seals and writes the membership.
-pub fn put_membership(
+pub(crate) fn put_membership(
     changes: &mut Changes<'_>,
     membership: &Membership,
 ) -> Result<(), StoreError> {
@@ -232,7 +239,7 @@ pub fn put_membership(
 }
 
 /// Reads the membership, which is empty in a new database.
-pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
+pub(crate) fn read_membership(view: &View) -> Result<Membership, StoreError> {
     let db = view.db();
     let Some(sealed) = view.get(ColumnFamily::Meta, meta::MEMBERSHIP)? else {
         return Ok(Membership::default());

@@ -36,7 +36,11 @@ pub trait Schema {
 }
 
 /// Computes the index entries of the object with this table and ID.
-pub fn index_keys(table: Table, id: &str, object: &impl Schema) -> Result<KeyList, StoreError> {
+pub(crate) fn index_keys(
+    table: Table,
+    id: &str,
+    object: &impl Schema,
+) -> Result<KeyList, StoreError> {
     let mut keys = KeyList::preallocated();
     if let Some(name) = object.indexed_name() {
         let id_in_key = (!table.has_unique_names()).then_some(id);

@@ -82,7 +82,7 @@ impl By {
 }
 
 /// Rejects selectors that the table does not support, including inside `Or`.
-pub fn check_selector(table: Table, by: &By) -> Result<(), StoreError> {
+pub(crate) fn check_selector(table: Table, by: &By) -> Result<(), StoreError> {
     let is_supported = match by {
         By::Or(members) => members
             .iter()
@@ -108,7 +108,7 @@ pub fn check_selector(table: Table, by: &By) -> Result<(), StoreError> {
 }
 
 /// Returns true if a selector has no on-disk index and is evaluated with [`task_matches`].
-pub fn is_unindexed(table: Table, by: &By) -> bool {
+pub(crate) fn is_unindexed(table: Table, by: &By) -> bool {
     table == Table::Task
         && match by {
             // Unassigned tasks have no entry in the node index.
@@ -124,7 +124,7 @@ pub fn is_unindexed(table: Table, by: &By) -> bool {
 }
 
 /// Returns true if a task matches a selector for which [`is_unindexed`] holds.
-pub fn task_matches(task: &Task, by: &By) -> bool {
+pub(crate) fn task_matches(task: &Task, by: &By) -> bool {
     let container = task.spec().container();
     let (secrets, configs) = (&container.secrets, &container.configs);
     match by {

@@ -10,7 +10,8 @@ use crate::api::types::*;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, CommittedEntry, Payload, Store, StoreError, StoreObject};
 
-pub use StoreActionKind::{StoreActionCreate as CREATE, StoreActionRemove as REMOVE};
+pub use StoreActionKind::StoreActionCreate as CREATE;
+pub(crate) use StoreActionKind::StoreActionRemove as REMOVE;
 
 pub fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations {
@@ -52,7 +53,7 @@ pub fn task(id: &str, service_id: &str, slot: u64) -> Task {
 }
 
 /// Builds a typical task of about 900 bytes.
-pub fn typical_task(number: u64) -> Task {
+pub(crate) fn typical_task(number: u64) -> Task {
     let mut task = task(
         &format!("{number:025}"),
         "service0000000000000000001",
@@ -95,7 +96,7 @@ pub fn entry(
 }
 
 /// Suspends commits and starts creating a service. Returns once the transaction is proposed.
-pub async fn start_uncommitted_create(
+pub(crate) async fn start_uncommitted_create(
     store: &TestStore,
     new: Service,
 ) -> JoinHandle<Result<Arc<Service>, StoreError>> {

@@ -37,9 +37,9 @@ use crate::storage::dir::quarantine::COPIES_MAX;
 use crate::storage::{Proposal, Proposer as _};
 
 /// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.
-pub const HOSTS: usize = 5;
+pub(crate) const HOSTS: usize = 5;
 /// Simulation steps per virtual second.
-pub const SECOND: u64 = 20;
+pub(crate) const SECOND: u64 = 20;
 const STEP: Duration = Duration::from_millis(1000 / SECOND);
 /// The length of a raft tick. The election timeout is five ticks.
 const STEPS_PER_TICK: u64 = 4;
@@ -281,12 +281,12 @@ impl Cluster {
         matches!(self.hosts[host].process, Process::Down)
     }
 
-    pub fn is_forcing(&self, host: usize) -> bool {
+    pub(crate) fn is_forcing(&self, host: usize) -> bool {
         matches!(self.hosts[host].process, Process::Forcing(..))
     }
 
     /// Returns whether a host waits to rejoin through another than its `--join-addr`.
-    pub fn is_misdirected(&self, host: usize) -> bool {
+    pub(crate) fn is_misdirected(&self, host: usize) -> bool {
         let Host {
             rejoin_via,
             join_via,
@@ -295,7 +295,7 @@ impl Cluster {
         self.member(host).is_none() && rejoin_via.is_some() && rejoin_via != join_via
     }
 
-    pub fn is_acked(&self, write: u64) -> bool {
+    pub(crate) fn is_acked(&self, write: u64) -> bool {
         self.acked.contains_key(&write)
     }
 
@@ -313,7 +313,7 @@ impl Cluster {
     }
 
     /// Returns a leader that `host` can reach, in `epoch` if one is given.
-    pub fn leader_for(&self, host: usize, epoch: Option<u64>) -> Option<usize> {
+    pub(crate) fn leader_for(&self, host: usize, epoch: Option<u64>) -> Option<usize> {
         self.reachable(host)
             .filter(|peer| self.leader_term(*peer).is_some())
             .filter(|peer| epoch.is_none_or(|epoch| epoch == self.epoch(*peer)))
@@ -344,7 +344,7 @@ impl Cluster {
     }
 
     /// Restarts a host's manager with the flag in its unit file, if any.
-    pub fn reboot(&mut self, host: usize) -> Result {
+    pub(crate) fn reboot(&mut self, host: usize) -> Result {
         let flag = self.hosts[host].flag.as_ref();
         let acts = flag.is_some_and(|flag| !flag.is_marked);
         self.start_member(host, acts.then_some(RecoveryRequest::Flag))
@@ -403,7 +403,7 @@ impl Cluster {
     }
 
     /// Kills a host's manager.
-    pub fn crash(&mut self, host: usize, kind: Crash) {
+    pub(crate) fn crash(&mut self, host: usize, kind: Crash) {
         self.hosts[host].process = Process::Down;
         let mut disk = self.hosts[host].disk.lock();
         let mut data = std::mem::take(&mut disk.data);
@@ -421,14 +421,14 @@ impl Cluster {
     }
 
     /// Kills a host's manager and deletes its raft data.
-    pub fn wipe(&mut self, host: usize) -> Result {
+    pub(crate) fn wipe(&mut self, host: usize) -> Result {
         self.crash(host, Crash::ProcessExit);
         self.discard(host, Discard::Wipe)
     }
 
     /// Kills a host's manager and restores an earlier copy of its raft data. This is outside raft's
     /// fault model, so different entries may later be committed at the lost indexes.
-    pub fn roll_back(&mut self, host: usize, data: Data) {
+    pub(crate) fn roll_back(&mut self, host: usize, data: Data) {
         self.hashes
             .retain(|(_, index), _| *index <= data.last().index);
         self.hosts[host].disk.lock().data = data;
@@ -436,7 +436,7 @@ impl Cluster {
     }
 
     /// Restarts a host's manager at a new address: `m1` becomes `m1'`.
-    pub fn change_address(&mut self, host: usize) -> Result {
+    pub(crate) fn change_address(&mut self, host: usize) -> Result {
         self.hosts[host].addr.push('\'');
         self.start(host)
     }
@@ -1136,7 +1136,7 @@ impl Cluster {
 
     /// Ends message loss and disk faults, but not partitions or outages. Checks that each connected
     /// majority then commits a write, on a leader that has all acknowledged writes of its epoch.
-    pub fn check_liveness(&mut self) -> Result {
+    pub(crate) fn check_liveness(&mut self) -> Result {
         (self.loss_probability, self.delay_steps_max) = (0.0, 0);
         for host in &self.hosts {
             host.disk.lock().fault = None;

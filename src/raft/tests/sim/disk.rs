@@ -17,12 +17,12 @@ use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
 /// A log retention small enough that most runs compact the log and send snapshots.
-pub const RETENTION: Retention = Retention {
+pub(crate) const RETENTION: Retention = Retention {
     interval: 20,
     slow_follower_entries: 5,
 };
 /// The error of a log write that [`Fault::PowerLoss`] interrupts.
-pub const POWER_LOSS: &str = "power loss";
+pub(crate) const POWER_LOSS: &str = "power loss";
 
 /// A state machine's content. Each client write is identified by a unique number.
 #[derive(Clone, Default)]
@@ -69,7 +69,7 @@ impl Data {
     }
 
     /// Returns all client writes that the state machine or the log contains.
-    pub fn writes(&self) -> BTreeSet<u64> {
+    pub(crate) fn writes(&self) -> BTreeSet<u64> {
         let normal_entries = self
             .entries
             .iter()
@@ -81,7 +81,7 @@ impl Data {
     }
 
     /// Returns the configuration at the end of the log.
-    pub fn members_at_log_end(&self) -> Members {
+    pub(crate) fn members_at_log_end(&self) -> Members {
         let mut members = Members::from(&self.state.membership);
         for entry in &self.entries {
             if entry.index > self.state.applied.index && entry.entry_type != EntryType::EntryNormal
@@ -108,12 +108,12 @@ impl Data {
         self.synced_commit = hard_state.commit;
     }
 
-    pub fn sync_state(&mut self) {
+    pub(crate) fn sync_state(&mut self) {
         self.synced_state = self.state.clone();
     }
 
     /// Drops the unsynced data that a crash loses, then mimics the recovery in `RaftStores::open`.
-    pub fn crash(&mut self, kind: Crash) {
+    pub(crate) fn crash(&mut self, kind: Crash) {
         if kind == Crash::PowerLoss {
             self.state = self.synced_state.clone();
         }
@@ -147,7 +147,7 @@ fn decode_write(data: &[u8]) -> Option<u64> {
 
 /// The way in which a manager stops without shutting down.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Crash {
+pub(crate) enum Crash {
     /// The state machine keeps its unsynced writes, and peers notice the exit at once.
     ProcessExit,
     /// The state machine loses its unsynced writes, and peers are not notified.

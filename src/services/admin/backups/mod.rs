@@ -93,7 +93,7 @@ pub enum BackupFailure {
 
 /// The backup status of this manager.
 #[derive(Debug, Clone, Default)]
-pub struct BackupState {
+pub(crate) struct BackupState {
     pub running: bool,
     /// Start time of the latest complete backup in the default directory, in Unix seconds.
     pub newest_unix_s: Option<i64>,
@@ -116,7 +116,7 @@ impl BackupState {
 }
 
 /// The dependencies of [`Backups`].
-pub struct BackupParts {
+pub(crate) struct BackupParts {
     pub options: BackupOptions,
     pub state_dir: Arc<StateDir>,
     pub cluster_id: String,
@@ -133,7 +133,7 @@ pub struct BackupParts {
 
 /// The backup service of a manager. Cheap to clone.
 #[derive(Clone)]
-pub struct Backups {
+pub(crate) struct Backups {
     shared: Arc<Shared>,
 }
 
@@ -167,22 +167,22 @@ impl Backups {
         backups
     }
 
-    pub fn options(&self) -> &BackupOptions {
+    pub(crate) fn options(&self) -> &BackupOptions {
         &self.shared.parts.options
     }
 
-    pub fn state(&self) -> BackupState {
+    pub(crate) fn state(&self) -> BackupState {
         self.shared.state.lock().clone()
     }
 
     /// Returns whether the root CA or the unlock key has changed since the latest backup.
-    pub fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         let newest = self.state().newest_credentials;
         !newest.is_empty() && newest != self.shared.credentials()
     }
 
     /// Returns `requested` or the configured directory, which must be absolute.
-    pub fn directory(&self, requested: Option<PathBuf>) -> Result<PathBuf, BackupFailure> {
+    pub(crate) fn directory(&self, requested: Option<PathBuf>) -> Result<PathBuf, BackupFailure> {
         let configured = || self.options().directory.clone();
         let directory = requested
             .or_else(configured)
@@ -196,7 +196,7 @@ impl Backups {
 
     /// Writes and verifies a backup, reporting progress to `observe`. `requested` overrides the
     /// configured directory. Dropping the future cancels the backup.
-    pub async fn create(
+    pub(crate) async fn create(
         &self,
         requested: Option<PathBuf>,
         passphrase: Option<Passphrase>,

@@ -10,7 +10,7 @@ const RETRY_MAX: Duration = Duration::from_secs(3600);
 /// Returns the time until the next attempt, given the start of the latest complete backup and the
 /// number of failures since then. Counting from the latest backup keeps the schedule across
 /// restarts. A backward clock jump delays the attempt by at most one interval.
-pub fn due_in(
+pub(crate) fn due_in(
     latest_backup_unix_s: Option<i64>,
     now_unix_s: i64,
     interval: Duration,

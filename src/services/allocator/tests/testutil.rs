@@ -33,7 +33,7 @@ use crate::storage::{AnyObject, By, StoreObject, Subscription};
 /// A command's arguments as keys and values. A bare word is a key with an empty value.
 type Args<'a> = [(&'a str, &'a str)];
 
-pub struct Harness {
+pub(crate) struct Harness {
     pub store: TestStore,
     pub allocator: AllocatorLoop,
     pub now: Now,
@@ -58,7 +58,7 @@ impl goldenscript::Runner for Harness {
 }
 
 impl Harness {
-    pub fn new() -> Harness {
+    pub(crate) fn new() -> Harness {
         let (store, allocator) = (TestStore::new(), AllocatorLoop::default());
         Harness {
             events: store.watch(&allocator.interests()),
@@ -73,13 +73,13 @@ impl Harness {
     }
 
     /// Executes semicolon-separated commands, runs the allocator and returns what changed.
-    pub fn run(&mut self, commands: &str) -> String {
+    pub(crate) fn run(&mut self, commands: &str) -> String {
         self.execute(commands);
         self.run_until_idle()
     }
 
     /// Executes semicolon-separated commands without running the allocator.
-    pub fn execute(&mut self, commands: &str) -> String {
+    pub(crate) fn execute(&mut self, commands: &str) -> String {
         let outputs = commands.split(';').map(|command| {
             let words = command.split_whitespace();
             let args: Vec<_> = words
@@ -91,7 +91,7 @@ impl Harness {
     }
 
     /// Reloads the allocator from the store without replacing it, and discards the pending events.
-    pub fn reload(&mut self) {
+    pub(crate) fn reload(&mut self) {
         self.events = self.store.watch(&self.allocator.interests());
         self.store
             .view(|view| self.allocator.load(view, self.now))
@@ -99,7 +99,7 @@ impl Harness {
     }
 
     /// Delivers the pending events to the allocator and plans a pass, if one is due.
-    pub fn plan(&mut self) -> Option<Pass> {
+    pub(crate) fn plan(&mut self) -> Option<Pass> {
         self.observe();
         self.allocator
             .next_due()
@@ -107,7 +107,7 @@ impl Harness {
         self.allocator.plan(self.now)
     }
 
-    pub fn perform(&mut self, pass: Pass) {
+    pub(crate) fn perform(&mut self, pass: Pass) {
         let result = self
             .runtime
             .block_on(AllocatorLoop::perform(self.store.store(), pass));
@@ -116,7 +116,7 @@ impl Harness {
     }
 
     /// Runs the allocator until it is idle, checks its invariants and returns what changed.
-    pub fn run_until_idle(&mut self) -> String {
+    pub(crate) fn run_until_idle(&mut self) -> String {
         let is_idle = (0..100).any(|_| {
             if let Some(pass) = self.plan() {
                 self.perform(pass);
@@ -156,7 +156,7 @@ impl Harness {
         output
     }
 
-    pub fn get<T: StoreObject>(&self, id: &str) -> Option<T> {
+    pub(crate) fn get<T: StoreObject>(&self, id: &str) -> Option<T> {
         self.store
             .view(|view| view.get::<T>(id))
             .unwrap()
@@ -164,7 +164,7 @@ impl Harness {
             .cloned()
     }
 
-    pub fn put<T: StoreObject>(&self, object: T) {
+    pub(crate) fn put<T: StoreObject>(&self, object: T) {
         let write = self.store.update(|tx| match tx.get::<T>(object.id())? {
             Some(_) => tx.update(object),
             None => tx.create(object),

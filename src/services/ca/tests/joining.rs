@@ -25,7 +25,7 @@ pub(super) struct ListeningCa {
 }
 
 impl ListeningCa {
-    pub async fn new() -> ListeningCa {
+    pub(crate) async fn new() -> ListeningCa {
         let mut fixture = CaFixture::stopped().await;
         let token = || {
             let digest = fixture.cluster.root.digest();
@@ -57,7 +57,11 @@ impl ListeningCa {
     }
 
     /// Joins a node whose state directory is `dir`, or loads its identity if it has joined before.
-    pub async fn join(&self, dir: &Path, token: &str) -> Result<Arc<SecurityConfig>, StartError> {
+    pub(crate) async fn join(
+        &self,
+        dir: &Path,
+        token: &str,
+    ) -> Result<Arc<SecurityConfig>, StartError> {
         let options = StartOptions {
             join_addr: Some(self.address.clone()),
             join_token: Some(token.to_owned()),
@@ -84,7 +88,7 @@ impl CaFixture {
     }
 
     /// Serves the CA on `listener` with the given credentials.
-    pub fn listen_as(
+    pub(crate) fn listen_as(
         &self,
         security: &Arc<SecurityConfig>,
         listener: Listener,

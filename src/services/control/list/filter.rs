@@ -14,16 +14,16 @@ use crate::storage::By;
 
 /// Maximum number of values per filter. Each costs an index lookup, and each prefix also costs a
 /// comparison per object.
-pub const FILTER_VALUES_MAX: usize = 10_000;
+pub(crate) const FILTER_VALUES_MAX: usize = 10_000;
 
 /// The values of one filter. An empty filter matches everything.
-pub struct Values<'a> {
+pub(crate) struct Values<'a> {
     values: &'a [String],
     set: HashSet<&'a str>,
 }
 
 impl<'a> Values<'a> {
-    pub fn new(values: &'a [String]) -> ControlResult<Values<'a>> {
+    pub(crate) fn new(values: &'a [String]) -> ControlResult<Values<'a>> {
         let count = values.len();
         if count > FILTER_VALUES_MAX {
             return Err(ControlError::invalid(format!(
@@ -36,28 +36,28 @@ impl<'a> Values<'a> {
         })
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
 
     /// Returns whether the filter is empty or contains `value`.
-    pub fn matches(&self, value: &str) -> bool {
+    pub(crate) fn matches(&self, value: &str) -> bool {
         self.is_empty() || self.set.contains(value)
     }
 
     /// Returns whether the filter is empty or contains a prefix of `value`.
-    pub fn matches_prefix(&self, value: &str) -> bool {
+    pub(crate) fn matches_prefix(&self, value: &str) -> bool {
         self.is_empty() || self.values.iter().any(|prefix| value.starts_with(prefix))
     }
 
     /// Returns a selector for objects that match any of the values, or `None` without values.
-    pub fn selector(&self, by: impl Fn(String) -> By) -> Option<By> {
+    pub(crate) fn selector(&self, by: impl Fn(String) -> By) -> Option<By> {
         any_of(self.values.iter().cloned().map(by))
     }
 }
 
 /// Combines selectors with OR. Returns `None` if there are none.
-pub fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
+pub(crate) fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
     let mut alternatives: Vec<By> = alternatives.collect();
     match alternatives.len() {
         0 => None,
@@ -67,17 +67,20 @@ pub fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
 }
 
 /// Returns the first selector that is set, or one for all objects.
-pub fn first_or_all(selectors: impl IntoIterator<Item = Option<By>>) -> By {
+pub(crate) fn first_or_all(selectors: impl IntoIterator<Item = Option<By>>) -> By {
     selectors.into_iter().flatten().next().unwrap_or(By::All)
 }
 
 /// Returns whether the filter is empty or contains `value`. The filter may hold unknown numbers.
-pub fn enum_matches(filter: &[i32], value: i32) -> bool {
+pub(crate) fn enum_matches(filter: &[i32], value: i32) -> bool {
     filter.is_empty() || filter.contains(&value)
 }
 
 /// Returns whether `actual` has every label of the filter. An empty filter value matches any value.
-pub fn labels_match(filter: &BTreeMap<String, String>, actual: &BTreeMap<String, String>) -> bool {
+pub(crate) fn labels_match(
+    filter: &BTreeMap<String, String>,
+    actual: &BTreeMap<String, String>,
+) -> bool {
     filter.iter().all(|(key, value)| {
         let actual_value = actual.get(key);
         actual_value.is_some_and(|actual_value| value.is_empty() || actual_value == value)
@@ -85,14 +88,14 @@ pub fn labels_match(filter: &BTreeMap<String, String>, actual: &BTreeMap<String,
 }
 
 /// The name, name prefix and ID prefix filters.
-pub struct NameFilters<'a> {
+pub(crate) struct NameFilters<'a> {
     names: Values<'a>,
     name_prefixes: Values<'a>,
     id_prefixes: Values<'a>,
 }
 
 impl<'a> NameFilters<'a> {
-    pub fn new(
+    pub(crate) fn new(
         names: &'a [String],
         name_prefixes: &'a [String],
         id_prefixes: &'a [String],
@@ -104,19 +107,19 @@ impl<'a> NameFilters<'a> {
         })
     }
 
-    pub fn has_name_filter(&self) -> bool {
+    pub(crate) fn has_name_filter(&self) -> bool {
         !(self.names.is_empty() && self.name_prefixes.is_empty())
     }
 
     /// Returns whether all three filters match. Unlike a selector, this is case-sensitive.
-    pub fn all_match(&self, id: &str, name: &str) -> bool {
+    pub(crate) fn all_match(&self, id: &str, name: &str) -> bool {
         self.names.matches(name)
             && self.name_prefixes.matches_prefix(name)
             && self.id_prefixes.matches_prefix(id)
     }
 
     /// Returns the three selectors in the order in which [`first_or_all`] should prefer them.
-    pub fn selectors(&self) -> [Option<By>; 3] {
+    pub(crate) fn selectors(&self) -> [Option<By>; 3] {
         [
             self.names.selector(By::Name),
             self.name_prefixes.selector(By::NamePrefix),
@@ -125,7 +128,7 @@ impl<'a> NameFilters<'a> {
     }
 
     /// Returns a selector for the union of the filters, or for all objects if none is set.
-    pub fn union(&self) -> By {
+    pub(crate) fn union(&self) -> By {
         any_of(self.selectors().into_iter().flatten()).unwrap_or(By::All)
     }
 }

@@ -37,7 +37,7 @@ pub const DOWN_NODE_RETENTION_LABEL: &str = "swarmmanager.down-node-retention";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The leader service that removes stale nodes.
-pub struct NodeGc(pub Arc<dyn Group>);
+pub(crate) struct NodeGc(pub Arc<dyn Group>);
 
 impl LeaderService for NodeGc {
     fn name(&self) -> &'static str {

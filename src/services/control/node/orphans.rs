@@ -104,7 +104,7 @@ fn orphaned_copy(task: &Task) -> Task {
 
 /// A leader service that orphans the live tasks of missing nodes at the start of a leadership term.
 /// It runs in the background and retries on failure.
-pub struct OrphanSweep;
+pub(crate) struct OrphanSweep;
 
 impl LeaderService for OrphanSweep {
     fn name(&self) -> &'static str {

@@ -52,7 +52,7 @@ pub(crate) struct PortClaim {
 }
 
 impl PortIndex {
-    pub fn new(store: Store) -> PortIndex {
+    pub(crate) fn new(store: Store) -> PortIndex {
         PortIndex {
             store,
             state: Arc::default(),
@@ -61,7 +61,7 @@ impl PortIndex {
 
     /// Adds the ports of a service that is about to be written, until the claim is dropped. May
     /// read all services from disk.
-    pub fn claim(&self, service_id: &str, ports: &[PortConfig]) -> ControlResult<PortClaim> {
+    pub(crate) fn claim(&self, service_id: &str, ports: &[PortConfig]) -> ControlResult<PortClaim> {
         let mut ports = ports.to_vec();
         ports.retain(|port| port.published_port != 0);
         let service_id: Arc<str> = service_id.into();
@@ -82,7 +82,7 @@ impl PortIndex {
 
     /// Applies queued events, so that they do not accumulate. Does not wait for the lock, because
     /// its holder may be loading all services.
-    pub fn apply_events(&self) {
+    pub(crate) fn apply_events(&self) {
         if let Some(mut state) = self.state.try_lock() {
             state.apply_events();
         }
@@ -161,7 +161,7 @@ impl StoredPorts {
 
 impl PortClaim {
     /// Fails if another service in this transaction's view uses one of the ports.
-    pub fn check(&self, tx: &Tx) -> ControlResult<()> {
+    pub(crate) fn check(&self, tx: &Tx) -> ControlResult<()> {
         for candidate in self.candidates()? {
             let Some(candidate) = tx.get::<Service>(&candidate)? else {
                 continue;

@@ -46,7 +46,7 @@ impl Fixture {
         Fixture::with_options(ControlOptions::default())
     }
 
-    pub fn with_options(options: ControlOptions) -> Fixture {
+    pub(crate) fn with_options(options: ControlOptions) -> Fixture {
         let store = TestStore::new();
         let group = FakeGroup::new(1);
         let issuer = TestCluster::new();
@@ -91,7 +91,7 @@ impl Fixture {
     }
 
     /// Tries to create a service and returns the status text.
-    pub async fn try_create(&self, spec: ServiceSpec) -> String {
+    pub(crate) async fn try_create(&self, spec: ServiceSpec) -> String {
         let request = Request::new(CreateServiceRequest { spec: Some(spec) });
         status_text(&Control::create_service(&self.control, request).await)
     }

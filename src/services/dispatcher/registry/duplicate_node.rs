@@ -9,14 +9,18 @@ use std::time::{Duration, SystemTime};
 use super::session::{EndReason, SessionRecord};
 
 /// Status message of a duplicated node.
-pub const MESSAGE_DUPLICATE: &str = "in use at two addresses: the state directory was copied; \
+pub(crate) const MESSAGE_DUPLICATE: &str = "in use at two addresses: the state directory was copied; \
     rejoin one of the nodes with an empty state directory";
 /// How long a session replacement counts as evidence.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
 
 /// Returns the host of the current session if that host and `host` have each recently replaced the
 /// other's session. `host` is registering now; `sessions` is the node's history, oldest first.
-pub fn duplicate_host(sessions: &[SessionRecord], host: &str, now: SystemTime) -> Option<String> {
+pub(crate) fn duplicate_host(
+    sessions: &[SessionRecord],
+    host: &str,
+    now: SystemTime,
+) -> Option<String> {
     let current = sessions.last().filter(|session| session.ended.is_none())?;
     let current = current.host.as_deref()?;
     if current == host {

@@ -9,8 +9,8 @@
 //! `DISCONNECTED`. At its deadline it may be granted one *extra grace period*. Then it is *down*,
 //! and its next deadline is the time at which its tasks are orphaned.
 
-pub mod duplicate_node;
-pub mod session;
+pub(crate) mod duplicate_node;
+pub(crate) mod session;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use super::error::DispatcherError;
 use super::settings::RATE_LIMIT_COUNT;
 
 /// Sessions remembered per node, to detect two processes that share its identity.
-pub const HISTORY_MAX: usize = 8;
+pub(crate) const HISTORY_MAX: usize = 8;
 
 /// Status message after a missed heartbeat.
-pub const MESSAGE_LATE: &str = "heartbeat missed";
+pub(crate) const MESSAGE_LATE: &str = "heartbeat missed";
 
 /// Status message after a heartbeat timeout.
-pub const MESSAGE_TIMEOUT: &str = "heartbeat failure";
+pub(crate) const MESSAGE_TIMEOUT: &str = "heartbeat failure";
 
 /// Status message of a node that did not register after a leadership change.
-pub const MESSAGE_TIMEOUT_UNKNOWN: &str = r#"heartbeat failure for node in "unknown" state"#;
+pub(crate) const MESSAGE_TIMEOUT_UNKNOWN: &str = r#"heartbeat failure for node in "unknown" state"#;
 
 /// A node's connection state, as seen by this leader.
 #[derive(Default)]
@@ -168,21 +168,21 @@ pub struct Registry {
 
 impl Registry {
     /// Adds a node that must register before `deadline`.
-    pub fn add_unknown(&mut self, node_id: &str, deadline: Instant) {
+    pub(crate) fn add_unknown(&mut self, node_id: &str, deadline: Instant) {
         let entry = ensure_entry(&mut self.entries, node_id);
         entry.set_presence(Presence::Unknown);
         self.deadlines.set(entry, Some(deadline));
     }
 
     /// Adds a down node whose tasks are orphaned at `deadline`.
-    pub fn add_down(&mut self, node_id: &str, deadline: Instant) {
+    pub(crate) fn add_down(&mut self, node_id: &str, deadline: Instant) {
         let entry = ensure_entry(&mut self.entries, node_id);
         entry.set_presence(Presence::Down);
         self.deadlines.set(entry, Some(deadline));
     }
 
     /// Returns the address of a live process, other than the caller at `host`, that uses `node_id`.
-    pub fn duplicate_host(&self, node_id: &str, host: &str) -> Option<String> {
+    pub(crate) fn duplicate_host(&self, node_id: &str, host: &str) -> Option<String> {
         let entry = self.entries.get(node_id);
         // Without an open stream there is no second process. A changed address alone proves
         // nothing, since each manager may see the node under a different one.
@@ -191,7 +191,7 @@ impl Registry {
     }
 
     /// Assigns a sequence number to a `Session` call, for [`Registry::record_request_if_latest`].
-    pub fn next_request_number(&mut self) -> u64 {
+    pub(crate) fn next_request_number(&mut self) -> u64 {
         self.last_request_number += 1;
         self.last_request_number
     }
@@ -199,7 +199,7 @@ impl Registry {
     /// Records that the `Session` call numbered `request` is about to receive a session. Fails if a
     /// later call of the node already has one: the node has then abandoned this call, and
     /// completing it would end the session in use.
-    pub fn record_request_if_latest(
+    pub(crate) fn record_request_if_latest(
         &mut self,
         node_id: &str,
         request: u64,
@@ -214,7 +214,7 @@ impl Registry {
 
     /// Applies the rate limit to a registration. If it is accepted, the node does not expire before
     /// `deadline` and any pending orphaning is cancelled.
-    pub fn admit(
+    pub(crate) fn admit(
         &mut self,
         node_id: &str,
         now: Instant,
@@ -244,7 +244,7 @@ impl Registry {
     }
 
     /// Returns the node's current session if its ID matches.
-    pub fn session(
+    pub(crate) fn session(
         &self,
         node_id: &str,
         session_id: &str,
@@ -279,7 +279,7 @@ impl Registry {
     }
 
     /// Marks registered nodes that expire by `deadline` as late. Returns the newly marked ones.
-    pub fn mark_late(&mut self, deadline: Instant) -> Vec<Arc<str>> {
+    pub(crate) fn mark_late(&mut self, deadline: Instant) -> Vec<Arc<str>> {
         let mut newly_late = Vec::new();
         for node_id in self.deadlines.nodes_due_by(deadline) {
             let entry = ensure_entry(&mut self.entries, &node_id);
@@ -293,7 +293,7 @@ impl Registry {
 
     /// Replaces the node's session. Also returns whether the node became late or down after it was
     /// admitted, in which case it must be marked ready again.
-    pub fn register(
+    pub(crate) fn register(
         &mut self,
         node_id: &str,
         host: Option<String>,
@@ -313,33 +313,33 @@ impl Registry {
     }
 
     /// Records that a node is alive, but must wait for the manager of its own host.
-    pub fn turn_away(&mut self, node_id: &str) {
+    pub(crate) fn turn_away(&mut self, node_id: &str) {
         if let Some(entry) = self.entries.get_mut(node_id) {
             entry.was_turned_away = true;
         }
     }
 
-    pub fn was_turned_away(&self, node_id: &str) -> bool {
+    pub(crate) fn was_turned_away(&self, node_id: &str) -> bool {
         self.entries
             .get(node_id)
             .is_some_and(|entry| entry.was_turned_away)
     }
 
     /// Records the follower through which a node is connected.
-    pub fn set_forwarder(&mut self, node_id: &str, forwarder: Option<String>) {
+    pub(crate) fn set_forwarder(&mut self, node_id: &str, forwarder: Option<String>) {
         if let Some(entry) = self.entries.get_mut(node_id) {
             entry.forwarder = forwarder;
         }
     }
 
     /// Returns the node ID of the follower that forwarded a node's latest `Session` call.
-    pub fn forwarding_manager(&self, node_id: &str) -> Option<&String> {
+    pub(crate) fn forwarding_manager(&self, node_id: &str) -> Option<&String> {
         self.entries.get(node_id)?.forwarder.as_ref()
     }
 
     /// Returns whether the follower that forwards a node's calls appears to have failed: the
     /// follower is late, has no open stream, or had to register again within the last `window`.
-    pub fn has_lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
+    pub(crate) fn has_lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
         let entry = self.entries.get(node_id);
         let forwarder = entry.and_then(|entry| self.entries.get(entry.forwarder.as_deref()?));
         forwarder.is_some_and(|forwarder| {
@@ -352,7 +352,7 @@ impl Registry {
 
     /// Postpones each deadline that has passed by the node's `extra_grace`, at most once between
     /// two heartbeats. Marks the nodes whose deadline was postponed as late and returns them.
-    pub fn grant_extra_grace(
+    pub(crate) fn grant_extra_grace(
         &mut self,
         now: Instant,
         extra_grace: impl Fn(&Registry, &str) -> Duration,
@@ -379,7 +379,7 @@ impl Registry {
 
     /// Processes all deadlines up to `now`. The tasks of an expired node are due for orphaning
     /// `orphan_after` later.
-    pub fn expire(&mut self, now: Instant, orphan_after: Duration) -> Vec<Expiry> {
+    pub(crate) fn expire(&mut self, now: Instant, orphan_after: Duration) -> Vec<Expiry> {
         let mut expiries = Vec::new();
         for node_id in self.deadlines.nodes_due_by(now) {
             let entry = ensure_entry(&mut self.entries, &node_id);
@@ -404,7 +404,7 @@ impl Registry {
     }
 
     /// Moves every deadline to at least `deadline`, for example after this manager was stalled.
-    pub fn extend_deadlines(&mut self, deadline: Instant) {
+    pub(crate) fn extend_deadlines(&mut self, deadline: Instant) {
         for entry in self.entries.values_mut() {
             self.deadlines.postpone(entry, deadline);
         }
@@ -416,7 +416,7 @@ impl Registry {
     }
 
     /// Records that a down node's tasks have been orphaned.
-    pub fn mark_orphaned(&mut self, node_id: &str) {
+    pub(crate) fn mark_orphaned(&mut self, node_id: &str) {
         if self.is_down(node_id) {
             let entry = ensure_entry(&mut self.entries, node_id);
             entry.set_presence(Presence::Orphaned);
@@ -425,13 +425,13 @@ impl Registry {
     }
 
     /// Returns whether a node has a session with an open stream.
-    pub fn is_connected(&self, node_id: &str) -> bool {
+    pub(crate) fn is_connected(&self, node_id: &str) -> bool {
         self.entries.get(node_id).is_some_and(Entry::is_connected)
     }
 
     /// Ends a node's session and resets its rate limit, so that it can register again at once. The
     /// node does not expire before `deadline`.
-    pub fn disconnect(&mut self, node_id: &str, deadline: Instant) {
+    pub(crate) fn disconnect(&mut self, node_id: &str, deadline: Instant) {
         let entry = ensure_entry(&mut self.entries, node_id);
         self.deadlines.postpone(entry, deadline);
         entry.end_session(EndReason::Replaced);
@@ -456,24 +456,24 @@ impl Registry {
     }
 
     /// Ends all sessions and clears the registry.
-    pub fn end_all(&mut self) {
+    pub(crate) fn end_all(&mut self) {
         for (_, mut entry) in self.entries.drain() {
             entry.end_session(EndReason::Stopped);
         }
         self.deadlines.queue.clear();
     }
 
-    pub fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.queue.first().map(|(deadline, _)| *deadline)
     }
 
     /// Returns whether the next deadline has moved earlier since the last call.
-    pub fn take_deadline_moved_earlier(&mut self) -> bool {
+    pub(crate) fn take_deadline_moved_earlier(&mut self) -> bool {
         std::mem::take(&mut self.deadlines.moved_earlier)
     }
 
     /// Returns the number of nodes with a session.
-    pub fn registered_count(&self) -> usize {
+    pub(crate) fn registered_count(&self) -> usize {
         self.entries.values().filter_map(Entry::session).count()
     }
 }

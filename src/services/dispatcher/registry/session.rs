@@ -10,7 +10,7 @@ use crate::api::ids;
 use crate::services::dispatcher::error::DispatcherError;
 
 /// Maximum open streams per session. An agent uses two, and briefly four when reconnecting.
-pub const STREAMS_MAX: usize = 8;
+pub(crate) const STREAMS_MAX: usize = 8;
 
 /// The reason a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,12 +64,12 @@ impl LiveSession {
         *self.ended.wait().await
     }
 
-    pub fn has_streams(&self) -> bool {
+    pub(crate) fn has_streams(&self) -> bool {
         self.open_streams.load(Ordering::Relaxed) > 0
     }
 
     /// Reserves a stream. Fails if [`STREAMS_MAX`] are already open.
-    pub fn open_stream(self: &Arc<LiveSession>) -> Result<OpenStream, DispatcherError> {
+    pub(crate) fn open_stream(self: &Arc<LiveSession>) -> Result<OpenStream, DispatcherError> {
         let open = self.open_streams.fetch_add(1, Ordering::Relaxed);
         // On failure, dropping this undoes the increment.
         let stream = OpenStream(Arc::clone(self));

@@ -11,7 +11,7 @@ use crate::storage::{By, ReadTx, StoreError};
 
 /// A selector of tasks to evict. It caches the parsed constraints of each service.
 #[derive(Debug, Default)]
-pub struct Evictor {
+pub(crate) struct Evictor {
     /// By service ID. `None` if the service does not exist.
     services: HashMap<String, Option<ServiceConstraints>>,
 }
@@ -26,7 +26,7 @@ impl Evictor {
     /// Returns the IDs of the tasks that violate a constraint or exceed the node's capacity. Older
     /// tasks get capacity first. Tasks that were created for this node but are still pending, such
     /// as those of global services, hold no capacity yet and come last.
-    pub fn tasks_to_evict(
+    pub(crate) fn tasks_to_evict(
         &mut self,
         view: &ReadTx,
         node: &Node,

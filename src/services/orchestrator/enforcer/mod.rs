@@ -31,7 +31,7 @@ const NODES_PER_VIEW: usize = 64;
 
 /// The enforcer's state between passes. A pass checks all nodes that changed since the last one.
 #[derive(Debug, Default)]
-pub struct Enforcer {
+pub(crate) struct Enforcer {
     /// This manager's node ID, recorded in the status of evicted tasks.
     applied_by: String,
     changed_nodes: BTreeSet<String>,
@@ -48,7 +48,7 @@ pub struct Pass {
 
 impl Enforcer {
     /// Creates an enforcer for the manager whose node ID is `applied_by`.
-    pub fn new(applied_by: &str) -> Enforcer {
+    pub(crate) fn new(applied_by: &str) -> Enforcer {
         Enforcer {
             applied_by: applied_by.to_owned(),
             ..Enforcer::default()

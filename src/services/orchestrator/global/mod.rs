@@ -38,11 +38,11 @@ const CHUNK_TASKS_MAX: usize = 200;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
 /// The leader's control loop for global services and jobs.
-pub type GlobalOrchestrator = Orchestrator<GlobalMode>;
+pub(crate) type GlobalOrchestrator = Orchestrator<GlobalMode>;
 
 /// The mode of services with one task per node.
 #[derive(Debug, Default)]
-pub struct GlobalMode;
+pub(crate) struct GlobalMode;
 
 impl ServiceMode for GlobalMode {
     const NAME: &'static str = "global-orchestrator";

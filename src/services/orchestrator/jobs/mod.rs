@@ -31,11 +31,11 @@ pub(super) use progress::slot_state;
 use progress::{JobProgress, SlotState};
 
 /// The control loop that runs replicated jobs.
-pub type JobOrchestrator = Orchestrator<JobMode>;
+pub(crate) type JobOrchestrator = Orchestrator<JobMode>;
 
 /// The replicated job mode, with the progress of each job by service ID.
 #[derive(Debug, Default)]
-pub struct JobMode {
+pub(crate) struct JobMode {
     progress: HashMap<String, JobProgress>,
 }
 

@@ -14,7 +14,7 @@ use crate::services::orchestrator::lifecycle::SlotKey;
 /// The state of an occupied slot. If several variants apply to the slot's tasks, the one listed
 /// last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SlotState {
+pub(crate) enum SlotState {
     /// A task that may still complete.
     Active,
     /// A task that has failed and must not be restarted.
@@ -25,14 +25,14 @@ pub enum SlotState {
 /// The error for a job with more occupied slots than its `total_completions`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{occupied} slots are occupied, but the job needs only {total} completions")]
-pub struct TooManySlots {
+pub(crate) struct TooManySlots {
     occupied: u64,
     total: u64,
 }
 
 /// The slots of one iteration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct JobProgress {
+pub(crate) struct JobProgress {
     iteration: u64,
     occupied: BTreeMap<u64, SlotState>,
     /// Number of slots in the state [`SlotState::Active`].
@@ -44,19 +44,19 @@ pub struct JobProgress {
 }
 
 impl JobProgress {
-    pub fn new(iteration: u64) -> JobProgress {
+    pub(crate) fn new(iteration: u64) -> JobProgress {
         JobProgress {
             iteration,
             ..JobProgress::default()
         }
     }
 
-    pub fn iteration(&self) -> u64 {
+    pub(crate) fn iteration(&self) -> u64 {
         self.iteration
     }
 
     /// Records a task of this iteration, given its slot and its desired and observed states.
-    pub fn record_task(&mut self, slot: u64, desired: i32, observed: i32) {
+    pub(crate) fn record_task(&mut self, slot: u64, desired: i32, observed: i32) {
         let state = if observed == COMPLETE {
             SlotState::Complete
         } else if desired <= COMPLETE {
@@ -74,12 +74,12 @@ impl JobProgress {
     }
 
     /// Takes the slots whose state depends on the restart policy; see [`slot_state`].
-    pub fn take_undecided(&mut self) -> BTreeSet<u64> {
+    pub(crate) fn take_undecided(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.undecided)
     }
 
     /// Sets the state of a slot. `None` frees it.
-    pub fn set(&mut self, slot: u64, state: Option<SlotState>) {
+    pub(crate) fn set(&mut self, slot: u64, state: Option<SlotState>) {
         let before = match state {
             Some(state) => self.occupied.insert(slot, state),
             None => {
@@ -92,7 +92,7 @@ impl JobProgress {
     }
 
     /// Returns the number of tasks to create now.
-    pub fn tasks_to_create(&self, job: &ReplicatedJob) -> Result<u64, TooManySlots> {
+    pub(crate) fn tasks_to_create(&self, job: &ReplicatedJob) -> Result<u64, TooManySlots> {
         let (occupied, total) = (self.occupied.len() as u64, job.total_completions);
         let remaining = total
             .checked_sub(occupied)
@@ -100,7 +100,7 @@ impl JobProgress {
         Ok(remaining.min(job.max_concurrent.saturating_sub(self.active_count)))
     }
 
-    pub fn lowest_free_slots(&mut self, count: u64) -> Vec<u64> {
+    pub(crate) fn lowest_free_slots(&mut self, count: u64) -> Vec<u64> {
         while self.occupied.contains_key(&self.occupied_below) {
             self.occupied_below += 1;
         }
@@ -111,7 +111,7 @@ impl JobProgress {
 
 /// Returns the state of the slot that holds `tasks`, or `None` if it is free. A task that the
 /// manager stopped frees its slot.
-pub fn slot_state(
+pub(crate) fn slot_state(
     tasks: &[Arc<Task>],
     service: &Service,
     history: &mut RestartHistory,

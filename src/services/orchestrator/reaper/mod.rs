@@ -54,7 +54,7 @@ const TASKS_PER_NODE_ESTIMATE: usize = 64;
 
 /// The reaper's state between passes, bounded by the number of stored tasks.
 #[derive(Debug, Default)]
-pub struct Reaper {
+pub(crate) struct Reaper {
     /// Number of tasks kept per slot, including the live one. A negative limit keeps all tasks.
     history_limit: i64,
     queued: QueuedWork,

@@ -7,16 +7,16 @@ use prometheus::IntGauge;
 use crate::storage::metrics::registered;
 
 /// A gauge, unless it could not be registered.
-pub type Gauge = LazyLock<Option<IntGauge>>;
+pub(crate) type Gauge = LazyLock<Option<IntGauge>>;
 
-pub static RUNNING: Gauge = LazyLock::new(|| {
+pub(crate) static RUNNING: Gauge = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_manager_updates_running",
         "Service updates and rollbacks in progress"
     ))
 });
 
-pub static STALLED: Gauge = LazyLock::new(|| {
+pub(crate) static STALLED: Gauge = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_manager_updates_stalled",
         "Updates whose new tasks have not started for a minute"
@@ -25,10 +25,10 @@ pub static STALLED: Gauge = LazyLock::new(|| {
 
 /// A guard that increments a gauge when created and decrements it when dropped.
 #[derive(Debug)]
-pub struct GaugeGuard(&'static Gauge);
+pub(crate) struct GaugeGuard(&'static Gauge);
 
 impl GaugeGuard {
-    pub fn new(gauge: &'static Gauge) -> GaugeGuard {
+    pub(crate) fn new(gauge: &'static Gauge) -> GaugeGuard {
         gauge.iter().for_each(IntGauge::inc);
         GaugeGuard(gauge)
     }

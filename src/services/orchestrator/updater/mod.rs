@@ -53,7 +53,7 @@ use slot::Progress;
 use status::StatusChange;
 use survey::Survey;
 
-pub use outdated::is_outdated;
+pub(crate) use outdated::is_outdated;
 pub(super) use policy::changes_resolution_mode;
 pub use policy::is_paused;
 pub(crate) use policy::{has_unfinished_update, is_in_progress, is_rolling_back, is_start_first};
@@ -358,7 +358,7 @@ pub(super) async fn execute(
 impl UpdateResults {
     /// Checks a reconciled service for outdated tasks. `slots` has one entry per slot, with the
     /// tasks that currently occupy it.
-    pub async fn survey(
+    pub(crate) async fn survey(
         &mut self,
         store: &Store,
         service: &Arc<Service>,

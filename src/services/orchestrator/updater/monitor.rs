@@ -14,7 +14,7 @@ use crate::services::orchestrator::lifecycle::SlotKey;
 
 /// The monitored tasks and slot results of one update.
 #[derive(Debug, Default)]
-pub struct Monitor {
+pub(crate) struct Monitor {
     /// The monitored tasks by ID. Each has its slot and its deadline: the end of its monitor
     /// period, or `None` until it is running.
     tasks: HashMap<String, (SlotKey, Option<Instant>)>,
@@ -29,7 +29,7 @@ pub struct Monitor {
 
 impl Monitor {
     /// Creates a monitor in which a slot's failure is final after `attempts_max` exits.
-    pub fn new(attempts_max: usize) -> Monitor {
+    pub(crate) fn new(attempts_max: usize) -> Monitor {
         Monitor {
             attempts_max,
             ..Monitor::default()
@@ -37,14 +37,14 @@ impl Monitor {
     }
 
     /// Starts monitoring a task, unless its slot's result is final.
-    pub fn add(&mut self, task_id: &str, slot: SlotKey) {
+    pub(crate) fn add(&mut self, task_id: &str, slot: SlotKey) {
         if !self.decided_slots.contains(&slot) {
             self.tasks.entry(task_id.to_owned()).or_insert((slot, None));
         }
     }
 
     /// Records that a task is running and must keep running for `remaining`.
-    pub fn record_running(&mut self, task_id: &str, remaining: Duration, now: Instant) {
+    pub(crate) fn record_running(&mut self, task_id: &str, remaining: Duration, now: Instant) {
         if let Some((_, deadline @ None)) = self.tasks.get_mut(task_id) {
             let end = now.checked_add(remaining).unwrap_or(now);
             *deadline = Some(end);
@@ -53,14 +53,14 @@ impl Monitor {
     }
 
     /// Suspends a monitored task's period until the next [`Monitor::record_running`].
-    pub fn suspend(&mut self, task_id: &str) {
+    pub(crate) fn suspend(&mut self, task_id: &str) {
         if let Some(slot) = self.remove(task_id) {
             self.add(task_id, slot);
         }
     }
 
     /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
-    pub fn record_exit(&mut self, task_id: &str) -> bool {
+    pub(crate) fn record_exit(&mut self, task_id: &str) -> bool {
         let slot = self.remove(task_id);
         let Some(slot) = slot.filter(|slot| !self.decided_slots.contains(slot)) else {
             return false;
@@ -76,28 +76,28 @@ impl Monitor {
         true
     }
 
-    pub fn has_failed(&self, slot: &SlotKey) -> bool {
+    pub(crate) fn has_failed(&self, slot: &SlotKey) -> bool {
         self.exits_by_slot.contains_key(slot)
     }
 
     /// Returns true if the slot has failed but has attempts left.
-    pub fn is_retrying(&self, slot: &SlotKey) -> bool {
+    pub(crate) fn is_retrying(&self, slot: &SlotKey) -> bool {
         self.has_failed(slot) && !self.decided_slots.contains(slot)
     }
 
     /// Returns the ID of a task to name as the cause of a failed update: the one that exited last
     /// in the lowest failed slot.
-    pub fn failed_task(&self) -> Option<&String> {
+    pub(crate) fn failed_task(&self) -> Option<&String> {
         self.exits_by_slot.values().next()?.last()
     }
 
     /// Returns the number of tasks that are not running yet.
-    pub fn starting_count(&self) -> usize {
+    pub(crate) fn starting_count(&self) -> usize {
         self.tasks.len() - self.by_deadline.len()
     }
 
     /// Stops monitoring a task and returns its slot.
-    pub fn remove(&mut self, task_id: &str) -> Option<SlotKey> {
+    pub(crate) fn remove(&mut self, task_id: &str) -> Option<SlotKey> {
         let (slot, deadline) = self.tasks.remove(task_id)?;
         if let Some(deadline) = deadline {
             self.by_deadline.remove(&(deadline, task_id.to_owned()));
@@ -106,7 +106,7 @@ impl Monitor {
     }
 
     /// Records success for the tasks whose period has ended.
-    pub fn record_successes(&mut self, now: Instant) {
+    pub(crate) fn record_successes(&mut self, now: Instant) {
         while let Some((end, task_id)) = self.by_deadline.first().cloned()
             && end <= now
         {
@@ -119,21 +119,21 @@ impl Monitor {
     }
 
     /// Returns when the last monitor period ends, or `None` if a task is not running yet.
-    pub fn finishes_at(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn finishes_at(&self, now: Instant) -> Option<Instant> {
         let last = self.by_deadline.last().map_or(now, |(end, _)| *end);
         (self.starting_count() == 0).then_some(last)
     }
 
-    pub fn task_ids(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn task_ids(&self) -> impl Iterator<Item = &String> {
         self.tasks.keys()
     }
 
     /// Returns the number of slots that have a final result or a monitored task.
-    pub fn slot_count(&self) -> usize {
+    pub(crate) fn slot_count(&self) -> usize {
         self.decided_slots.len() + self.tasks.len()
     }
 
-    pub fn failed_slot_count(&self) -> usize {
+    pub(crate) fn failed_slot_count(&self) -> usize {
         self.exits_by_slot.len()
     }
 }

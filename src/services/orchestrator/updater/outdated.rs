@@ -10,7 +10,7 @@ use crate::api::types::{Node, Service, Task, TaskSpec};
 
 /// Returns true if an update must replace the task. `node` is the task's node, if known. If only
 /// the placement has changed and that node satisfies the new constraints, the task can stay.
-pub fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -> bool {
+pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if let (Some(desired), Some(actual)) = (&service.spec_version, &task.spec_version)
         && desired.index == actual.index
     {

@@ -10,7 +10,7 @@ use crate::api::{defaults, time};
 
 /// The update or rollback configuration of a service, with defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Policy {
+pub(crate) struct Policy {
     /// Number of slots (replicas) that are updated at once.
     pub parallelism: usize,
     /// Delay between finishing one slot and starting the next.
@@ -27,7 +27,7 @@ pub struct Policy {
 impl Policy {
     /// Returns the update or rollback policy, whichever applies. Unlimited parallelism becomes
     /// `slots`, the number of slots to update.
-    pub fn of(service: &Service, slots: usize) -> Policy {
+    pub(crate) fn of(service: &Service, slots: usize) -> Policy {
         Policy::from_config(&config(service), slots)
     }
 
@@ -73,7 +73,7 @@ fn config(service: &Service) -> UpdateConfig {
 /// Returns true if an update in progress switches between a virtual IP and DNS round robin. An
 /// Engine keeps the mode of a service's first task in a network until the last one has left, and
 /// the name would not resolve. All old tasks must therefore stop before a new one starts.
-pub fn changes_resolution_mode(service: &Service) -> bool {
+pub(crate) fn changes_resolution_mode(service: &Service) -> bool {
     let previous = service.previous_spec();
     previous.endpoint().mode != service.spec().endpoint().mode
         && !(previous.task().networks.is_empty() && previous.networks.is_empty())
@@ -81,7 +81,7 @@ pub fn changes_resolution_mode(service: &Service) -> bool {
 }
 
 /// Returns true if a new task may start before the old one is stopped.
-pub fn is_start_first(service: &Service) -> bool {
+pub(crate) fn is_start_first(service: &Service) -> bool {
     config(service).order() == UpdateOrder::StartFirst
 }
 
@@ -91,7 +91,7 @@ pub fn state(service: &Service) -> Option<UpdateState> {
     Some(UpdateState::try_from(status.state).unwrap_or(UpdateState::Unknown))
 }
 
-pub fn is_rolling_back(service: &Service) -> bool {
+pub(crate) fn is_rolling_back(service: &Service) -> bool {
     state(service) == Some(UpdateState::RollbackStarted)
 }
 
@@ -105,18 +105,18 @@ pub fn is_paused(service: &Service) -> bool {
 
 /// Returns true if no further task may be replaced. With the failure action `continue`, the paused
 /// state only reports that tasks failed, and replacement goes on.
-pub fn blocks_replacement(service: &Service) -> bool {
+pub(crate) fn blocks_replacement(service: &Service) -> bool {
     is_paused(service) && config(service).failure_action() != FailureAction::Continue
 }
 
 /// Returns true if two versions of a service have the same spec and either both or neither are
 /// rolling back, so that an update begun for one also serves the other.
-pub fn same_target(a: &Service, b: &Service) -> bool {
+pub(crate) fn same_target(a: &Service, b: &Service) -> bool {
     a.spec == b.spec && is_rolling_back(a) == is_rolling_back(b)
 }
 
 /// Returns true if an update or rollback is in progress.
-pub fn is_in_progress(service: &Service) -> bool {
+pub(crate) fn is_in_progress(service: &Service) -> bool {
     matches!(
         state(service),
         Some(UpdateState::Updating | UpdateState::RollbackStarted)
@@ -124,7 +124,7 @@ pub fn is_in_progress(service: &Service) -> bool {
 }
 
 /// Returns true if an update or rollback is in progress or paused.
-pub fn has_unfinished_update(service: &Service) -> bool {
+pub(crate) fn has_unfinished_update(service: &Service) -> bool {
     is_paused(service) || is_in_progress(service)
 }
 

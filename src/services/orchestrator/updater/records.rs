@@ -64,7 +64,7 @@ pub(super) fn failure_cause(task: &Task) -> String {
     }
 }
 
-pub fn delete_history(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
+pub(crate) fn delete_history(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     records::delete::<StoredUpdates>(tx, service_id)
 }
 

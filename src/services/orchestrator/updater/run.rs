@@ -184,7 +184,7 @@ impl Run {
 
     /// Monitors the up-to-date tasks that have not yet run for the monitor period, such as those
     /// created by a restart or by a previous leader.
-    pub fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
+    pub(crate) fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
         if !self.writes_status {
             return;
         }
@@ -263,19 +263,19 @@ impl Run {
         self.monitor.failed_slot_count() as f32 / slots as f32 > self.policy.max_failure_ratio
     }
 
-    pub fn targets_spec_of(&self, service: &Service) -> bool {
+    pub(crate) fn targets_spec_of(&self, service: &Service) -> bool {
         policy::same_target(&self.service, service)
     }
 
     /// Queues the `UPDATING` status again, and turns a cleanup run into one that writes a status.
     /// For example, an `UpdateService` call clears the status even if it does not change the spec.
-    pub fn requeue_begin_status(&mut self) {
+    pub(crate) fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
         self.writes_status = true;
     }
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
-    pub fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
+    pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
         let tracked: HashSet<&SlotKey> = (self.awaited_tasks().map(|(_, slot)| slot))
             .chain(&self.restarts_to_follow)
             .chain(&self.slots_to_recheck)
@@ -294,7 +294,7 @@ impl Run {
     }
 
     /// Ends the run without a status, because the service was changed or removed.
-    pub fn supersede(&mut self) {
+    pub(crate) fn supersede(&mut self) {
         self.finished = true;
     }
 
@@ -324,7 +324,7 @@ impl Run {
     }
 
     /// Returns up to `steps_max` steps to execute now, and marks the slot steps as in flight.
-    pub fn take_steps(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
+    pub(crate) fn take_steps(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
         self.tick(now);
         if let Some(outcome) = &self.outcome {
             return vec![Step::Status(outcome.clone())];
@@ -356,7 +356,7 @@ impl Run {
     }
 
     /// Handles the completion of a status step.
-    pub fn status_written(&mut self, change: &StatusChange) {
+    pub(crate) fn status_written(&mut self, change: &StatusChange) {
         if *change == StatusChange::Begin {
             self.begin_status_pending = false;
         } else {
@@ -365,7 +365,7 @@ impl Run {
     }
 
     /// Handles the completion of a slot step. `progress` is `None` if its write failed.
-    pub fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
+    pub(crate) fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
         let (slot, counts_towards_parallelism) = match step {
             Step::Slot(slot) => (slot, true),
             Step::Settled { slot, task_id } => {
@@ -402,12 +402,12 @@ impl Run {
         }
     }
 
-    pub fn clear_in_flight(&mut self) {
+    pub(crate) fn clear_in_flight(&mut self) {
         self.in_flight = Vec::new();
     }
 
     /// Requeues the steps in flight, for when their results have been lost.
-    pub fn requeue_in_flight(&mut self, now: Instant) {
+    pub(crate) fn requeue_in_flight(&mut self, now: Instant) {
         for step in std::mem::take(&mut self.in_flight) {
             match step {
                 Step::Slot(slot) => self.slots_to_recheck.push_back(slot),

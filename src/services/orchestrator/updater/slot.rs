@@ -37,7 +37,7 @@ pub enum Progress {
 
 /// Performs the next step of updating a slot. `settled_id` names the task, if any, that has been
 /// seen running for the settling time.
-pub fn advance(
+pub(crate) fn advance(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
@@ -65,7 +65,7 @@ pub fn advance(
 
 /// Like [`advance`], but never creates a task. Used after a new task has terminated, to stop the
 /// slot's old task once the restarted task has settled.
-pub fn follow_restart(
+pub(crate) fn follow_restart(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
@@ -199,7 +199,7 @@ fn shut_down(
 
 /// The reason why a slot's previous task no longer runs.
 #[derive(Debug, PartialEq)]
-pub enum Vacancy {
+pub(crate) enum Vacancy {
     /// The previous task was told to stop by an update or a user, and may still be stopping.
     Stopped,
     /// The previous task exited or failed.
@@ -209,7 +209,7 @@ pub enum Vacancy {
 }
 
 /// Classifies a slot by its newest task that was assigned to a node and has been told to stop.
-pub fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
+pub(crate) fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
     let tasks = key.tasks(|by| view.find::<Task>(by))?;
     let placed = tasks
         .into_iter()

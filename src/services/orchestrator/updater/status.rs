@@ -37,7 +37,7 @@ pub enum StatusChange {
 
 impl StatusChange {
     /// Returns the ID of the task whose failure ended the update.
-    pub fn failed_task(&self) -> Option<&str> {
+    pub(crate) fn failed_task(&self) -> Option<&str> {
         match self {
             StatusChange::Begin
             | StatusChange::Complete { .. }

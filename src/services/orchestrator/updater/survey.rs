@@ -55,7 +55,7 @@ enum Priority {
 
 /// Surveys a service. `slots` has one entry per slot, with the tasks that currently occupy it. If
 /// the update is paused and may replace no more tasks, the survey lists nothing.
-pub fn survey(
+pub(crate) fn survey(
     view: &ReadTx,
     service: Arc<Service>,
     slots: Vec<Vec<Arc<Task>>>,
@@ -120,7 +120,7 @@ pub fn survey(
 
 impl Survey {
     /// Returns true if no slot is outdated.
-    pub fn is_up_to_date(&self) -> bool {
+    pub(crate) fn is_up_to_date(&self) -> bool {
         self.outdated.is_empty() && self.unplaced.is_empty()
     }
 

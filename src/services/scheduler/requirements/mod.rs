@@ -94,14 +94,14 @@ pub(crate) fn pending_reason(error: &str) -> Option<&'static str> {
 /// The number of nodes that each filter rejected. `Display` lists them by descending count, with
 /// ties in filter order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FilterCounts([u32; Filter::VARIANTS.len()]);
+pub(crate) struct FilterCounts([u32; Filter::VARIANTS.len()]);
 
 impl FilterCounts {
-    pub fn add(&mut self, filter: Filter) {
+    pub(crate) fn add(&mut self, filter: Filter) {
         self.0[filter as usize] += 1;
     }
 
-    pub fn remove(&mut self, filter: Filter) {
+    pub(crate) fn remove(&mut self, filter: Filter) {
         self.0[filter as usize] = self.0[filter as usize].saturating_sub(1);
     }
 }

@@ -19,9 +19,9 @@ use crate::services::server::quota::{Holder, Permit, Quota};
 use crate::services::server::streaming;
 
 /// Limit on all buffered requests from authenticated callers: 64 MiB.
-pub const BUFFERED_KIB_MAX: usize = 64 * 1024;
+pub(crate) const BUFFERED_KIB_MAX: usize = 64 * 1024;
 /// Limit on all buffered requests from anonymous callers, whose legitimate requests are small.
-pub const ANONYMOUS_KIB_MAX: usize = 16 * 1024;
+pub(crate) const ANONYMOUS_KIB_MAX: usize = 16 * 1024;
 
 /// Buffers a single-message request and charges it to `quota`. An oversized message fails with the
 /// status that the service would return.
@@ -80,7 +80,7 @@ pub fn request(head: Parts, message: Bytes) -> http::Request<Body> {
 
 /// A response relayed from the leader. It ends with `UNAVAILABLE` if the connection breaks, the
 /// leader changes or this manager stops.
-pub struct RelayedBody {
+pub(crate) struct RelayedBody {
     /// `None` once the response has been ended early.
     inner: Option<Body>,
     leader_changed: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -90,7 +90,7 @@ pub struct RelayedBody {
 }
 
 impl RelayedBody {
-    pub fn new(
+    pub(crate) fn new(
         inner: Body,
         leader_changed: CancellationToken,
         stop: CancellationToken,

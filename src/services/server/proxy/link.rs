@@ -25,7 +25,7 @@ use crate::identity::tls::connect::{connect_manager, root_cause};
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
 
 /// The outcome of one forwarding attempt.
-pub enum SendOutcome {
+pub(crate) enum SendOutcome {
     /// Response headers arrived. The token is cancelled when the leader changes.
     Response(Response<Body>, CancellationToken),
     /// The request never reached the leader.
@@ -45,7 +45,7 @@ struct LeaderConnection {
 }
 
 /// A connection that follows the current leader.
-pub struct LeaderLink {
+pub(crate) struct LeaderLink {
     security: Arc<SecurityConfig>,
     leader: LeaderLookup,
     connection: Mutex<Option<LeaderConnection>>,
@@ -54,7 +54,7 @@ pub struct LeaderLink {
 }
 
 impl LeaderLink {
-    pub fn new(security: Arc<SecurityConfig>, leader: LeaderLookup) -> LeaderLink {
+    pub(crate) fn new(security: Arc<SecurityConfig>, leader: LeaderLookup) -> LeaderLink {
         LeaderLink {
             security,
             leader,
@@ -64,7 +64,7 @@ impl LeaderLink {
     }
 
     /// Sends one request to `peer`, the presumed leader.
-    pub async fn send(&self, peer: &Peer, mut request: Request<Body>) -> SendOutcome {
+    pub(crate) async fn send(&self, peer: &Peer, mut request: Request<Body>) -> SendOutcome {
         // After `--force-new-cluster`, the manager at this address may belong to another recovery
         // epoch. Sending ours lets it reject the call.
         if let Some(epoch) = self.security.epoch() {

@@ -23,7 +23,7 @@ const LOST_QUORUM_TICKS: u32 = 10;
 
 /// The destination of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Route {
+pub(crate) enum Route {
     /// This manager leads.
     Local,
     Leader(Peer),
@@ -37,7 +37,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub fn deposed_message(&self) -> String {
+    pub(crate) fn deposed_message(&self) -> String {
         format!("manager {} is no longer the leader", self.addr)
     }
 }
@@ -77,7 +77,7 @@ impl LeaderLookup {
     }
 
     /// Returns how long there has been no leader.
-    pub fn leaderless_for(&self) -> Duration {
+    pub(crate) fn leaderless_for(&self) -> Duration {
         self.shared
             .leaderless_since
             .lock()
@@ -106,7 +106,7 @@ impl LeaderLookup {
 
     /// Waits for a leader and returns the route for a call to the gRPC method at `path`. Fails
     /// immediately if the quorum is lost or this node is not a member.
-    pub async fn route(&self, path: &str, deadline: Instant) -> Result<Route, Status> {
+    pub(crate) async fn route(&self, path: &str, deadline: Instant) -> Result<Route, Status> {
         let mut changes = self.shared.leadership.clone();
         loop {
             let state = *changes.borrow_and_update();

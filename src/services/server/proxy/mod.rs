@@ -372,7 +372,7 @@ fn is_local_read_response(response: &Response<Body>) -> bool {
 
 /// A service that applies a [`Proxy`] before it calls `inner`. With `None`, all calls are local.
 #[derive(Clone)]
-pub struct Proxied<S> {
+pub(crate) struct Proxied<S> {
     pub(super) proxy: Option<Arc<Proxy>>,
     pub(super) inner: S,
 }
