@@ -395,8 +395,7 @@ pub(crate) enum Ip {
     Prefix,
 }
 
-pub use Ip::Address;
-pub(crate) use Ip::Prefix;
+pub(crate) use Ip::{Address, Prefix};
 
 impl Ip {
     fn is_valid(self, text: &str) -> bool {
