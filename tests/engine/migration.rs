@@ -99,6 +99,9 @@ fn backup_brings_back_a_migrated_cluster_that_lost_all_managers() {
     spare.sh(&format!(
         "rm -r $STATE; swarm-db restore --unlock-key {key} {backup} $STATE"
     ));
+    // A restored manager waits for its recovery only under systemd.
+    let env = &mut spare.swarmd().env;
+    env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
     pair::spawn(spare.swarmd());
     spare.sh(&format!(
         "echo {key} | docker swarm unlock; docker swarm init --force-new-cluster"
