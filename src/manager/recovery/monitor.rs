@@ -67,7 +67,13 @@ impl PeerMonitor {
                 self.directory.record_address(peer.raft_id, &peer.addr);
                 reported_addrs.extend_from_slice(&peer.peer_addrs);
             }
-            let successor = find_successor(epoch, &peers);
+            // A peer that has removed this node reveals only the ID of its epoch.
+            let may_be_successor = |peer: &&PeerReport| {
+                peer.removal == Removal::Node
+                    && peer.epoch.id != epoch
+                    && !self.directory.epoch().succeeds(peer.epoch.id)
+            };
+            let successor = find_successor(epoch, &peers).or(peers.iter().find(may_be_successor));
             fence.observe(has_leader(&self.member.status()), successor.is_some());
             if fence.is_leaderless()
                 && let Some(peer) = find_node_removal(Some(epoch), &peers)
