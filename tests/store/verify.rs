@@ -211,7 +211,7 @@ fn each_corrupt_file_is_reported() {
     }
     assert!(text.contains("\"clean\": false"), "{text}");
     let output = swarm_db(&["verify", path_text(temp.path())]);
-    assert_contains(&stdout(&output), "to recover");
+    assert_contains(&stdout(&output), "swarm-db rejoin");
 }
 
 #[test]

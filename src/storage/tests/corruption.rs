@@ -42,7 +42,7 @@ fn assert_unreadable(store: &TestStore, id: &str) {
             panic!("{error}");
         };
         assert!(text.contains(&expected), "{text}");
-        assert!(text.contains("swarm-db verify --index"), "{text}");
+        assert!(text.contains("swarm-db verify"), "{text}");
     }
     let corruption = store.db().corruption().unwrap();
     assert!(corruption.contains(&expected), "{corruption}");

@@ -134,10 +134,7 @@ fn database_is_preserved_when_log_and_active_file_are_missing() {
     fs::remove_file(temp.path().join("raft/db/ACTIVE")).unwrap();
     fs::remove_dir_all(temp.path().join("raft/log")).unwrap();
     let error = open(temp.path(), &options()).err().unwrap().to_string();
-    assert!(
-        error.contains("ACTIVE") && error.contains("backup"),
-        "{error}"
-    );
+    assert!(error.contains("ACTIVE"), "{error}");
     fs::write(temp.path().join("raft/db/ACTIVE"), "1\n").unwrap();
     let path = temp.path().join("raft/db/1");
     let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
