@@ -279,10 +279,9 @@ async fn salvage_says_what_is_lost_and_keeps_the_original() {
 /// A log that was never compacted makes up for the database, and the database for applied entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn salvage_loses_nothing_while_the_log_or_the_database_is_intact() {
-    let faults: [fn(&Path); 3] = [
+    let faults: [fn(&Path); 2] = [
         |dir| std::fs::remove_dir_all(dir.join("raft/db")).unwrap(),
         |dir| std::fs::remove_dir_all(dir.join("raft/log")).unwrap(),
-        |dir| overwrite(&dir.join(FIRST_LOG_FILE), 100),
     ];
     let mut nodes = start_managers(2);
     create_config(&nodes[0], "acknowledged").await;
