@@ -17,7 +17,7 @@ use super::remotes::{NoRemotes, Remote, SUCCESS_WEIGHT, SharedRemotes};
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum DialError {
+pub(crate) enum DialError {
     /// The manager's certificate is untrusted. This is fatal for a joining node, because it means
     /// that the node was given the address of another cluster.
     #[error("{0}")]
@@ -28,7 +28,7 @@ pub enum DialError {
 }
 
 /// A factory of authenticated connections to remote managers.
-pub trait Dialer: Send + Sync + 'static {
+pub(crate) trait Dialer: Send + Sync + 'static {
     /// Connects to `addr` (`host:port`) now, not on the channel's first request.
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>>;
 
@@ -41,7 +41,7 @@ pub trait Dialer: Send + Sync + 'static {
 
 /// An error obtaining a manager connection.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum ConnectError {
+pub(crate) enum ConnectError {
     #[error(transparent)]
     NoRemotes(#[from] NoRemotes),
     #[error("cannot connect to manager {0}: {1}")]
@@ -50,7 +50,7 @@ pub enum ConnectError {
 
 /// The connection broker, which selects and dials managers.
 #[derive(Clone)]
-pub struct Broker {
+pub(crate) struct Broker {
     remotes: SharedRemotes,
     dialer: Arc<dyn Dialer>,
     local: watch::Receiver<Option<Channel>>,
@@ -58,7 +58,7 @@ pub struct Broker {
 
 impl Broker {
     /// Creates a broker. `local` holds the control socket channel while the local manager serves.
-    pub fn new(
+    pub(crate) fn new(
         remotes: SharedRemotes,
         dialer: Arc<dyn Dialer>,
         local: watch::Receiver<Option<Channel>>,
@@ -75,14 +75,14 @@ impl Broker {
         Broker::new(remotes, dialer, watch::Sender::new(None).subscribe())
     }
 
-    pub fn remotes(&self) -> &SharedRemotes {
+    pub(crate) fn remotes(&self) -> &SharedRemotes {
         &self.remotes
     }
 
     /// Connects to the local manager if it is serving, and otherwise to a remote one. Tries each
     /// remote manager once: with a backoff after every dead one, a node could miss the only
     /// survivor of a recovery until it is marked down.
-    pub async fn connect(&self) -> Result<Connection, ConnectError> {
+    pub(crate) async fn connect(&self) -> Result<Connection, ConnectError> {
         let local = self.local.borrow().clone();
         if let Some(channel) = local {
             return Ok(Connection {
@@ -139,7 +139,7 @@ impl Broker {
 }
 
 /// An open connection. It closes when all clones of its channel are gone.
-pub struct Connection {
+pub(crate) struct Connection {
     pub channel: Channel,
     /// `None` for the local control socket.
     pub remote: Option<Remote>,
@@ -149,7 +149,7 @@ pub struct Connection {
 
 impl Connection {
     /// Describes the remote end for log messages.
-    pub fn target(&self) -> &str {
+    pub(crate) fn target(&self) -> &str {
         match &self.remote {
             Some(remote) => &remote.addr,
             None => "the local control socket",

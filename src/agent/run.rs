@@ -25,7 +25,7 @@ const BACKOFF_STEP: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// The configuration of an agent.
-pub struct AgentConfig {
+pub(crate) struct AgentConfig {
     /// The file that stores the known managers. A simulated node has none.
     pub state_file: Option<PathBuf>,
     pub broker: Broker,
@@ -139,7 +139,7 @@ impl SessionLoop {
 }
 
 /// A running agent. Dropping the handle does not stop it.
-pub struct Agent {
+pub(crate) struct Agent {
     view: watch::Receiver<ClusterView>,
     phase: watch::Receiver<Phase>,
     stop: CancellationToken,
@@ -147,7 +147,7 @@ pub struct Agent {
 
 impl Agent {
     /// Starts connecting to the managers.
-    pub fn start(config: AgentConfig) -> Agent {
+    pub(crate) fn start(config: AgentConfig) -> Agent {
         let reporter = Reporter::new();
         let context = Arc::new(Context {
             worker: Arc::new(Worker::new(config.executor, reporter.clone())),
@@ -191,7 +191,7 @@ impl Agent {
     }
 
     /// Waits for the first registration. Fails if the agent has stopped, before or after it.
-    pub async fn ready(&self) -> Result<(), AgentError> {
+    pub(crate) async fn ready(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
         let wait = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
         match wait.await.as_deref() {
@@ -202,7 +202,7 @@ impl Agent {
     }
 
     /// Waits until the agent has stopped.
-    pub async fn ended(&self) -> Result<(), AgentError> {
+    pub(crate) async fn ended(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
         let wait = phase.wait_for(|phase| matches!(phase, Phase::Ended(_)));
         match wait.await.as_deref() {
@@ -212,12 +212,12 @@ impl Agent {
     }
 
     /// Returns the changes that the node must act on, starting with the initial state.
-    pub fn changes(&self) -> NodeChanges {
+    pub(crate) fn changes(&self) -> NodeChanges {
         NodeChanges::new(self.view.clone())
     }
 
     /// Stops the agent and its tasks, and waits for them.
-    pub async fn stop(&self) -> Result<(), AgentError> {
+    pub(crate) async fn stop(&self) -> Result<(), AgentError> {
         self.stop.cancel();
         self.ended().await
     }

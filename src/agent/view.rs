@@ -56,7 +56,7 @@ impl ClusterView {
 
 /// A change that the node must act on.
 #[derive(Debug, Clone, PartialEq)]
-pub enum NodeChange {
+pub(crate) enum NodeChange {
     /// The desired role changed.
     DesiredRole(NodeRole),
     /// The role for which the CA issues certificates changed, so the certificate must be renewed.
@@ -93,7 +93,7 @@ fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
 }
 
 /// A stream of [`NodeChange`]s.
-pub struct NodeChanges {
+pub(crate) struct NodeChanges {
     view: watch::Receiver<ClusterView>,
     last_view: ClusterView,
     pending: VecDeque<NodeChange>,
@@ -109,7 +109,7 @@ impl NodeChanges {
     }
 
     /// Returns the next change, or `None` once the agent has stopped. Cancel-safe.
-    pub async fn next(&mut self) -> Option<NodeChange> {
+    pub(crate) async fn next(&mut self) -> Option<NodeChange> {
         loop {
             let current = self.view.borrow_and_update().clone();
             self.pending.extend(changes(&self.last_view, &current));

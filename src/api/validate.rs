@@ -39,7 +39,7 @@ pub(crate) fn dns_name(name: &str) -> Result<(), Invalid> {
 }
 
 /// Validates a secret or config name: alphanumeric, with inner `-`, `_` and `.`.
-pub fn secret_name(name: &str) -> Result<(), Invalid> {
+pub(crate) fn secret_name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::new("name must be provided"));
     }

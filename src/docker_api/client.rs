@@ -18,14 +18,14 @@ use crate::api::types::*;
 use crate::services::control::{DirectReader, Scan};
 
 /// A connection to the local manager, which forwards requests to the leader.
-pub struct Client {
+pub(crate) struct Client {
     channel: Channel,
     /// Serves reads without gRPC while the local manager is the leader.
     reader: Weak<DirectReader>,
 }
 
 /// An interceptor that makes the manager show a `swarmd` and the Engine on its host as one node.
-pub struct MergePairs;
+pub(crate) struct MergePairs;
 
 impl Interceptor for MergePairs {
     fn call(&mut self, request: Request<()>) -> tonic::Result<Request<()>> {
@@ -57,7 +57,7 @@ macro_rules! list_and_lookup {
      $many:ident, $list:ident($list_request:ident, $module:ident)) => {
         /// Returns the objects that match `filters`.
         #[allow(clippy::needless_update)]
-        pub async fn $list(&self, filters: $module::Filters) -> Result<Vec<$type>> {
+        pub(crate) async fn $list(&self, filters: $module::Filters) -> Result<Vec<$type>> {
             let request = $list_request {
                 filters: Some(filters),
                 ..Default::default()
@@ -68,7 +68,7 @@ macro_rules! list_and_lookup {
         /// Finds an object by full ID, then by name, then by ID prefix. Fails with status 404 if
         /// there is no match and 400 if there are several.
         #[allow(clippy::needless_update)]
-        pub async fn $one(&self, reference: &str) -> Result<$type> {
+        pub(crate) async fn $one(&self, reference: &str) -> Result<$type> {
             let mut matches = Vec::new();
             if is_valid_id(reference) {
                 let request = $get_request {
@@ -103,7 +103,7 @@ macro_rules! list_and_lookup {
 
 impl Client {
     /// Returns a client of the node's manager, or status 503 if it has none.
-    pub fn new(node: &LocalNode) -> Result<Client> {
+    pub(crate) fn new(node: &LocalNode) -> Result<Client> {
         Ok(Client {
             channel: node.state.channel()?,
             reader: node.reader.clone(),
@@ -111,18 +111,18 @@ impl Client {
     }
 
     /// Returns the channel, for gRPC services other than Control.
-    pub fn channel(&self) -> Channel {
+    pub(crate) fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
     /// Returns a Control client with no response size limit, because the manager enforces its own.
-    pub fn control(&self) -> ControlClient<InterceptedService<Channel, MergePairs>> {
+    pub(crate) fn control(&self) -> ControlClient<InterceptedService<Channel, MergePairs>> {
         ControlClient::with_interceptor(self.channel(), MergePairs)
             .max_decoding_message_size(usize::MAX)
     }
 
     /// Returns the cluster object.
-    pub async fn cluster(&self) -> Result<Cluster> {
+    pub(crate) async fn cluster(&self) -> Result<Cluster> {
         let response = self
             .control()
             .list_clusters(ListClustersRequest::default())

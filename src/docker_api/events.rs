@@ -42,14 +42,14 @@ const ENGINE_KINDS: [&str; 5] = ["container", "image", "volume", "plugin", "daem
 type TrackedValues = BTreeMap<&'static str, String>;
 
 /// Recent events, and the subscribers to new ones.
-pub struct EventLog {
+pub(crate) struct EventLog {
     recent: Mutex<VecDeque<Arc<Event>>>,
     /// Replaced to disconnect all subscribers. Lock order: `recent` first.
     subscribers: Mutex<broadcast::Sender<Arc<Event>>>,
 }
 
 impl EventLog {
-    pub fn new() -> EventLog {
+    pub(crate) fn new() -> EventLog {
         EventLog {
             recent: Mutex::default(),
             subscribers: Mutex::new(broadcast::Sender::new(CAPACITY)),
@@ -57,7 +57,7 @@ impl EventLog {
     }
 
     /// Returns the buffered events and a receiver that continues exactly after them.
-    pub fn subscribe(&self) -> (VecDeque<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
+    pub(crate) fn subscribe(&self) -> (VecDeque<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
         let recent = self.recent.lock();
         (recent.clone(), self.subscribers.lock().subscribe())
     }
@@ -74,7 +74,7 @@ impl EventLog {
     /// Records events whenever the node is a manager. An interrupted watch resumes from the last
     /// version that it delivered. If the raft log no longer reaches back that far, subscribers are
     /// disconnected, since they would miss events.
-    pub async fn record(self: Arc<Self>, mut node: watch::Receiver<LocalNode>) {
+    pub(crate) async fn record(self: Arc<Self>, mut node: watch::Receiver<LocalNode>) {
         let mut recorder = Recorder::default();
         loop {
             let Ok(channel) = node.borrow_and_update().state.channel() else {
@@ -262,7 +262,7 @@ async fn watch_from(channel: &Channel, index: u64) -> Result<Streaming<WatchMess
 }
 
 /// A change to a node, service, network, secret or config.
-pub struct Event {
+pub(crate) struct Event {
     kind: &'static str,
     action: &'static str,
     id: String,
@@ -274,13 +274,13 @@ pub struct Event {
 
 impl Event {
     /// Returns the time of the change in nanoseconds since 1970.
-    pub fn nanos(&self) -> i128 {
+    pub(crate) fn nanos(&self) -> i128 {
         time::timestamp_nanos(&self.time)
     }
 
     /// Returns whether the event passes `filters`. As in Docker, a filter such as `service=web`
     /// compares ID and name prefixes regardless of the event's type.
-    pub fn matches(&self, filters: &Filters) -> bool {
+    pub(crate) fn matches(&self, filters: &Filters) -> bool {
         let name = self.attributes.get("name").map_or("", String::as_str);
         let is_actor = |value: &str| self.id.starts_with(value) || name.starts_with(value);
         filters.allows("type", self.kind)

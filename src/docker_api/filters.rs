@@ -9,11 +9,11 @@ use super::request::Call;
 
 /// Filter values by key. The values of a key are alternatives, except that all labels must match.
 #[derive(Default)]
-pub struct Filters(BTreeMap<String, Vec<String>>);
+pub(crate) struct Filters(BTreeMap<String, Vec<String>>);
 
 impl Filters {
     /// Parses the filters of a request and rejects keys that are not in `allowed`.
-    pub fn of(call: &Call, allowed: &[&str]) -> Result<Filters> {
+    pub(crate) fn of(call: &Call, allowed: &[&str]) -> Result<Filters> {
         let filters = Filters::parse(call.param("filters"))?;
         let mut keys = filters.0.keys();
         match keys.find(|key| !allowed.contains(&key.as_str())) {
@@ -23,7 +23,7 @@ impl Filters {
     }
 
     /// Parses either encoding: `{"name":{"web":true}}` or `{"name":["web"]}`.
-    pub fn parse(text: &str) -> Result<Filters> {
+    pub(crate) fn parse(text: &str) -> Result<Filters> {
         let mut filters = Filters::default();
         if matches!(text, "" | "null") {
             return Ok(filters);
@@ -43,7 +43,7 @@ impl Filters {
         Ok(filters)
     }
 
-    pub fn get(&self, key: &str) -> &[String] {
+    pub(crate) fn get(&self, key: &str) -> &[String] {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
@@ -54,7 +54,7 @@ impl Filters {
     }
 
     /// Returns whether the key is unset or lists `actual`.
-    pub fn allows(&self, key: &str, actual: &str) -> bool {
+    pub(crate) fn allows(&self, key: &str, actual: &str) -> bool {
         self.unset_or_any(key, |value| value == actual)
     }
 
@@ -78,7 +78,7 @@ impl Filters {
     }
 
     /// Returns the `label` filters for the Control API, where an empty value matches any value.
-    pub fn labels(&self) -> BTreeMap<String, String> {
+    pub(crate) fn labels(&self) -> BTreeMap<String, String> {
         let pairs = self
             .get("label")
             .iter()

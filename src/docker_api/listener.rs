@@ -30,7 +30,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A listening socket. Its file is never removed: if a container mounts the path while it is
 /// missing, the Engine creates a directory there.
-pub struct Listener(Socket);
+pub(crate) struct Listener(Socket);
 
 enum Socket {
     /// Never dropped, because dropping a `ControlSocket` removes its file.
@@ -40,19 +40,19 @@ enum Socket {
 
 impl Listener {
     /// Binds `path` with mode 0660 and holds it until exit. Fails if another process serves it.
-    pub fn bind(path: &Path, group: u32) -> Result<Listener, ControlSocketError> {
+    pub(crate) fn bind(path: &Path, group: u32) -> Result<Listener, ControlSocketError> {
         let socket = ControlSocket::bind(path, Some(group))?;
         Ok(Listener(Socket::Bound(ManuallyDrop::new(socket))))
     }
 
     /// Adopts a socket passed by systemd (socket activation).
-    pub fn inherit(socket: std::os::unix::net::UnixListener) -> io::Result<Listener> {
+    pub(crate) fn inherit(socket: std::os::unix::net::UnixListener) -> io::Result<Listener> {
         socket.set_nonblocking(true)?;
         Ok(Listener(Socket::Inherited(UnixListener::from_std(socket)?)))
     }
 
     /// Serves HTTP/1.1 until the future is dropped.
-    pub async fn serve(self, router: axum::Router) -> Infallible {
+    pub(crate) async fn serve(self, router: axum::Router) -> Infallible {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {

@@ -35,7 +35,7 @@ const PLATFORM_KEYS: [&str; 5] = ["architecture", "os", "os.version", "os.featur
 
 /// Returns `{"Descriptor": {"mediaType", "digest", "size"}, "Platforms": [...]}` for an image.
 /// `auth` is the value of the `X-Registry-Auth` header and may be empty.
-pub async fn inspect(image: &str, auth: &str) -> Result<Value> {
+pub(crate) async fn inspect(image: &str, auth: &str) -> Result<Value> {
     let reference = ImageRef::parse(image)
         .map_err(|_| Error::invalid(format!("invalid reference format: {image:?}")))?;
     let auth = decode_credentials(auth).unwrap_or(RegistryAuth::Anonymous);

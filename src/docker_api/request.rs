@@ -62,7 +62,7 @@ pub(crate) fn decode_path(uri: &http::Uri) -> (ApiVersion, String) {
 }
 
 /// A request that has been read completely.
-pub struct Call {
+pub(crate) struct Call {
     pub method: Method,
     pub version: ApiVersion,
     /// The percent-decoded path without the version prefix.
@@ -74,7 +74,7 @@ pub struct Call {
 
 impl Call {
     /// Reads a request. Fails if its body is too large or arrives too slowly.
-    pub async fn read(request: Request) -> Result<Call> {
+    pub(crate) async fn read(request: Request) -> Result<Call> {
         let (head, body) = request.into_parts();
         let body = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES))
             .await
@@ -100,7 +100,7 @@ impl Call {
     }
 
     /// Returns a header, or an empty string if it is absent.
-    pub fn header(&self, name: &str) -> &str {
+    pub(crate) fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name).and_then(|value| value.to_str().ok());
         value.unwrap_or_default()
     }
@@ -136,7 +136,7 @@ impl Call {
     }
 
     /// Parses a parameter with [`parse_unix_time`]. Returns `None` if it is absent.
-    pub fn time(&self, name: &str) -> Result<Option<Timestamp>> {
+    pub(crate) fn time(&self, name: &str) -> Result<Option<Timestamp>> {
         let text = self.param(name);
         if text.is_empty() {
             return Ok(None);
@@ -146,7 +146,7 @@ impl Call {
     }
 
     /// Parses the body. An empty body is `null`.
-    pub fn json(&self) -> Result<Value> {
+    pub(crate) fn json(&self) -> Result<Value> {
         if self.body.is_empty() {
             return Ok(Value::Null);
         }

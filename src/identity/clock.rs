@@ -41,7 +41,7 @@ impl rustls::time_provider::TimeProvider for Clock {
 }
 
 /// Converts `time` to Unix seconds. Times before 1970 become 0.
-pub fn unix_secs(time: SystemTime) -> i64 {
+pub(crate) fn unix_secs(time: SystemTime) -> i64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| {
         i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
     })

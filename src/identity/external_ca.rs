@@ -44,13 +44,13 @@ const BASIC_CONSTRAINTS: &str = "2.5.29.19";
 /// A failed request to one URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("external CA {url}: {kind}")]
-pub struct ExternalError {
+pub(crate) struct ExternalError {
     pub url: String,
     pub kind: ExternalErrorKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ExternalErrorKind {
+pub(crate) enum ExternalErrorKind {
     #[error("not an https:// address")]
     InvalidUrl,
     #[error("cannot connect: {0}; check that it is running and reachable from every manager")]
@@ -92,7 +92,7 @@ impl ExternalErrorKind {
 
 /// An external CA client. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct ExternalCa {
+pub(crate) struct ExternalCa {
     urls: Arc<[String]>,
     tls: Arc<rustls::ClientConfig>,
 }
@@ -100,7 +100,7 @@ pub struct ExternalCa {
 impl ExternalCa {
     /// Creates a client that verifies the servers at `urls` against `roots` and presents the
     /// manager's current certificate.
-    pub fn new(
+    pub(crate) fn new(
         security: &SecurityConfig,
         urls: Vec<String>,
         roots: &Roots,
@@ -112,7 +112,11 @@ impl ExternalCa {
     }
 
     /// Requests a node certificate. Returns the unverified PEM.
-    pub async fn sign(&self, csr: &[u8], names: NodeNames<'_>) -> Result<Vec<u8>, ExternalError> {
+    pub(crate) async fn sign(
+        &self,
+        csr: &[u8],
+        names: NodeNames<'_>,
+    ) -> Result<Vec<u8>, ExternalError> {
         let request = json!({
             "hosts": names.dns_names(),
             "certificate_request": String::from_utf8_lossy(csr),

@@ -44,24 +44,24 @@ fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Fi
 }
 
 /// Replaces a file atomically and durably.
-pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
+pub(crate) fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     files::replace(path, content, mode).map_err(file_error("replace", path))
 }
 
 /// Renames a file within its directory and syncs the directory.
-pub fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
     fs::rename(from, to).map_err(file_error("rename to", to))?;
     let dir = files::parent_of(to);
     files::sync_directory(dir).map_err(file_error("sync directory", dir))
 }
 
 /// Removes a file if it exists.
-pub fn remove(path: &Path) -> Result<(), FileError> {
+pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
     files::if_exists(fs::remove_file(path)).map_err(file_error("remove", path))?;
     Ok(())
 }
 
-pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     fs::read(path).map_err(file_error("read", path))
 }
 

@@ -44,7 +44,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running raft member and its state.
-pub struct StartedMember {
+pub(crate) struct StartedMember {
     pub member: Handle,
     pub store: Store,
     /// The spool for snapshots from other members.
@@ -63,7 +63,7 @@ struct OpenData {
 }
 
 /// Opens the raft data, prepares it as the start mode requires, and starts the member.
-pub async fn start_member(
+pub(crate) async fn start_member(
     config: &ManagerConfig,
     request: Option<RecoveryRequest>,
 ) -> Result<StartedMember, ManagerError> {

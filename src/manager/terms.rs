@@ -34,7 +34,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// The state shared by all terms of a manager.
-pub struct LeaderTermContext {
+pub(crate) struct LeaderTermContext {
     pub member: Handle,
     pub store: Store,
     pub security: Arc<SecurityConfig>,
@@ -52,7 +52,7 @@ pub struct LeaderTermContext {
 }
 
 /// Runs terms until `stop` fires.
-pub async fn run(terms: LeaderTermContext, stop: CancellationToken) {
+pub(crate) async fn run(terms: LeaderTermContext, stop: CancellationToken) {
     let mut leadership = terms.member.leadership();
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     while let Some(raft_term) = await_leadership(&mut leadership, &stop).await {

@@ -54,7 +54,7 @@ use crate::storage::inspect::state_hash::StateHashes;
 use crate::storage::snapshot::Incoming;
 
 /// The services of one manager.
-pub struct Services {
+pub(crate) struct Services {
     admin: AdminService,
     allocator: Allocator,
     ca: CaService,
@@ -75,7 +75,7 @@ pub struct Services {
 }
 
 /// The services that run on every manager, regardless of leadership.
-pub struct LocalServices {
+pub(crate) struct LocalServices {
     dek_rotator: DekRotator,
     backups: Backups,
     state_hashes: StateHashes,
@@ -86,7 +86,7 @@ pub struct LocalServices {
 
 impl LocalServices {
     /// Starts the services, which stop with `tasks`.
-    pub fn start(
+    pub(crate) fn start(
         config: &ManagerConfig,
         member: &Handle,
         store: &Store,
@@ -137,7 +137,7 @@ impl LocalServices {
 impl Services {
     /// Creates the services. `started` is the process's start time, `managers` the list from
     /// `watch_managers`, and `incoming` the receiver of raft snapshots.
-    pub fn new(
+    pub(crate) fn new(
         config: &ManagerConfig,
         member: &Handle,
         store: &Store,
@@ -251,7 +251,7 @@ impl Services {
     }
 
     /// Returns the service that protects the root CA key.
-    pub fn root_key(&self) -> RootKeyService {
+    pub(crate) fn root_key(&self) -> RootKeyService {
         self.root_key.clone()
     }
 
@@ -285,7 +285,7 @@ impl Services {
             .add_service(self.raft.membership_server())
     }
 
-    pub fn control(&self) -> ControlService {
+    pub(crate) fn control(&self) -> ControlService {
         self.control.clone()
     }
 

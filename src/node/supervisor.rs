@@ -70,7 +70,7 @@ impl RunningManager {
 }
 
 /// Starts and stops the manager of a node.
-pub struct Supervisor {
+pub(crate) struct Supervisor {
     pub config: NodeConfig,
     pub state_dir: Arc<StateDir>,
     pub security: Arc<SecurityConfig>,
@@ -238,7 +238,7 @@ impl Supervisor {
     }
 
     /// Starts and stops the manager as the role changes, until the node stops or the manager fails.
-    pub async fn run(self, mut initial: Option<Manager>) -> Result<(), NodeError> {
+    pub(crate) async fn run(self, mut initial: Option<Manager>) -> Result<(), NodeError> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         while self.wait_for_role(Role::Manager).await {
             let started = match initial.take() {

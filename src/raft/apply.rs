@@ -41,7 +41,7 @@ const REPLAY_BATCH_BYTES: u64 = 1024 * 1024;
 const DEFAULT_CLUSTER: &str = "default";
 
 /// The replicated state machine.
-pub trait StateMachine: Send + 'static {
+pub(crate) trait StateMachine: Send + 'static {
     /// Applies the next entries atomically. On error, none of them is applied.
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError>;
     /// Starts accepting transactions. Called only after all entries of earlier terms are applied.
@@ -67,7 +67,7 @@ pub trait StateMachine: Send + 'static {
 }
 
 /// The result of installing a snapshot.
-pub enum InstallOutcome {
+pub(crate) enum InstallOutcome {
     Done(Membership),
     /// The snapshot is corrupt or was replaced by a newer one. The old state is intact.
     Unusable,
@@ -275,7 +275,7 @@ impl Drop for ApplyQueue {
 
 /// The outcome of [`Applier::step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ApplyStep {
+pub(crate) enum ApplyStep {
     Progressed,
     Idle,
     /// The next step retries the same task.
@@ -284,7 +284,7 @@ pub enum ApplyStep {
 }
 
 /// The consumer of the apply queue.
-pub struct Applier<M> {
+pub(crate) struct Applier<M> {
     machine: M,
     verify: Arc<Verify>,
     channel: Arc<TaskChannel>,
@@ -299,7 +299,7 @@ pub struct Applier<M> {
 
 impl<M: StateMachine> Applier<M> {
     /// Blocks until a task is queued.
-    pub fn wait(&self) -> Result<(), Fatal> {
+    pub(crate) fn wait(&self) -> Result<(), Fatal> {
         let mut state = self.channel.state.lock();
         while state.tasks.is_empty() {
             if state.closed {
@@ -311,7 +311,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Runs at most one task.
-    pub fn step(&mut self) -> Result<ApplyStep, Fatal> {
+    pub(crate) fn step(&mut self) -> Result<ApplyStep, Fatal> {
         let is_retry = self.task_to_retry.is_some();
         self.abandoned |= is_retry && self.inbox.is_stopping();
         let Some(task) = self.task_to_retry.take().or_else(|| self.channel.pop()) else {

@@ -17,12 +17,12 @@ const UNCOMMITTED_BYTES_LIMIT: u64 = 256 * 1024 * 1024;
 const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
 
 /// A callback that receives the cause of a fatal error; see [`Config::on_fatal`].
-pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
+pub(crate) type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 /// A callback that describes the corruption found in the state machine so far, if any.
-pub type CorruptionCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+pub(crate) type CorruptionCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// A blocking callback that checks that this member's files hold an intact copy of everything
 /// applied so far. Returns the reason if they do not, or cannot be read.
-pub type Verify = dyn Fn(VerifyScope) -> Result<(), String> + Send + Sync;
+pub(crate) type Verify = dyn Fn(VerifyScope) -> Result<(), String> + Send + Sync;
 
 /// The files that [`Verify`] checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,7 +143,7 @@ fn test_override(variable: &str) -> Option<Duration> {
 
 /// The log retention settings from the cluster object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Retention {
+pub(crate) struct Retention {
     /// Applied entries between compactions. With 0, only the log's size triggers them.
     pub interval: u64,
     /// Applied entries that are kept for slow followers.

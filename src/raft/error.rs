@@ -41,7 +41,7 @@ pub enum RaftError {
 
 /// A condition that stops the raft loop or the applier.
 #[derive(Debug, thiserror::Error)]
-pub enum Fatal {
+pub(crate) enum Fatal {
     /// The raft log could not be read or written.
     #[error("raft log: {0}")]
     Log(String),

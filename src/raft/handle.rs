@@ -114,7 +114,7 @@ pub struct Status {
 }
 
 /// A member's exit status.
-pub type ExitStatus = Result<(), RaftError>;
+pub(crate) type ExitStatus = Result<(), RaftError>;
 
 /// The state shared between the raft loop and its handles.
 pub(super) struct Shared {
@@ -144,7 +144,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub fn new(config: &Config, progress: ApplyProgress, members: Members) -> Shared {
+    pub(crate) fn new(config: &Config, progress: ApplyProgress, members: Members) -> Shared {
         Shared {
             raft_id: config.raft_id,
             tick: config.tick,
@@ -187,7 +187,7 @@ impl Shared {
     }
 
     /// Marks the member as stopped.
-    pub fn close(&self, exit_status: ExitStatus) {
+    pub(crate) fn close(&self, exit_status: ExitStatus) {
         self.inbox.close();
         self.announce(Leadership::Follower { leader: None });
         self.ended.send_replace(Some(exit_status));

@@ -42,7 +42,7 @@ pub(crate) struct Restriction {
 }
 
 /// An input other than a proposal or a peer message.
-pub enum Request {
+pub(crate) enum Request {
     /// Read a bounded prefix of the entries in `(from, to]`.
     History {
         from: u64,
@@ -85,7 +85,7 @@ pub enum Request {
 
 /// The applier's latest report. Counters start at 0 when the member starts.
 #[derive(Debug, Clone, Default)]
-pub struct ApplyProgress {
+pub(crate) struct ApplyProgress {
     /// The last applied index.
     pub applied: u64,
     /// The cumulative in-memory size of all entries applied so far.
@@ -107,7 +107,7 @@ pub struct ApplyProgress {
 
 /// The input of one iteration.
 #[derive(Default)]
-pub struct InboxBatch {
+pub(crate) struct InboxBatch {
     pub proposals: Vec<Proposal>,
     pub messages: Vec<Message>,
     pub requests: Vec<Request>,

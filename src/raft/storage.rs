@@ -28,7 +28,7 @@ const ROLLBACK_MARKER: &str = "rolled-back";
 
 /// A failed read or write of the log or the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DiskError {
+pub(crate) enum DiskError {
     /// The disk is full. Nothing was acknowledged, and the write can be retried.
     #[error("{0}")]
     Full(String),
@@ -41,7 +41,7 @@ pub enum DiskError {
 }
 
 /// A durable raft log. Only the raft loop uses it.
-pub trait LogStore: Send + 'static {
+pub(crate) trait LogStore: Send + 'static {
     /// Returns the index after the last compacted entry; 1 if the log was never compacted.
     fn first_index(&self) -> u64;
     /// Returns the last index, or `first_index() - 1` if the log is empty.
@@ -181,7 +181,7 @@ fn raft_id_prefix(log: &RaftLog) -> String {
 pub(crate) type ReadFailure = Arc<Mutex<Option<String>>>;
 
 /// The result of [`LogView::history`].
-pub struct HistoryPart {
+pub(crate) struct HistoryPart {
     /// The index and data of each non-empty normal entry.
     pub requests: Vec<(u64, Vec<u8>)>,
     /// The index of the last entry read.
@@ -192,7 +192,7 @@ pub struct HistoryPart {
 ///
 /// It caches recent entries, withholds committed entries while the applier is behind, and hides
 /// corruption in applied entries from raft-rs until a compaction has dropped them.
-pub struct LogView<L> {
+pub(crate) struct LogView<L> {
     log: L,
     cache: Cache,
     conf_state: ConfState,
@@ -204,7 +204,7 @@ pub struct LogView<L> {
 
 impl<L: LogStore> LogView<L> {
     /// Wraps a log. `membership` is the configuration at index `applied`.
-    pub fn new(log: L, applied: u64, membership: &Membership) -> LogView<L> {
+    pub(crate) fn new(log: L, applied: u64, membership: &Membership) -> LogView<L> {
         LogView {
             log,
             cache: Cache::default(),
@@ -216,7 +216,7 @@ impl<L: LogStore> LogView<L> {
         }
     }
 
-    pub fn log(&self) -> &L {
+    pub(crate) fn log(&self) -> &L {
         &self.log
     }
 
@@ -243,7 +243,11 @@ impl<L: LogStore> LogView<L> {
     }
 
     /// See [`LogStore::append`].
-    pub fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
+    pub(crate) fn append(
+        &mut self,
+        entries: &[Entry],
+        hard_state: &HardState,
+    ) -> Result<(), DiskError> {
         let last = self.log.last_index();
         self.log.append(entries, hard_state)?;
         if let Some(first) = entries.first().filter(|first| first.index <= last) {
@@ -259,7 +263,7 @@ impl<L: LogStore> LogView<L> {
 
     /// See [`LogStore::compact`]. Compaction needs the term of the entry at `index`. If that entry
     /// is corrupt, only saves the error for `take_corruption`, which leads to a later compaction.
-    pub fn compact(&mut self, index: u64) -> Result<(), DiskError> {
+    pub(crate) fn compact(&mut self, index: u64) -> Result<(), DiskError> {
         if let Err(error) = self.log.term(index) {
             return self.schedule_repair(index, error);
         }
@@ -269,14 +273,14 @@ impl<L: LogStore> LogView<L> {
     }
 
     /// See [`LogStore::purge`]. It rewrites live entries, and so may find corruption.
-    pub fn purge(&mut self) -> Result<(), DiskError> {
+    pub(crate) fn purge(&mut self) -> Result<(), DiskError> {
         self.log
             .purge()
             .or_else(|error| self.schedule_repair(self.log.first_index(), error))
     }
 
     /// See [`LogStore::reset`].
-    pub fn reset(
+    pub(crate) fn reset(
         &mut self,
         index: u64,
         term: u64,
@@ -289,7 +293,11 @@ impl<L: LogStore> LogView<L> {
     }
 
     /// See [`LogStore::reseal`].
-    pub fn reseal(&mut self, ring: &DekRing, targets: &[u64]) -> Result<Option<u64>, DiskError> {
+    pub(crate) fn reseal(
+        &mut self,
+        ring: &DekRing,
+        targets: &[u64],
+    ) -> Result<Option<u64>, DiskError> {
         let resealed = self.log.reseal(ring, targets);
         let first = self.log.first_index();
         self.cache.compact(first - 1);
@@ -297,7 +305,12 @@ impl<L: LogStore> LogView<L> {
     }
 
     /// Returns a bounded prefix of the normal entries in `(from, to]`.
-    pub fn history(&self, from: u64, to: u64, committed: u64) -> Result<HistoryPart, HistoryError> {
+    pub(crate) fn history(
+        &self,
+        from: u64,
+        to: u64,
+        committed: u64,
+    ) -> Result<HistoryPart, HistoryError> {
         if from >= to || to > committed.min(self.log.last_index()) {
             return Err(HistoryError::OutOfBounds);
         }
@@ -322,7 +335,7 @@ impl<L: LogStore> LogView<L> {
     }
 
     /// Returns the stored entry at `index`, unless it is absent or unreadable.
-    pub fn entry(&self, index: u64) -> Option<Entry> {
+    pub(crate) fn entry(&self, index: u64) -> Option<Entry> {
         if index < self.log.first_index() || index > self.log.last_index() {
             return None;
         }

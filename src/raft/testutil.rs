@@ -16,16 +16,16 @@ use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
 /// The timeout for every wait in these tests.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A shared value whose changes a test can wait for.
-pub struct Watched<T> {
+pub(crate) struct Watched<T> {
     value: Mutex<T>,
     changed: Condvar,
 }
 
 impl<T> Watched<T> {
-    pub fn new(value: T) -> Arc<Watched<T>> {
+    pub(crate) fn new(value: T) -> Arc<Watched<T>> {
         Arc::new(Watched {
             value: Mutex::new(value),
             changed: Condvar::new(),
@@ -40,7 +40,11 @@ impl<T> Watched<T> {
     }
 
     /// Waits until `probe` returns a value. `description` is for the timeout message.
-    pub fn wait<R>(&self, description: &str, mut probe: impl FnMut(&mut T) -> Option<R>) -> R {
+    pub(crate) fn wait<R>(
+        &self,
+        description: &str,
+        mut probe: impl FnMut(&mut T) -> Option<R>,
+    ) -> R {
         let deadline = Instant::now() + TIMEOUT;
         let mut value = self.value.lock();
         loop {
@@ -201,7 +205,7 @@ impl LogStore for MemLog {
 /// A call recorded by a [`RecordingMachine`]. The first three variants are applied entries, each
 /// with its log index.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Call {
+pub(crate) enum Call {
     Empty(u64),
     Request(u64, Vec<u8>),
     Membership(u64, Membership),
@@ -214,7 +218,7 @@ pub enum Call {
 
 /// The state of a [`RecordingMachine`].
 #[derive(Default)]
-pub struct Recording {
+pub(crate) struct Recording {
     pub calls: Vec<Call>,
     /// Entries per call of `apply`.
     pub batch_sizes: Vec<usize>,
@@ -232,7 +236,7 @@ pub struct Recording {
 
 /// A state machine that records its calls.
 #[derive(Clone)]
-pub struct RecordingMachine(pub Arc<Watched<Recording>>);
+pub(crate) struct RecordingMachine(pub Arc<Watched<Recording>>);
 
 impl Default for RecordingMachine {
     fn default() -> RecordingMachine {
@@ -242,7 +246,7 @@ impl Default for RecordingMachine {
 
 impl RecordingMachine {
     /// Waits until a request with this data is applied, and returns its index.
-    pub fn wait_for(&self, data: &[u8]) -> u64 {
+    pub(crate) fn wait_for(&self, data: &[u8]) -> u64 {
         self.0.wait("an applied request", |recording| {
             recording.calls.iter().find_map(|call| match call {
                 Call::Request(index, request) if request == data => Some(*index),
@@ -258,7 +262,7 @@ impl RecordingMachine {
         });
     }
 
-    pub fn calls(&self) -> Vec<Call> {
+    pub(crate) fn calls(&self) -> Vec<Call> {
         self.0.with(|recording| recording.calls.clone())
     }
 }

@@ -60,7 +60,7 @@ pub(crate) enum BootstrapError {
 }
 
 /// Returns the cluster object, if there is exactly one.
-pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
+pub(crate) fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
     let mut clusters = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
     let cluster = clusters.pop();
     Ok(cluster.filter(|_| clusters.is_empty()))

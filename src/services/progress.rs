@@ -23,14 +23,14 @@ use crate::storage::{By, ReadTx, StoreError};
 
 /// The nodes of one store view, read once for any number of services.
 #[derive(Default)]
-pub struct Nodes {
+pub(crate) struct Nodes {
     by_id: HashMap<String, Arc<Node>>,
     /// The IDs of the paused nodes on which a service has a runnable task, by service ID.
     paused_by_service: HashMap<String, HashSet<String>>,
 }
 
 impl Nodes {
-    pub fn read(view: &ReadTx) -> Result<Nodes, StoreError> {
+    pub(crate) fn read(view: &ReadTx) -> Result<Nodes, StoreError> {
         let mut nodes = Nodes::default();
         for node in view.find::<Node>(By::All)? {
             if task::is_paused(&node) {
@@ -46,7 +46,7 @@ impl Nodes {
         Ok(nodes)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Node> {
         self.by_id.values().map(AsRef::as_ref)
     }
 
@@ -63,7 +63,7 @@ impl Nodes {
 
 /// The task counts of a service. Those of a job cover only its current iteration.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// A global service has a slot on each node where it may create a task, whether or not it has
     /// one there, and on each node where it keeps one.
     pub slots: u64,
@@ -82,7 +82,11 @@ pub struct Progress {
 impl Progress {
     /// Uses the store's counters. Only a job's tasks are read, because the counters do not tell its
     /// iterations apart. `nodes` affects only `slots` and `desired` of a global service or job.
-    pub fn of(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Progress, StoreError> {
+    pub(crate) fn of(
+        view: &ReadTx,
+        service: &Service,
+        nodes: &Nodes,
+    ) -> Result<Progress, StoreError> {
         let is_job = task::is_job(service);
         let (counts, kept_nodes) = if is_job {
             count_job_tasks(view, service, nodes)?
@@ -266,7 +270,7 @@ impl TaskScan {
 }
 
 /// Returns whether a task is one of [`Progress::active`].
-pub fn is_active(task: &Task, service: &Service) -> bool {
+pub(crate) fn is_active(task: &Task, service: &Service) -> bool {
     task::is_runnable(task)
         && !task::is_completed_job_task(task)
         && !task::is_stale_iteration(task, service)

@@ -18,7 +18,7 @@ pub(crate) fn is_reserved(kind: &str) -> bool {
 }
 
 /// A protobuf message that is stored as a resource.
-pub trait Record: Message + Default {
+pub(crate) trait Record: Message + Default {
     /// Name of the extension, used as the resource kind.
     const KIND: &'static str;
     /// Type URL of the payload.
@@ -28,14 +28,14 @@ pub trait Record: Message + Default {
 }
 
 /// Decodes the record in `resource`, if it is valid and has the kind of `R`.
-pub fn read<R: Record>(resource: &Resource) -> Option<R> {
+pub(crate) fn read<R: Record>(resource: &Resource) -> Option<R> {
     let payload = resource.payload.as_ref();
     let payload = payload.filter(|_| resource.kind == R::KIND)?;
     R::decode(payload.value.as_slice()).ok()
 }
 
 /// Encodes a record as a resource payload.
-pub fn payload<R: Record>(record: &R) -> Option<Any> {
+pub(crate) fn payload<R: Record>(record: &R) -> Option<Any> {
     Some(Any {
         type_url: R::TYPE_URL.to_owned(),
         value: record.encode_to_vec(),
@@ -43,7 +43,7 @@ pub fn payload<R: Record>(record: &R) -> Option<Any> {
 }
 
 /// Builds the resource for a new record.
-pub fn resource<R: Record>(id: &str, record: &R) -> Resource {
+pub(crate) fn resource<R: Record>(id: &str, record: &R) -> Resource {
     Resource {
         annotations: Some(Annotations {
             name: format!("{}.{id}", R::KIND),
@@ -73,7 +73,7 @@ pub(crate) fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
 }
 
 /// Creates or replaces the record with this ID.
-pub fn put<R: Record>(tx: &mut Tx, id: &str, record: &R) -> Result<(), StoreError> {
+pub(crate) fn put<R: Record>(tx: &mut Tx, id: &str, record: &R) -> Result<(), StoreError> {
     ensure_kind::<R>(tx)?;
     let new = resource(id, record);
     match tx.get::<Resource>(id)? {

@@ -26,7 +26,7 @@ const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// A failure to find or call a plugin.
 #[derive(Debug, thiserror::Error)]
-pub enum DriverError {
+pub(crate) enum DriverError {
     #[error("plugin {name:?} not found: it has no socket in {}", dir.display())]
     NotFound { name: String, dir: PathBuf },
     #[error("plugin did not respond within {REQUEST_TIMEOUT:?}")]
@@ -57,7 +57,7 @@ struct PluginResponse {
 
 /// The secret plugins of this host.
 #[derive(Debug, Clone)]
-pub struct SecretDrivers {
+pub(crate) struct SecretDrivers {
     /// The plugin directory, `/run/docker/plugins` by default.
     pub dir: PathBuf,
 }
@@ -72,7 +72,7 @@ impl Default for SecretDrivers {
 
 impl SecretDrivers {
     /// Returns the socket of a plugin.
-    pub fn resolve(&self, name: &str) -> Result<PathBuf, DriverError> {
+    pub(crate) fn resolve(&self, name: &str) -> Result<PathBuf, DriverError> {
         let file = format!("{name}.sock");
         let escapes_dir = name.starts_with('/') || name.contains("..");
         [self.dir.join(&file), self.dir.join(name).join(&file)]

@@ -58,7 +58,7 @@ fn configuration() -> impl bincode::config::Config {
 }
 
 /// Encodes a record.
-pub fn encode<R: Record>(record: &R) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode<R: Record>(record: &R) -> Result<Vec<u8>, CodecError> {
     let mut bytes = vec![R::VERSION];
     bincode::serde::encode_into_std_write(record, &mut bytes, configuration())
         .map_err(corrupt::<R>)?;
@@ -67,7 +67,7 @@ pub fn encode<R: Record>(record: &R) -> Result<Vec<u8>, CodecError> {
 }
 
 /// Decodes a record that [`encode`] wrote.
-pub fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
+pub(crate) fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
     check_size::<R>(bytes.len())?;
     let (&version, body) = bytes.split_first().ok_or_else(|| corrupt::<R>("no data"))?;
     if version != R::VERSION {

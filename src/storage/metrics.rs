@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use prometheus::Histogram;
 
 /// A latency histogram, or `None` if registration failed.
-pub type LatencyHistogram = LazyLock<Option<Histogram>>;
+pub(crate) type LatencyHistogram = LazyLock<Option<Histogram>>;
 
 /// Defines a [`LatencyHistogram`] for each metric name and help text, and [`register`].
 macro_rules! histograms {
     ($($histogram:ident = $name:literal, $help:literal;)+) => {
         $(#[doc = $help]
-        pub static $histogram: LatencyHistogram = LazyLock::new(|| histogram($name, $help));)+
+        pub(crate) static $histogram: LatencyHistogram = LazyLock::new(|| histogram($name, $help));)+
 
         /// Registers the metrics, so that they are exported before their first use.
         pub(crate) fn register() {
@@ -51,7 +51,7 @@ pub(crate) fn registered<T>(metric: prometheus::Result<T>) -> Option<T> {
         .ok()
 }
 
-pub fn observe(histogram: &LatencyHistogram, duration: Duration) {
+pub(crate) fn observe(histogram: &LatencyHistogram, duration: Duration) {
     if let Some(histogram) = &**histogram {
         histogram.observe(duration.as_secs_f64());
     }

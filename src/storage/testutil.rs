@@ -139,7 +139,7 @@ impl Deref for TestStore {
 }
 
 /// Returns the key ring of all test databases.
-pub fn ring() -> DekRing {
+pub(crate) fn ring() -> DekRing {
     DekRing::single(Dek::from_bytes(&[7; 32]).expect("32 bytes"))
 }
 

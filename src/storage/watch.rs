@@ -220,7 +220,7 @@ impl ByInterest {
 
 impl Registry {
     /// Subscribes to changes published from now on.
-    pub fn subscribe(self: &Arc<Self>, interests: &[Interest]) -> Subscription {
+    pub(crate) fn subscribe(self: &Arc<Self>, interests: &[Interest]) -> Subscription {
         let subscriber_id = self.next_subscriber_id.fetch_add(1, Ordering::Relaxed);
         let queue = SharedQueue::default();
         let interests = interests.to_vec();
@@ -243,7 +243,7 @@ impl Registry {
     }
 
     /// Delivers an entry's changes to the matching subscribers.
-    pub fn publish<'a>(&self, index: u64, changes: impl Iterator<Item = &'a Arc<Change>>) {
+    pub(crate) fn publish<'a>(&self, index: u64, changes: impl Iterator<Item = &'a Arc<Change>>) {
         let mut subscribers = self.subscribers.lock();
         if subscribers.queues.is_empty() {
             return;
@@ -301,7 +301,7 @@ impl Registry {
     }
 
     /// Ends all current and future subscriptions.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut subscribers = self.subscribers.lock();
         subscribers.closed = true;
         subscribers.by_interest = ByInterest::default();

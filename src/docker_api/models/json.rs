@@ -50,13 +50,13 @@ pub(crate) trait Fields {
 }
 
 /// A value that can appear in a request.
-pub trait FromJson: Sized {
+pub(crate) trait FromJson: Sized {
     /// Converts `input`, which may be `null`. Invalid input yields status 400.
     fn from_json(input: Input) -> Result<Self>;
 }
 
 /// A writer for the members of one object. Keys must not need escaping.
-pub struct Writer<'a>(&'a mut Vec<u8>);
+pub(crate) struct Writer<'a>(&'a mut Vec<u8>);
 
 impl Writer<'_> {
     /// Writes a member even if it is empty.
@@ -78,7 +78,7 @@ impl Writer<'_> {
     }
 
     /// Writes a nested object.
-    pub fn object(&mut self, key: &str, fields: impl FnOnce(&mut Writer)) {
+    pub(crate) fn object(&mut self, key: &str, fields: impl FnOnce(&mut Writer)) {
         self.key(key);
         self.0.push(b'{');
         fields(self);
@@ -161,7 +161,7 @@ fn is_empty(value: &Value) -> bool {
 
 /// A JSON value in a request body, with its key and the API version of the request.
 #[derive(Clone, Copy)]
-pub struct Input<'a> {
+pub(crate) struct Input<'a> {
     value: &'a Value,
     key: &'static str,
     version: ApiVersion,
@@ -170,7 +170,7 @@ pub struct Input<'a> {
 
 impl<'a> Input<'a> {
     /// Returns the root of a body that was sent with the given API version.
-    pub fn new(value: &'a Value, version: ApiVersion) -> Input<'a> {
+    pub(crate) fn new(value: &'a Value, version: ApiVersion) -> Input<'a> {
         Input {
             value,
             key: "request body",
@@ -180,7 +180,7 @@ impl<'a> Input<'a> {
     }
 
     /// Returns a member of this object, or `null` if there is none.
-    pub fn field(self, key: &'static str) -> Input<'a> {
+    pub(crate) fn field(self, key: &'static str) -> Input<'a> {
         let value = self.value.get(key).or_else(|| {
             let mut members = self.value.as_object()?.iter();
             Some(members.find(|(name, _)| name.eq_ignore_ascii_case(key))?.1)
@@ -197,7 +197,7 @@ impl<'a> Input<'a> {
     }
 
     /// Returns `null` instead of this value if the request is older than API `1.minor`.
-    pub fn since(self, minor: u32) -> Input<'a> {
+    pub(crate) fn since(self, minor: u32) -> Input<'a> {
         if self.version.at_least(minor) {
             self
         } else {
@@ -214,14 +214,14 @@ impl<'a> Input<'a> {
     }
 
     /// Checks that the value is an object or `null`.
-    pub fn object(self) -> Result<Input<'a>> {
+    pub(crate) fn object(self) -> Result<Input<'a>> {
         match self.value {
             Value::Null | Value::Object(_) => Ok(self),
             _ => Err(self.type_error("an object")),
         }
     }
 
-    pub fn decode<T: FromJson>(self) -> Result<T> {
+    pub(crate) fn decode<T: FromJson>(self) -> Result<T> {
         T::from_json(self)
     }
 
@@ -456,7 +456,7 @@ impl Codec<Vec<String>> for Ip {
 }
 
 /// The names of a protobuf enum's values.
-pub struct Enum {
+pub(crate) struct Enum {
     /// Indexed by enum number. A value with an empty name is omitted from responses.
     names: &'static [&'static str],
     /// The value that an empty name in a request stands for. With `None`, an empty name is treated
@@ -469,7 +469,7 @@ pub struct Enum {
 
 impl Enum {
     /// Creates an enum that reads empty and unknown names as value 0.
-    pub const fn new(names: &'static [&'static str]) -> Enum {
+    pub(crate) const fn new(names: &'static [&'static str]) -> Enum {
         Enum {
             names,
             default: Some(0),
@@ -491,7 +491,7 @@ impl Enum {
     }
 
     /// Returns the name of a value, or an empty string if it is unknown.
-    pub fn name(&self, value: i32) -> &'static str {
+    pub(crate) fn name(&self, value: i32) -> &'static str {
         let name = usize::try_from(value)
             .ok()
             .and_then(|index| self.names.get(index));
@@ -499,7 +499,7 @@ impl Enum {
     }
 
     /// Returns the value of a name, ignoring case.
-    pub fn value(&self, name: &str) -> Option<i32> {
+    pub(crate) fn value(&self, name: &str) -> Option<i32> {
         let index = self
             .names
             .iter()
@@ -508,7 +508,7 @@ impl Enum {
     }
 
     /// Returns the value of a name in a request, applying the rules for empty and unknown names.
-    pub fn decode(&self, input: Input) -> Result<i32> {
+    pub(crate) fn decode(&self, input: Input) -> Result<i32> {
         let name: String = input.decode()?;
         let value = if name.is_empty() {
             self.default

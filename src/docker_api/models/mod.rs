@@ -16,10 +16,11 @@ mod task;
 mod tests;
 
 pub(crate) use json::{Codec, Fields, Prefix, decode_body, read_body};
-pub use json::{Input, ToJson, Writer};
+pub use json::ToJson;
+pub(crate) use json::{Input, Writer};
 pub use network::NetworkResource;
 pub(crate) use network::network_driver;
-pub use node::NODE_STATE;
+pub(crate) use node::NODE_STATE;
 pub(crate) use node::{AVAILABILITY, MEMBERSHIP, REACHABILITY, ROLE};
 pub(crate) use service::{ServiceView, UPDATE_STATE, runtime_name};
 pub use service::{container_of, mode_name};

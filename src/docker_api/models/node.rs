@@ -11,7 +11,7 @@ pub(crate) const AVAILABILITY: Enum = Enum::new(&["active", "pause", "drain"])
     .if_empty(None)
     .or_error(r#"invalid Availability: "{}""#);
 pub(crate) const MEMBERSHIP: Enum = Enum::new(&["pending", "accepted"]);
-pub const NODE_STATE: Enum = Enum::new(&["unknown", "down", "ready", "disconnected"]);
+pub(crate) const NODE_STATE: Enum = Enum::new(&["unknown", "down", "ready", "disconnected"]);
 pub(crate) const REACHABILITY: Enum = Enum::new(&["unknown", "unreachable", "reachable"]);
 
 output!(Node {

@@ -10,7 +10,7 @@ use super::upstream::{self, Upstream};
 use crate::docker_api::{Api, Result};
 
 /// This process's implementation of the swarm routes (the *swarm API*), and the host's Engine.
-pub struct Backends {
+pub(crate) struct Backends {
     pub api: Api,
     pub engine: Upstream,
     /// The `Api-Version` header of the Engine's last ping.

@@ -31,7 +31,7 @@ const MAX_REPLAY_EVENTS: usize = 4096;
 /// A stream of events, each a line of JSON.
 type Events = BoxStream<'static, String>;
 
-pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
+pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
     let call = Call::read(request).await?;
     let cluster = backends.swarm_request(Method::GET, &uri).await?;

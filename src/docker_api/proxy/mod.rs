@@ -19,14 +19,14 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
 
-pub use upstream::Upstream;
+pub(crate) use upstream::Upstream;
 
 use super::{Api, Result};
 use backends::Backends;
 use table::Route;
 
 /// Returns a router that presents `api` and `engine` as one Docker Engine.
-pub fn router(api: Api, engine: Upstream) -> Router {
+pub(crate) fn router(api: Api, engine: Upstream) -> Router {
     let backends = Arc::new(Backends {
         api,
         engine,

@@ -21,7 +21,7 @@ use crate::docker_api::{Error, Result};
 const LOCAL_ID_LEN: usize = 64;
 
 /// Serves `/networks/{rest}`.
-pub async fn route(backends: &Backends, rest: &str, request: Request) -> Result<Response> {
+pub(crate) async fn route(backends: &Backends, rest: &str, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
     let method = request.method().clone();
     match (method.as_str(), rest) {

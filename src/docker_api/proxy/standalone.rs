@@ -26,7 +26,7 @@ const PING_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns a router that presents the Engine and the manager at these sockets as one Docker Engine.
-pub fn router(engine: PathBuf, manager: PathBuf) -> Router {
+pub(crate) fn router(engine: PathBuf, manager: PathBuf) -> Router {
     let proxy = Proxy {
         engine: Upstream::engine(engine),
         manager: Upstream::manager(manager),

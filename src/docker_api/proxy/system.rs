@@ -18,7 +18,7 @@ use crate::docker_api::{Error, Result};
 /// Every CLI command starts with a ping, so a hung Engine must not block it for long.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub async fn ping(backends: &Backends, request: Request) -> Result<Response> {
+pub(crate) async fn ping(backends: &Backends, request: Request) -> Result<Response> {
     let method = request.method().clone();
     let forwarded = tokio::time::timeout(PING_TIMEOUT, backends.engine.forward(request));
     let Ok(Ok(mut response)) = forwarded.await else {
@@ -35,7 +35,7 @@ pub async fn ping(backends: &Backends, request: Request) -> Result<Response> {
     Ok(response)
 }
 
-pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
+pub(crate) async fn version(backends: &Backends, uri: &str) -> Result<Response> {
     let version = match backends.engine.get(uri).await {
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
             backends.swarm_get(uri).await?
@@ -45,7 +45,7 @@ pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
     Ok(json(&version))
 }
 
-pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
+pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
     let (swarmd_info, engine_info) =
         tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
     let swarmd_info = swarmd_info?;
@@ -72,6 +72,6 @@ pub(crate) fn with_warnings(mut info: Value, extra: impl IntoIterator<Item = Val
     json(&info)
 }
 
-pub fn warning(error: &Error) -> Value {
+pub(crate) fn warning(error: &Error) -> Value {
     format!("WARNING: {error}").into()
 }

@@ -25,7 +25,7 @@ const MAX_JSON_BYTES: usize = 64 << 20;
 /// The Docker Engine or the manager of this host. Each request uses a new connection, so a restart
 /// leaves no stale state. All methods fail with status 503 if the server is unreachable.
 #[derive(Clone, Debug)]
-pub struct Upstream {
+pub(crate) struct Upstream {
     name: &'static str,
     socket: PathBuf,
     /// See [`Upstream::without_starting`].
@@ -34,7 +34,7 @@ pub struct Upstream {
 
 impl Upstream {
     /// Creates a client of a Docker Engine, without connecting.
-    pub fn engine(socket: PathBuf) -> Upstream {
+    pub(crate) fn engine(socket: PathBuf) -> Upstream {
         let name = "the Docker Engine";
         Upstream {
             name,
@@ -74,12 +74,12 @@ impl Upstream {
         }
     }
 
-    pub fn socket(&self) -> &Path {
+    pub(crate) fn socket(&self) -> &Path {
         &self.socket
     }
 
     /// Sends a GET request and decodes the response.
-    pub async fn get(&self, uri: &str) -> Result<Value> {
+    pub(crate) async fn get(&self, uri: &str) -> Result<Value> {
         self.call(request(Method::GET, uri, Body::empty())?).await
     }
 
@@ -90,7 +90,7 @@ impl Upstream {
     }
 
     /// Sends a GET request and returns the response as a stream.
-    pub async fn stream(&self, uri: &str) -> Result<Response> {
+    pub(crate) async fn stream(&self, uri: &str) -> Result<Response> {
         self.forward(request(Method::GET, uri, Body::empty())?)
             .await
     }

@@ -25,7 +25,7 @@ const SPEC_UPDATE_ATTEMPTS: u32 = 5;
 const SPEC_UPDATE_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Serves `POST /swarm/{verb}`.
-pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
+pub(crate) async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
     // Docker's timeout message, at the end of this function, differs for `join`.
     let (timeout, timeout_message_middle) = match verb {
         "join" => (JOIN_TIMEOUT, "node joined. The attempt to join the swarm"),

@@ -4,7 +4,7 @@ mod lifecycle;
 mod logs;
 mod networks;
 mod nodes;
-pub mod response;
+pub(crate) mod response;
 mod secrets;
 mod services;
 mod swarm;
@@ -34,7 +34,7 @@ const HEADERS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The state shared by all requests.
 #[derive(Clone)]
-pub struct Context {
+pub(crate) struct Context {
     pub node: watch::Receiver<LocalNode>,
     pub lifecycle: Lifecycle,
     pub events: Arc<EventLog>,
@@ -42,13 +42,13 @@ pub struct Context {
 
 impl Context {
     /// Returns a client of the local manager, or status 503 if this node is not a manager.
-    pub fn client(&self) -> Result<Client> {
+    pub(crate) fn client(&self) -> Result<Client> {
         Client::new(&self.node.borrow())
     }
 }
 
 /// Checks the API version and runs the handler for the request's method and path.
-pub async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
+pub(crate) async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
     let (version, min) = (call.version, ApiVersion::MIN);
     if version < min {
         // Clients this old cannot read JSON errors.

@@ -23,7 +23,7 @@ use crate::docker_api::request::{Call, parse_unix_time};
 /// Docker's built-in drivers whose networks do not span nodes.
 const LOCAL_DRIVERS: [&str; 5] = ["bridge", "host", "null", "macvlan", "ipvlan"];
 
-pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
+pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     let filters = Filters::of(
         call,
         &["id", "name", "label", "driver", "scope", "type", "dangling"],
@@ -89,7 +89,11 @@ fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool + use<> {
     }
 }
 
-pub async fn inspect(client: Option<Client>, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn inspect(
+    client: Option<Client>,
+    call: &Call,
+    reference: &str,
+) -> Result<Response> {
     call.strict_flag("verbose")?; // Validated, but has no effect.
     let client = client.filter(|_| matches!(call.param("scope"), "" | "swarm"));
     let client = client.ok_or_else(|| not_found(reference))?;
@@ -106,7 +110,7 @@ pub async fn inspect(client: Option<Client>, call: &Call, reference: &str) -> Re
     Ok(json(&NetworkResource(network, call.version)))
 }
 
-pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
+pub(crate) async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
     let (spec, scope_check) = read_body(call, |input| {
         let spec: NetworkSpec = input.decode()?;
         let scope_check = check_swarm_scope(&spec, input);
@@ -170,13 +174,13 @@ fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
     Ok(())
 }
 
-pub async fn remove(client: Option<Client>, reference: &str) -> Result<Response> {
+pub(crate) async fn remove(client: Option<Client>, reference: &str) -> Result<Response> {
     let client = client.ok_or_else(|| not_found(reference))?;
     remove_by_id(&client, client.network(reference).await?.id).await?;
     Ok(no_content())
 }
 
-pub async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
+pub(crate) async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["label", "label!", "until"])?;
     let until = match filters.get("until") {
         [] => i128::MAX,

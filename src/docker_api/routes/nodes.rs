@@ -10,7 +10,7 @@ use crate::docker_api::filters::Filters;
 use crate::docker_api::models::{MEMBERSHIP, ROLE, decode_body};
 use crate::docker_api::request::Call;
 
-pub async fn list(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(
         call,
         &["id", "name", "label", "node.label", "role", "membership"],
@@ -30,7 +30,7 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
     array(nodes).await
 }
 
-pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let version = call.object_version("node")?;
     let mut spec: NodeSpec = decode_body(call)?;
     let node = client.node(reference).await?;
@@ -48,7 +48,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     Ok(empty())
 }
 
-pub async fn remove(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn remove(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let request = RemoveNodeRequest {
         node_id: client.node(reference).await?.id,
         force: call.flag("force"),

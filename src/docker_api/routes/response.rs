@@ -19,7 +19,7 @@ const JSON_LINES: &str = "application/jsonl";
 const JSON_SEQUENCE: &str = "application/json-seq";
 
 /// Returns status 200 without a body.
-pub fn empty() -> Response {
+pub(crate) fn empty() -> Response {
     StatusCode::OK.into_response()
 }
 
@@ -28,18 +28,18 @@ pub(crate) fn no_content() -> Response {
 }
 
 /// Returns status 200 with a JSON body.
-pub fn json(value: &dyn ToJson) -> Response {
+pub(crate) fn json(value: &dyn ToJson) -> Response {
     ([(CONTENT_TYPE, JSON)], line(value)).into_response()
 }
 
 /// Returns status 201 with a JSON body.
-pub fn created(value: &dyn ToJson) -> Response {
+pub(crate) fn created(value: &dyn ToJson) -> Response {
     (StatusCode::CREATED, json(value)).into_response()
 }
 
 /// Returns a JSON array of the items in `pages`. An error in the first two pages is returned. Later
 /// pages are fetched as the client reads, and an error then closes the connection mid-array.
-pub async fn array<T: ToJson + Send + 'static>(
+pub(crate) async fn array<T: ToJson + Send + 'static>(
     pages: impl Stream<Item = tonic::Result<Vec<T>>> + Send + 'static,
 ) -> Result<Response> {
     let mut pages = pages.fuse().boxed();
@@ -64,7 +64,10 @@ pub async fn array<T: ToJson + Send + 'static>(
 }
 
 /// Keeps only the objects that satisfy `keep` in each page.
-pub fn retain<T: 'static>(pages: Pages<T>, keep: impl Fn(&T) -> bool + Send + 'static) -> Pages<T> {
+pub(crate) fn retain<T: 'static>(
+    pages: Pages<T>,
+    keep: impl Fn(&T) -> bool + Send + 'static,
+) -> Pages<T> {
     pages
         .map_ok(move |page| page.into_iter().filter(&keep).collect())
         .boxed()
@@ -106,7 +109,7 @@ pub(crate) fn json_stream(call: &Call, lines: BoxStream<'static, Vec<u8>>) -> Re
 }
 
 /// Encodes a value as JSON with a trailing newline.
-pub fn line(value: &dyn ToJson) -> Vec<u8> {
+pub(crate) fn line(value: &dyn ToJson) -> Vec<u8> {
     let mut line = value.to_json();
     line.push(b'\n');
     line

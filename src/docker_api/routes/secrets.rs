@@ -11,7 +11,7 @@ use crate::docker_api::filters::Filters;
 use crate::docker_api::models::decode_body;
 use crate::docker_api::request::Call;
 
-pub async fn list_secrets(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn list_secrets(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "names", "label"])?;
     let grpc_filters = list_secrets_request::Filters {
         names: filters.get("names").to_vec(),
@@ -23,7 +23,7 @@ pub async fn list_secrets(client: Client, call: &Call) -> Result<Response> {
     array(client.pages(ListSecretsRequest { filters }).await?).await
 }
 
-pub async fn create_secret(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn create_secret(client: Client, call: &Call) -> Result<Response> {
     let spec: SecretSpec = decode_body(call)?;
     check_templating_supported(call, "secret", spec.templating.as_ref())?;
     let request = CreateSecretRequest { spec: Some(spec) };
@@ -32,7 +32,11 @@ pub async fn create_secret(client: Client, call: &Call) -> Result<Response> {
     Ok(created(&json!({ "ID": secret.unwrap_or_default().id })))
 }
 
-pub async fn update_secret(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn update_secret(
+    client: Client,
+    call: &Call,
+    reference: &str,
+) -> Result<Response> {
     let request = UpdateSecretRequest {
         secret_version: Some(call.object_version("secret")?),
         spec: Some(decode_body(call)?),
@@ -42,7 +46,7 @@ pub async fn update_secret(client: Client, call: &Call, reference: &str) -> Resu
     Ok(empty())
 }
 
-pub async fn remove_secret(client: Client, reference: &str) -> Result<Response> {
+pub(crate) async fn remove_secret(client: Client, reference: &str) -> Result<Response> {
     let secret_id = client.secret(reference).await?.id;
     client
         .control()
@@ -51,7 +55,7 @@ pub async fn remove_secret(client: Client, reference: &str) -> Result<Response> 
     Ok(no_content())
 }
 
-pub async fn list_configs(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn list_configs(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label"])?;
     let grpc_filters = list_configs_request::Filters {
         names: Vec::new(),
@@ -63,7 +67,7 @@ pub async fn list_configs(client: Client, call: &Call) -> Result<Response> {
     array(client.pages(ListConfigsRequest { filters }).await?).await
 }
 
-pub async fn create_config(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn create_config(client: Client, call: &Call) -> Result<Response> {
     let spec: ConfigSpec = decode_body(call)?;
     check_templating_supported(call, "config", spec.templating.as_ref())?;
     let request = CreateConfigRequest { spec: Some(spec) };
@@ -72,7 +76,11 @@ pub async fn create_config(client: Client, call: &Call) -> Result<Response> {
     Ok(created(&json!({ "ID": config.unwrap_or_default().id })))
 }
 
-pub async fn update_config(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn update_config(
+    client: Client,
+    call: &Call,
+    reference: &str,
+) -> Result<Response> {
     let request = UpdateConfigRequest {
         config_version: Some(call.object_version("config")?),
         spec: Some(decode_body(call)?),
@@ -82,7 +90,7 @@ pub async fn update_config(client: Client, call: &Call, reference: &str) -> Resu
     Ok(empty())
 }
 
-pub async fn remove_config(client: Client, reference: &str) -> Result<Response> {
+pub(crate) async fn remove_config(client: Client, reference: &str) -> Result<Response> {
     let config_id = client.config(reference).await?.id;
     client
         .control()

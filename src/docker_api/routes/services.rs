@@ -17,7 +17,7 @@ use crate::docker_api::models::{ServiceView, ToJson, decode_body, mode_name, run
 use crate::docker_api::registry;
 use crate::docker_api::request::{ApiVersion, Call};
 
-pub async fn list(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
     let with_status = call.version.at_least(41) && call.strict_flag("status")?;
     let request = list_services_request::Filters {
@@ -55,7 +55,7 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
     array(views).await
 }
 
-pub async fn inspect(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn inspect(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let insert_defaults = call.strict_flag("insertDefaults")?;
     let mut service = client.service(reference).await?;
     if insert_defaults {
@@ -64,7 +64,7 @@ pub async fn inspect(client: Client, call: &Call, reference: &str) -> Result<Res
     Ok(json(&ServiceView::new(service, None, call.version)))
 }
 
-pub async fn create(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
     let mut spec = read_spec(&client, call).await?;
     set_name_if_empty(&mut spec, format!("service_{:.8}", ids::new_id()));
     let warning = prepare_image(&mut spec, call, call.header("x-registry-auth")).await;
@@ -76,7 +76,7 @@ pub async fn create(client: Client, call: &Call) -> Result<Response> {
     ))
 }
 
-pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let version = call.object_version("service")?;
     let rollback = match call.param("rollback") {
         "" | "none" => Rollback::None,
@@ -110,7 +110,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     Ok(json(&json!({ "Warnings": warning.map(|text| [text]) })))
 }
 
-pub async fn remove(client: Client, reference: &str) -> Result<Response> {
+pub(crate) async fn remove(client: Client, reference: &str) -> Result<Response> {
     let service_id = client.service(reference).await?.id;
     client
         .control()

@@ -12,11 +12,11 @@ use crate::docker_api::models::{Swarm, merge_cluster_spec, read_body};
 use crate::docker_api::request::Call;
 use crate::identity::UnlockKey;
 
-pub async fn inspect(client: Client) -> Result<Response> {
+pub(crate) async fn inspect(client: Client) -> Result<Response> {
     Ok(json(&Swarm(client.cluster().await?)))
 }
 
-pub async fn update(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn update(client: Client, call: &Call) -> Result<Response> {
     let version = call.object_version("swarm")?;
     let rotation = KeyRotation {
         worker_join_token: call.strict_flag("rotateWorkerToken")?,
@@ -36,7 +36,7 @@ pub async fn update(client: Client, call: &Call) -> Result<Response> {
     Ok(empty())
 }
 
-pub async fn unlock_key(client: Client) -> Result<Response> {
+pub(crate) async fn unlock_key(client: Client) -> Result<Response> {
     let response = CaClient::new(client.channel())
         .get_unlock_key(GetUnlockKeyRequest {})
         .await?;

@@ -25,7 +25,7 @@ const INFO_DEADLINE: Duration = Duration::from_secs(5);
 const TWO_MANAGERS_WARNING: &str =
     "WARNING: a swarm with two managers loses its quorum when either fails; add a third manager";
 
-pub fn ping(cx: &Context, call: &Call) -> Response {
+pub(crate) fn ping(cx: &Context, call: &Call) -> Response {
     let headers = [
         ("cache-control", "no-cache, no-store, must-revalidate"),
         ("pragma", "no-cache"),
@@ -35,7 +35,7 @@ pub fn ping(cx: &Context, call: &Call) -> Response {
     (headers, if is_head { "" } else { "OK" }).into_response()
 }
 
-pub fn version() -> Response {
+pub(crate) fn version() -> Response {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -65,7 +65,7 @@ fn kernel_version() -> String {
         .into_owned()
 }
 
-pub async fn info(cx: &Context) -> Result<Response> {
+pub(crate) async fn info(cx: &Context) -> Result<Response> {
     let local = cx.node.borrow().clone();
     let read = async {
         let client = cx.client()?;
@@ -170,7 +170,7 @@ impl Fields for Info {
 }
 
 /// Streams events. A client that falls too far behind is disconnected.
-pub fn events(cx: &Context, call: &Call) -> Result<Response> {
+pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     let filters = Filters::parse(call.param("filters"))?;
     let (since, until) = (call.time("since")?, call.time("until")?);
     let wants_past = since.or(until).is_some();

@@ -21,7 +21,7 @@ const FILTERS: &[&str] = &[
     "runtime",
 ];
 
-pub async fn list(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, FILTERS)?;
     let state = |name: &str| TaskState::from_str_name(&name.to_uppercase()).map(i32::from);
     let mut rpc_filters = list_tasks_request::Filters {

@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 pub(crate) const METADATA_EPOCH: &str = "swarm-epoch";
 
 /// Wraps `message` in a request that only managers of `epoch` serve. With `None`, any manager does.
-pub fn request<T>(message: T, epoch: Option<u64>) -> Request<T> {
+pub(crate) fn request<T>(message: T, epoch: Option<u64>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(epoch) = epoch {
         request.metadata_mut().insert(METADATA_EPOCH, epoch.into());
@@ -22,7 +22,7 @@ pub fn request<T>(message: T, epoch: Option<u64>) -> Request<T> {
 }
 
 /// Fails if `headers` name an epoch other than `own_epoch`.
-pub fn check(headers: &HeaderMap, own_epoch: u64) -> Result<(), Status> {
+pub(crate) fn check(headers: &HeaderMap, own_epoch: u64) -> Result<(), Status> {
     match headers.get(METADATA_EPOCH) {
         Some(epoch) if *epoch != own_epoch.to_string() => Err(Status::unavailable(
             "the manager is on another side of a forced recovery",

@@ -35,7 +35,7 @@ pub(crate) const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader
 
 /// The original caller, as a forwarding manager describes it. Blank for an anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Forwarded {
+pub(crate) struct Forwarded {
     pub node_id: String,
     pub organization: String,
     /// The certificate's organizational units (OUs), which name the caller's role.
@@ -44,7 +44,7 @@ pub struct Forwarded {
 }
 
 /// Parses the forwarding metadata. Returns `None` if the request is not marked as forwarded.
-pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
+pub(crate) fn read(headers: &HeaderMap) -> Option<Forwarded> {
     let mut markers = headers.get_all(IS_FORWARDED).iter();
     if markers.next()?.as_bytes() != b"true" || markers.next().is_some() {
         return None;

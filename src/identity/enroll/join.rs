@@ -114,7 +114,7 @@ impl JoinError {
 
 /// The managers that a call may go to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     Any,
     /// All but the local manager.
     Remote,

@@ -36,7 +36,7 @@ const ROLE_BACKOFF: JitteredBackoff = JitteredBackoff {
 };
 
 #[derive(Debug, thiserror::Error)]
-pub enum RenewalError {
+pub(crate) enum RenewalError {
     #[error(transparent)]
     Obtain(#[from] JoinError),
     #[error("cannot save the new certificate: {0}")]
@@ -48,7 +48,7 @@ pub enum RenewalError {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct RenewalStatus {
+pub(crate) struct RenewalStatus {
     /// The number of successful renewals since the node started.
     pub renewed: u64,
     /// Consecutive failures.

@@ -49,7 +49,7 @@ pub(crate) fn is_encrypted(block: &Block) -> bool {
 }
 
 /// Encrypts a key, preserving its format. The PEM block has no headers but those of RFC 1423.
-pub fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyError> {
+pub(crate) fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyError> {
     let mut iv = [0u8; IV_BYTES];
     let mut salt = [0u8; PBKDF2_SALT_BYTES];
     fill_random(&mut iv)?;
@@ -63,7 +63,7 @@ pub fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyError> {
 }
 
 /// Parses a key, decrypting it if needed. The password is ignored for a plaintext key.
-pub fn decrypt(block: &Block, password: Option<&[u8]>) -> Result<PrivateKey, KeyError> {
+pub(crate) fn decrypt(block: &Block, password: Option<&[u8]>) -> Result<PrivateKey, KeyError> {
     if !is_encrypted(block) {
         return PrivateKey::from_der(&block.der);
     }

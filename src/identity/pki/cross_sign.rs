@@ -41,7 +41,7 @@ pub(crate) fn cross_signed(
 
 /// The input that an external CA needs to cross-sign a root.
 #[derive(Debug)]
-pub struct CrossSignRequest {
+pub(crate) struct CrossSignRequest {
     /// The certificate signing request, as PEM.
     pub csr: Vec<u8>,
     /// The DER value of the basic constraints extension.
@@ -50,7 +50,10 @@ pub struct CrossSignRequest {
 }
 
 /// Builds a CSR with the subject, key and extensions of `root`.
-pub fn request(root: &Certificate, key: &SigningKey) -> Result<CrossSignRequest, IssueError> {
+pub(crate) fn request(
+    root: &Certificate,
+    key: &SigningKey,
+) -> Result<CrossSignRequest, IssueError> {
     let content = tbs_without_authority_key_id(root)?;
     let extensions = content.extensions;
     let constraints = extensions

@@ -1,6 +1,6 @@
 //! Test credentials: a throwaway root CA and nodes with certificates from it.
 
-pub mod authority;
+pub(crate) mod authority;
 
 use std::path::Path;
 use std::process::Command;

@@ -70,7 +70,7 @@ const UNLISTED_MARKER: &str = "unlisted";
 pub(super) const ADMITTED_MARKER: &str = "admitted";
 
 /// The group's response to a successful join.
-pub struct Admission {
+pub(crate) struct Admission {
     pub raft_id: u64,
     pub members: Vec<RaftMember>,
     pub epoch: Epoch,
@@ -176,7 +176,7 @@ impl JoinGroupError {
 }
 
 /// A manager that joins a group.
-pub struct Joiner<'a> {
+pub(crate) struct Joiner<'a> {
     pub security: &'a Arc<SecurityConfig>,
     /// The remote port.
     pub remote: &'a Listener,
@@ -193,7 +193,7 @@ pub struct Joiner<'a> {
 
 /// Requests admission from each of `managers` in turn, for up to `rounds` rounds. Any manager
 /// forwards the request to the leader.
-pub async fn join(
+pub(crate) async fn join(
     joiner: Joiner<'_>,
     managers: &[String],
     rounds: usize,

@@ -160,7 +160,7 @@ impl PeerMonitor {
 }
 
 /// Returns whether the member is in contact with a leader.
-pub fn has_leader(status: &Status) -> bool {
+pub(crate) fn has_leader(status: &Status) -> bool {
     status.leader.is_some()
         && !status
             .members

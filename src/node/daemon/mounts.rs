@@ -16,7 +16,10 @@ const DOCKER_SOCKET: &str = "/run/docker.sock";
 
 /// Kills the task containers whose mount of the Docker socket or of `api_socket` is dead, so that
 /// they are replaced. Returns the names of all other containers that mount a former socket.
-pub async fn check(engine: &Upstream, api_socket: Option<&Path>) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn check(
+    engine: &Upstream,
+    api_socket: Option<&Path>,
+) -> anyhow::Result<Vec<String>> {
     let sockets = api_socket.into_iter().chain([Path::new(DOCKER_SOCKET)]);
     let sockets: Vec<PathBuf> = sockets.flat_map(Path::canonicalize).collect();
     let mut names = Vec::new();

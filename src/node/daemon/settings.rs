@@ -12,7 +12,7 @@ use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 /// The contents of `node.json`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Settings {
+pub(crate) struct Settings {
     pub listen_addr: Option<SocketAddr>,
     pub advertise_addr: Option<String>,
     /// This host's address on the route to the manager that it joined through.
@@ -31,7 +31,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    pub fn load(dir: &StateDir) -> anyhow::Result<Settings> {
+    pub(crate) fn load(dir: &StateDir) -> anyhow::Result<Settings> {
         let path = dir.node_json();
         let context = || format!("cannot read {}", path.display());
         match files::if_exists(std::fs::read(&path)).with_context(context)? {
@@ -51,7 +51,7 @@ impl Settings {
 
     /// Returns the address to advertise: the one that was given or, unless the listener is bound
     /// to one, the source address of the join for as long as this host has it.
-    pub fn advertise_addr(&self, config: &NodeConfig) -> Option<String> {
+    pub(crate) fn advertise_addr(&self, config: &NodeConfig) -> Option<String> {
         let listen = self.listen_addr.unwrap_or(config.listen_remote);
         let is_usable = |ip: &IpAddr| listen.ip().is_unspecified() && addresses::is_local(*ip);
         let given = self
@@ -62,7 +62,7 @@ impl Settings {
     }
 
     /// Overrides the listen and advertise addresses. The saved join address is only a fallback.
-    pub fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
+    pub(crate) fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
         config.listen_remote = self.listen_addr.unwrap_or(config.listen_remote);
         config.advertise_remote = self.advertise_addr(config);
         if config.join_addr.is_none() && !dir.state_json().exists() {

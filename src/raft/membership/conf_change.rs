@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 /// The reason a change was not made.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ChangeError {
+pub(crate) enum ChangeError {
     /// Another change is in flight; retry later.
     Busy,
     Failed(RaftError),
@@ -32,10 +32,10 @@ impl From<RaftError> for ChangeError {
     }
 }
 
-pub type ChangeResult = Result<(), ChangeError>;
+pub(crate) type ChangeResult = Result<(), ChangeError>;
 
 /// A requested change.
-pub struct Change {
+pub(crate) struct Change {
     pub kind: ChangeKind,
     pub member: RaftMember,
     reply: oneshot::Sender<ChangeResult>,
@@ -43,7 +43,10 @@ pub struct Change {
 
 impl Change {
     /// Returns a request and the receiver of its result.
-    pub fn new(kind: ChangeKind, member: RaftMember) -> (Change, oneshot::Receiver<ChangeResult>) {
+    pub(crate) fn new(
+        kind: ChangeKind,
+        member: RaftMember,
+    ) -> (Change, oneshot::Receiver<ChangeResult>) {
         let (reply, result) = oneshot::channel();
         (
             Change {

@@ -21,7 +21,7 @@ pub(crate) fn find_successor(epoch: u64, peers: &[PeerReport]) -> Option<&PeerRe
 
 /// The state of one member's fence. It advances with each round of probes, about once a second.
 #[derive(Debug, Default)]
-pub struct Fence {
+pub(crate) struct Fence {
     /// The rounds left to replace a lost leader. A member that has just started has none.
     election_rounds: u32,
     /// The rounds left until the fence is lifted.
@@ -30,7 +30,7 @@ pub struct Fence {
 
 impl Fence {
     /// Creates the fence of a member that starts.
-    pub fn new(is_raised: bool) -> Fence {
+    pub(crate) fn new(is_raised: bool) -> Fence {
         Fence {
             election_rounds: 0,
             hold_rounds: if is_raised { HOLD_ROUNDS } else { 0 },
@@ -38,7 +38,7 @@ impl Fence {
     }
 
     /// Records the outcome of a round.
-    pub fn observe(&mut self, has_leader: bool, reaches_successor: bool) {
+    pub(crate) fn observe(&mut self, has_leader: bool, reaches_successor: bool) {
         if has_leader {
             (self.election_rounds, self.hold_rounds) = (ELECTION_ROUNDS, 0);
             return;

@@ -46,7 +46,7 @@ struct Learner {
 }
 
 /// The learners of the current raft term.
-pub struct Learners {
+pub(crate) struct Learners {
     /// The age at which a learner's `target` is renewed. It bounds the lag of a promoted learner.
     lag_max: Duration,
     /// A learner that makes no progress for this long is removed.
@@ -55,7 +55,7 @@ pub struct Learners {
 }
 
 impl Learners {
-    pub fn new(lag_max: Duration, stall_timeout: Duration) -> Learners {
+    pub(crate) fn new(lag_max: Duration, stall_timeout: Duration) -> Learners {
         Learners {
             lag_max,
             stall_timeout,
@@ -63,16 +63,16 @@ impl Learners {
         }
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.learners.clear();
     }
 
-    pub fn progress(&self, raft_id: u64) -> Option<CatchUp> {
+    pub(crate) fn progress(&self, raft_id: u64) -> Option<CatchUp> {
         self.learners.get(&raft_id).map(|learner| learner.progress)
     }
 
     /// Records a message of the current term. Returns whether to promote its sender.
-    pub fn observe(&mut self, message: &Message, now: Instant) -> bool {
+    pub(crate) fn observe(&mut self, message: &Message, now: Instant) -> bool {
         let is_report = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
         let Some(learner) = self.learners.get_mut(&message.from).filter(|_| is_report) else {
             return false;

@@ -2,12 +2,12 @@
 //!
 //! `transport::admission` adds a joining manager as a learner, and `learners` promotes it.
 
-pub mod bootstrap;
+pub(crate) mod bootstrap;
 pub(super) mod conf_change;
-pub mod epoch;
+pub(crate) mod epoch;
 pub(crate) mod fence;
 pub(super) mod learners;
-pub mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod start_mode;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -30,7 +30,7 @@ pub enum RecoveryRequest {
 
 /// The condition of the local raft data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RaftData {
+pub(crate) enum RaftData {
     /// No committed entries. A raft ID may already be stored.
     Empty,
     /// The data cannot be opened, or belongs to another node or cluster.
@@ -41,7 +41,7 @@ pub enum RaftData {
 
 /// A summary of intact raft data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LocalLog {
+pub(crate) struct LocalLog {
     /// The ID of the log's epoch.
     pub epoch: u64,
     /// The raft ID stored in the log.
@@ -58,7 +58,7 @@ pub struct LocalLog {
 
 /// The response of a running manager to a probe.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct PeerReport {
+pub(crate) struct PeerReport {
     /// The address that was probed.
     pub addr: String,
     /// The peer's epoch. Only the ID is known if the peer denied the probe.
@@ -90,7 +90,7 @@ impl PeerReport {
 
 /// A running manager whose log cannot be compared with the local one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OpaquePeer {
+pub(crate) enum OpaquePeer {
     /// A Docker Engine.
     Engine,
     /// A manager that waits for its unlock key.
@@ -103,7 +103,7 @@ pub enum OpaquePeer {
 
 /// A peer's knowledge of this manager's removal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Removal {
+pub(crate) enum Removal {
     /// The peer knows of no removal.
     #[default]
     None,
@@ -115,7 +115,7 @@ pub enum Removal {
 
 /// The managers that responded to a round of probes.
 #[derive(Debug, Clone, Default)]
-pub struct Responses {
+pub(crate) struct Responses {
     pub peers: Vec<PeerReport>,
     /// The managers whose logs cannot be compared with the local one, by address.
     pub opaque: BTreeMap<String, OpaquePeer>,
@@ -126,7 +126,7 @@ pub struct Responses {
 
 /// The inputs of [`choose`].
 #[derive(Debug, Clone, Copy)]
-pub struct StartFacts<'a> {
+pub(crate) struct StartFacts<'a> {
     pub request: Option<RecoveryRequest>,
     pub data: RaftData,
     /// Whether this node created the cluster and has never had raft data.
@@ -140,7 +140,7 @@ pub struct StartFacts<'a> {
 
 /// The way a manager starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StartMode {
+pub(crate) enum StartMode {
     /// Create a group of one.
     Bootstrap,
     /// Join with an empty log, through the manager at this address or else any known one.
@@ -245,7 +245,7 @@ impl StartError {
 }
 
 /// Chooses the start mode.
-pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
+pub(crate) fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     let Responses { peers, opaque, .. } = facts.responses;
     // A member obeys only its own epoch, but a recovery must not revive a node that any has removed.
     let own_epoch = match (facts.data, facts.request) {

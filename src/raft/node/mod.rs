@@ -59,7 +59,7 @@ const UNCOMMITTED_BYTES_MAX: usize = 16 * 1024 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state machine's position when the member starts.
-pub struct Applied {
+pub(crate) struct Applied {
     pub index: u64,
     pub membership: Membership,
     pub retention: Retention,
@@ -128,7 +128,7 @@ pub(super) struct Node<L: LogStore> {
 impl<L: LogStore> Node<L> {
     /// Creates a member and its applier. The log and its commit index must reach `applied.index`;
     /// raft-rs panics otherwise.
-    pub fn new<M: StateMachine>(
+    pub(crate) fn new<M: StateMachine>(
         config: &Config,
         log: LogView<L>,
         machine: M,
@@ -179,7 +179,7 @@ impl<L: LogStore> Node<L> {
         Ok((node, applier))
     }
 
-    pub fn handle(&self) -> Handle {
+    pub(crate) fn handle(&self) -> Handle {
         Handle {
             shared: self.shared.clone(),
         }
@@ -220,7 +220,7 @@ impl<L: LogStore> Node<L> {
     }
 
     /// Runs one iteration on a batch that was taken according to [`Node::wake_on`].
-    pub fn step(&mut self, batch: InboxBatch, now: Instant) -> Result<Step, Fatal> {
+    pub(crate) fn step(&mut self, batch: InboxBatch, now: Instant) -> Result<Step, Fatal> {
         self.shared.stall_detector.lock().begin_iteration();
         if batch.progress.needs_reopen {
             self.shut_down()?;

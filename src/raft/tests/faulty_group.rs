@@ -279,7 +279,7 @@ impl FaultyGroup {
 }
 
 /// Returns the applied requests with their indexes.
-pub fn requests(machine: &RecordingMachine) -> Vec<(u64, Vec<u8>)> {
+pub(crate) fn requests(machine: &RecordingMachine) -> Vec<(u64, Vec<u8>)> {
     let request = |call| match call {
         Call::Request(index, data) => Some((index, data)),
         _ => None,

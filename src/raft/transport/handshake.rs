@@ -111,7 +111,7 @@ pub(crate) fn check_hello(
 
 /// A member's own side of the handshake, and the peers that it has met in handshakes.
 #[derive(Debug, Default)]
-pub struct PeerDirectory {
+pub(crate) struct PeerDirectory {
     epoch: Epoch,
     hello: Hello,
     /// Advertised addresses of peers in this epoch, by raft ID.
@@ -124,7 +124,7 @@ pub struct PeerDirectory {
 
 impl PeerDirectory {
     /// Creates the directory of member `raft_id`, which advertises `addr`.
-    pub fn new(epoch: Epoch, raft_id: u64, addr: String) -> PeerDirectory {
+    pub(crate) fn new(epoch: Epoch, raft_id: u64, addr: String) -> PeerDirectory {
         PeerDirectory {
             hello: Hello {
                 epoch: epoch.id,
@@ -137,7 +137,7 @@ impl PeerDirectory {
     }
 
     /// Returns the local epoch.
-    pub fn epoch(&self) -> &Epoch {
+    pub(crate) fn epoch(&self) -> &Epoch {
         &self.epoch
     }
 
@@ -147,7 +147,7 @@ impl PeerDirectory {
     }
 
     /// Wraps `message` in a request that carries the local handshake.
-    pub fn request<T>(&self, message: T) -> Request<T> {
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         self.hello.request(message)
     }
 
@@ -168,7 +168,12 @@ impl PeerDirectory {
     }
 
     /// Checks a handshake with [`check_hello`] and remembers the caller's address.
-    pub fn accept(&self, members: &Members, hello: &Hello, node_id: &str) -> Result<(), Rejection> {
+    pub(crate) fn accept(
+        &self,
+        members: &Members,
+        hello: &Hello,
+        node_id: &str,
+    ) -> Result<(), Rejection> {
         let result = check_hello(self.epoch.id, members, hello, node_id);
         match result {
             Ok(()) => self.record_address(hello.raft_id, &hello.addr),
@@ -201,7 +206,7 @@ impl PeerDirectory {
 
     /// Returns all announced addresses. Peers fetch them, so that two members that have both
     /// changed address can find each other.
-    pub fn addresses(&self) -> Vec<String> {
+    pub(crate) fn addresses(&self) -> Vec<String> {
         self.announced.lock().values().cloned().collect()
     }
 
@@ -238,7 +243,7 @@ impl PeerDirectory {
 }
 
 /// The version and feature level of a release.
-pub struct Release {
+pub(crate) struct Release {
     /// The package version.
     pub version: String,
     /// The highest supported feature level.
@@ -246,7 +251,7 @@ pub struct Release {
 }
 
 /// Returns the running release.
-pub fn release() -> Release {
+pub(crate) fn release() -> Release {
     #[cfg(feature = "failpoints")]
     if let Some(other) = release_override() {
         return other;
@@ -307,7 +312,7 @@ pub(crate) async fn fetch_capabilities(channel: Channel) -> Result<Option<Capabi
 }
 
 /// Returns whether a manager's raft member is healthy.
-pub async fn is_serving(channel: Channel) -> Result<bool, Status> {
+pub(crate) async fn is_serving(channel: Channel) -> Result<bool, Status> {
     let request = HealthCheckRequest {
         service: HEALTH_SERVICE.to_owned(),
     };

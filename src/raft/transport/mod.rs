@@ -11,11 +11,11 @@
 //! Addresses come from the committed configuration and from the [`handshake`].
 
 pub(super) mod admission;
-pub mod handshake;
+pub(crate) mod handshake;
 mod peer;
 mod resumable;
 mod send_queue;
-pub mod server;
+pub(crate) mod server;
 mod snapshot;
 #[cfg(test)]
 mod testutil;

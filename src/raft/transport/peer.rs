@@ -43,7 +43,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A handle to a peer's task, which stops when this is dropped.
-pub struct Peer {
+pub(crate) struct Peer {
     link: Arc<PeerLink>,
     cancel: CancellationToken,
     /// Set if the task outlives this handle; see [`Peer::stop_after_grace_period`].
@@ -61,7 +61,7 @@ struct PeerLink {
 }
 
 impl Peer {
-    pub fn start(shared: Arc<Shared>, raft_id: u64, addr: &str) -> Peer {
+    pub(crate) fn start(shared: Arc<Shared>, raft_id: u64, addr: &str) -> Peer {
         let link = Arc::new(PeerLink {
             shared,
             raft_id,
@@ -86,7 +86,7 @@ impl Peer {
         }
     }
 
-    pub fn addr(&self) -> &str {
+    pub(crate) fn addr(&self) -> &str {
         &self.link.addr
     }
 
@@ -96,7 +96,7 @@ impl Peer {
 
     /// Queues a message, or returns false if the queue is full. Snapshots bypass the queue, because
     /// it is cleared when the connection fails, and raft-rs must learn each snapshot's outcome.
-    pub fn send(&self, message: raftpb::Message) -> bool {
+    pub(crate) fn send(&self, message: raftpb::Message) -> bool {
         if message.snapshot.is_some() {
             self.link.send_snapshot(message);
             return true;

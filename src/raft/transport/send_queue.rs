@@ -23,14 +23,14 @@ const MERGED_BYTES_MAX: usize = 512 * 1024;
 
 /// The queue between the raft thread and the tokio task that sends to one peer.
 #[derive(Default)]
-pub struct Queue {
+pub(crate) struct Queue {
     pending: Mutex<Pending>,
     arrived: Notify,
 }
 
 impl Queue {
     /// Queues a message, or returns false if the queue is full.
-    pub fn push(&self, message: Message) -> bool {
+    pub(crate) fn push(&self, message: Message) -> bool {
         {
             let mut pending = self.pending.lock();
             if pending.messages.len() >= QUEUE_MAX {
@@ -44,7 +44,7 @@ impl Queue {
 
     /// Waits for the next message. Holds back a commit-only append for up to `COMMIT_DELAY`, unless
     /// another message is queued behind it. Cancel-safe.
-    pub async fn next(&self) -> Message {
+    pub(crate) async fn next(&self) -> Message {
         let mut deadline = None;
         loop {
             {
@@ -68,7 +68,7 @@ impl Queue {
         }
     }
 
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.pending.lock().messages.clear();
     }
 }

@@ -41,7 +41,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Sends one snapshot and reports the outcome to the local raft member.
-pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raftpb::Message) {
+pub(crate) async fn send(
+    shared: Arc<Shared>,
+    raft_id: u64,
+    addr: String,
+    message: raftpb::Message,
+) {
     let id = format!("{raft_id:x}");
     let Ok(_permit) = shared.snapshot_permits.clone().try_acquire_owned() else {
         tracing::warn!(raft_id = id, "too many snapshots in flight");

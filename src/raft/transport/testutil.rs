@@ -80,7 +80,7 @@ impl Raft for FakePeer {
 }
 
 /// Returns an empty peer directory for member `raft_id`.
-pub fn directory(raft_id: u64) -> Arc<PeerDirectory> {
+pub(crate) fn directory(raft_id: u64) -> Arc<PeerDirectory> {
     Arc::new(PeerDirectory::new(
         Default::default(),
         raft_id,

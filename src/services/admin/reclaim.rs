@@ -21,7 +21,7 @@ const PAUSE_FACTOR: u32 = 100;
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Reclaims space whenever the store has changed and become quiet, until `stop` is cancelled.
-pub async fn run(store: Store, stop: CancellationToken) {
+pub(crate) async fn run(store: Store, stop: CancellationToken) {
     let (mut applied_index, mut index_at_last_pass) = (store.applied(), 0);
     let mut next_pass_at = Instant::now();
     while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await {

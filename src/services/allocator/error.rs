@@ -7,7 +7,7 @@ use ipnet::IpNet;
 /// The reason why a network, service, task or node cannot be allocated. Networks and services are
 /// identified by name, except in `NetworkNotFound` and `DuplicateIngress`, which hold an ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AllocError {
+pub(crate) enum AllocError {
     #[error("{0}")]
     InvalidSpec(String),
     #[error(

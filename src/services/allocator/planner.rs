@@ -27,7 +27,7 @@ pub(super) struct Blocked {
 }
 
 impl Blocked {
-    pub fn new(wait: Wait, error: impl Into<Option<AllocError>>) -> Blocked {
+    pub(crate) fn new(wait: Wait, error: impl Into<Option<AllocError>>) -> Blocked {
         Blocked {
             wait,
             error: error.into().map(Box::new),

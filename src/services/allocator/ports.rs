@@ -41,7 +41,7 @@ impl Default for Ports {
 impl Ports {
     /// Excludes a port from dynamic allocation. If the service named `owner` holds it as an ingress
     /// port, [`Ports::check_free`] also rejects explicit requests for it.
-    pub fn insert(&mut self, port: Port, owner: Option<&str>) {
+    pub(crate) fn insert(&mut self, port: Port, owner: Option<&str>) {
         self.pools[port.0 as usize].insert(port.1.into());
         if let Some(owner) = owner {
             let owners = self.owners.entry(port).or_default();
@@ -51,7 +51,7 @@ impl Ports {
     }
 
     /// Reverts one call of [`Ports::insert`].
-    pub fn remove(&mut self, port: Port, owner: Option<&str>) {
+    pub(crate) fn remove(&mut self, port: Port, owner: Option<&str>) {
         self.pools[port.0 as usize].remove(port.1.into());
         if let Some(owners) = self.owners.get_mut(&port)
             && let Some(index) = owners.iter().position(|name| Some(name.as_str()) == owner)

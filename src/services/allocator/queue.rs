@@ -49,16 +49,16 @@ impl Queue {
         !self.ready.is_empty()
     }
 
-    pub fn push(&mut self, key: Key) {
+    pub(crate) fn push(&mut self, key: Key) {
         self.remove(&key);
         self.ready.insert(key);
     }
 
-    pub fn pop(&mut self) -> Option<Key> {
+    pub(crate) fn pop(&mut self) -> Option<Key> {
         self.ready.pop_first()
     }
 
-    pub fn remove(&mut self, key: &Key) {
+    pub(crate) fn remove(&mut self, key: &Key) {
         self.ready.remove(key);
         for wait in self.waits.remove(key).unwrap_or_default() {
             if let Some(waiters) = self.waiters.get_mut(&wait) {

@@ -63,7 +63,7 @@ pub(super) struct State {
 
 impl State {
     /// Restores every recorded allocation and queues the objects that may need one.
-    pub fn load(view: &ReadTx, now: Instant) -> Result<State, StoreError> {
+    pub(crate) fn load(view: &ReadTx, now: Instant) -> Result<State, StoreError> {
         let mut state = State {
             cluster: view.find::<Cluster>(By::All)?.pop(),
             ..State::default()
@@ -98,7 +98,7 @@ impl State {
     }
 
     /// Applies a committed change.
-    pub fn observe(&mut self, change: &Change, now: Instant) {
+    pub(crate) fn observe(&mut self, change: &Change, now: Instant) {
         let object = &change.object;
         if change.action == Action::Remove {
             self.replace_claims(&claims(object), &[]);
@@ -118,7 +118,7 @@ impl State {
     ///
     /// The chosen addresses and ports count as used only once the writes are observed, so the
     /// caller must observe every successful write before it plans again.
-    pub fn plan(&mut self, now: Instant) -> Vec<Update> {
+    pub(crate) fn plan(&mut self, now: Instant) -> Vec<Update> {
         let available = self
             .available_capacity()
             .map(|(wait, count)| (wait.clone(), count));

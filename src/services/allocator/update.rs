@@ -165,7 +165,7 @@ impl AsRef<str> for Update {
 
 impl Update {
     /// Applies the update to the current version of its object.
-    pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<ApplyOutcome, StoreError> {
+    pub(crate) fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<ApplyOutcome, StoreError> {
         match self {
             Update::Network(allocated) => {
                 let Some(stored) = tx.get::<Network>(&allocated.id)? else {

@@ -29,7 +29,7 @@ const EXTERNAL_CAS_MAX: usize = 16;
 
 /// A rejected CA configuration change.
 #[derive(Debug, thiserror::Error)]
-pub enum ChangeError {
+pub(crate) enum ChangeError {
     #[error("too many external CAs: {0} (maximum {EXTERNAL_CAS_MAX})")]
     TooManyExternal(usize),
     #[error("if a signing CA key is provided, the signing CA cert must also be provided")]

@@ -198,7 +198,7 @@ impl Signer {
 }
 
 /// Creates a client for an external CA whose server certificate chains to one of the PEM `roots`.
-pub fn external_ca(
+pub(crate) fn external_ca(
     roots: &[&[u8]],
     urls: Vec<String>,
     security: &SecurityConfig,

@@ -46,7 +46,7 @@ pub(super) enum AdmissionError {
 
 /// The validity of a scoped token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub(crate) enum State {
     Usable,
     UsedUp,
     Expired,
@@ -57,7 +57,7 @@ pub enum State {
 
 impl State {
     /// Returns the token's state, given the hash of the current root CA.
-    pub fn of(stored: &StoredJoinToken, root_hash: &str, now_unix_s: i64) -> State {
+    pub(crate) fn of(stored: &StoredJoinToken, root_hash: &str, now_unix_s: i64) -> State {
         let info = stored.token.clone().unwrap_or_default();
         if info.revoked_unix_seconds != 0 {
             State::Revoked
@@ -72,7 +72,7 @@ impl State {
         }
     }
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             State::Usable => "usable",
             State::UsedUp => "used up",
@@ -83,7 +83,7 @@ impl State {
 }
 
 /// Decodes the token in a resource, if it holds one.
-pub fn read(resource: &Resource) -> Option<StoredJoinToken> {
+pub(crate) fn read(resource: &Resource) -> Option<StoredJoinToken> {
     records::read(resource).filter(|stored: &StoredJoinToken| stored.token.is_some())
 }
 

@@ -51,7 +51,7 @@ const REGISTRATIONS_MAX: usize = 2_000;
 
 /// The fields of the cluster object that sessions use.
 #[derive(Clone, PartialEq)]
-pub struct ClusterInfo {
+pub(crate) struct ClusterInfo {
     pub heartbeat_period: Duration,
     pub network_keys: Vec<EncryptionKey>,
     /// Passed through unchanged, because agents compare the bytes.
@@ -71,7 +71,7 @@ impl ClusterInfo {
 }
 
 /// The state shared by all RPCs of a term.
-pub struct ActiveTerm {
+pub(crate) struct ActiveTerm {
     pub store: Store,
     pub settings: Arc<Settings>,
     pub registry: Arc<Mutex<Registry>>,
@@ -100,7 +100,7 @@ pub struct ActiveTerm {
 
 impl ActiveTerm {
     /// Builds the state from the store. Also returns the subscription and nodes that `run` needs.
-    pub fn load(
+    pub(crate) fn load(
         term: &Term,
         settings: Arc<Settings>,
         managers: watch::Receiver<Vec<WeightedPeer>>,
@@ -134,7 +134,7 @@ impl ActiveTerm {
 
     /// Runs until the term ends or a background task fails. Calls `start_serving` once RPCs can be
     /// accepted.
-    pub async fn run(
+    pub(crate) async fn run(
         self: &Arc<ActiveTerm>,
         events: Subscription,
         nodes: Vec<Arc<Node>>,

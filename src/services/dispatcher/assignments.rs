@@ -66,7 +66,7 @@ enum PendingChange {
 }
 
 /// A hash of a task without `meta` and `status`.
-pub type Fingerprint = u64;
+pub(crate) type Fingerprint = u64;
 
 /// Maximum encoded size of the stopped tasks in a complete set. An Engine keeps a task's container
 /// and logs only while the task is assigned, so recently stopped tasks are sent too. All stopped
@@ -253,7 +253,7 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
 }
 
 /// Hashes all top-level fields of an encoded task except `meta` and `status`.
-pub fn fingerprint(encoded_task: &[u8]) -> Fingerprint {
+pub(crate) fn fingerprint(encoded_task: &[u8]) -> Fingerprint {
     const META_FIELD: u32 = 2;
     const STATUS_FIELD: u32 = 9;
     let mut content = Vec::with_capacity(encoded_task.len());
@@ -307,7 +307,7 @@ fn id_only_item(kind: Kind, id: String) -> Item {
 }
 
 /// Starts an assignment stream for a session.
-pub async fn start(
+pub(crate) async fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
 ) -> Result<Feed<AssignmentsMessage>, DispatcherError> {

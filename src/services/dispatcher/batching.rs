@@ -30,13 +30,13 @@ const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(1);
 /// requests slow down, permits thus return later and the message rate falls, long before heartbeats
 /// time out. The rate also falls while the store cannot keep up with the status reports.
 #[derive(Debug, Clone)]
-pub struct Pacer {
+pub(crate) struct Pacer {
     permits: Arc<Semaphore>,
     reports_backlogged: watch::Receiver<bool>,
 }
 
 impl Pacer {
-    pub fn new(reports_backlogged: watch::Receiver<bool>) -> Pacer {
+    pub(crate) fn new(reports_backlogged: watch::Receiver<bool>) -> Pacer {
         Pacer {
             permits: Arc::new(Semaphore::new(PERMITS)),
             reports_backlogged,

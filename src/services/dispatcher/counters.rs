@@ -14,7 +14,7 @@ pub(super) static SCHEDULING_DELAY: LatencyHistogram = LazyLock::new(|| {
 
 /// Totals since the process started, across leadership terms.
 #[derive(Default)]
-pub struct Counters {
+pub(crate) struct Counters {
     /// Accepted registrations and resumed sessions.
     pub registrations: Counter,
     /// Registrations rejected by the rate limit.
@@ -28,14 +28,14 @@ pub struct Counters {
 }
 
 #[derive(Default)]
-pub struct Counter(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
     pub(super) fn add(&self, count: usize) {
         self.0.fetch_add(count as u64, Ordering::Relaxed);
     }
 
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }

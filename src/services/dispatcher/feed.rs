@@ -25,7 +25,7 @@ pub(crate) struct FeedSender<T> {
 }
 
 /// The receiving half, which tonic polls as the response stream.
-pub struct Feed<T> {
+pub(crate) struct Feed<T> {
     queue: mpsc::Receiver<Box<T>>,
     reason: Arc<OnceLock<DispatcherError>>,
     ended: bool,

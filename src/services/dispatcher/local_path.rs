@@ -22,7 +22,7 @@ pub(crate) const REDIRECT_DELAY: Duration = Duration::from_secs(1);
 const REMOTE_WEIGHT: i64 = 1;
 
 /// The local path of one Engine.
-pub struct LocalPath<'a> {
+pub(crate) struct LocalPath<'a> {
     engine_id: &'a str,
     pub manager_id: &'a str,
     /// `None` until the manager has reported it.
@@ -31,7 +31,7 @@ pub struct LocalPath<'a> {
 
 impl LocalPath<'_> {
     /// Returns the path of `node`, if it is an Engine that is paired with a manager.
-    pub fn of(node: &Node) -> Option<LocalPath<'_>> {
+    pub(crate) fn of(node: &Node) -> Option<LocalPath<'_>> {
         let is_manager = pair::effective_role(node) == NodeRole::Manager as i32;
         Some(LocalPath {
             engine_id: &node.id,
@@ -51,7 +51,7 @@ impl LocalPath<'_> {
 
     /// Replaces the advertised address of the Engine's manager with the local one. The new entry
     /// has the Engine's own ID, which keeps the Engine from using it for gossip.
-    pub fn apply(&self, managers: &mut Vec<WeightedPeer>) {
+    pub(crate) fn apply(&self, managers: &mut Vec<WeightedPeer>) {
         let Some(addr) = self.addr else {
             return;
         };

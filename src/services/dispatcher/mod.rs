@@ -30,7 +30,7 @@ mod local_path;
 mod registry;
 mod rpc;
 mod session;
-pub mod settings;
+pub(crate) mod settings;
 mod task_stream;
 #[cfg(test)]
 mod tests;
@@ -57,7 +57,7 @@ use counters::Counters;
 use error::DispatcherError;
 
 pub(crate) use error::FOREIGN_TASK;
-pub use settings::Settings;
+pub(crate) use settings::Settings;
 
 /// The weight of each manager in session messages. Agents choose a manager at random in proportion
 /// to its weight, so all are equally likely.

@@ -30,7 +30,7 @@ use crate::identity::Caller;
 use crate::storage::{Action, EventBatch, Interest, RecvError, Store, Subscription, Table};
 
 /// Starts a session stream.
-pub async fn start(
+pub(crate) async fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
 ) -> Result<Feed<SessionMessage>, DispatcherError> {
@@ -66,7 +66,7 @@ pub async fn start(
 
 /// Returns a stream that gives an Engine no session, but only its list of managers. It may not
 /// know its local path yet.
-pub async fn redirect(
+pub(crate) async fn redirect(
     active: &ActiveTerm,
     caller: &Caller,
     path: &LocalPath<'_>,

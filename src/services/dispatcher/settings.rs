@@ -56,7 +56,7 @@ pub(crate) const ASSIGNMENT_EVENTS_MAX: usize = 100;
 
 /// Dispatcher settings. Defaults follow SwarmKit where it has an equivalent.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// A node's count towards [`RATE_LIMIT_COUNT`] resets after this long without a registration.
     /// Zero disables the limit.
     pub rate_limit_period: Duration,
@@ -80,7 +80,7 @@ impl Default for Settings {
 }
 
 /// Returns the cluster's heartbeat period, clamped to the supported range.
-pub fn heartbeat_period(cluster: &Cluster) -> Duration {
+pub(crate) fn heartbeat_period(cluster: &Cluster) -> Duration {
     let configured = cluster.spec().dispatcher().heartbeat_period.as_ref();
     let period = time::to_std_or_zero(configured);
     if period.is_zero() {

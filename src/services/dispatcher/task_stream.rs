@@ -19,7 +19,7 @@ use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
 /// Starts a task stream for a session.
-pub fn start(
+pub(crate) fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
 ) -> Result<Feed<TasksMessage>, DispatcherError> {

@@ -89,7 +89,7 @@ impl WriteQueue {
 }
 
 /// The write queue and its flush loop.
-pub struct Writer {
+pub(crate) struct Writer {
     store: Store,
     queued_reports_max: usize,
     /// This leader's node ID, recorded in task statuses.
@@ -104,7 +104,11 @@ pub struct Writer {
 }
 
 impl Writer {
-    pub fn new(term: &Term, registry: Arc<Mutex<Registry>>, queued_reports_max: usize) -> Writer {
+    pub(crate) fn new(
+        term: &Term,
+        registry: Arc<Mutex<Registry>>,
+        queued_reports_max: usize,
+    ) -> Writer {
         Writer {
             store: term.store.clone(),
             queued_reports_max,
@@ -123,7 +127,7 @@ impl Writer {
     }
 
     /// Queues a node update.
-    pub fn update_node(&self, node_id: Arc<str>, update: NodeUpdate) {
+    pub(crate) fn update_node(&self, node_id: Arc<str>, update: NodeUpdate) {
         self.with_queue(|queued| {
             let update = match queued.nodes.remove(&node_id) {
                 Some(older) => NodeUpdate::merge(older, update),
@@ -193,7 +197,7 @@ impl Writer {
     }
 
     /// Flushes the queue until the future is dropped. Fails only if the store is unusable.
-    pub async fn run(&self) -> anyhow::Result<()> {
+    pub(crate) async fn run(&self) -> anyhow::Result<()> {
         let mut next_flush = Instant::now();
         loop {
             self.wait_for_batch(next_flush).await;

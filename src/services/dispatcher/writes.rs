@@ -22,7 +22,7 @@ use crate::storage::{StoreError, Tx};
 
 /// A task status reported by a node.
 #[derive(Debug, Clone)]
-pub struct TaskReport {
+pub(crate) struct TaskReport {
     pub node_id: Arc<str>,
     pub task_id: String,
     pub status: TaskStatus,
@@ -30,14 +30,14 @@ pub struct TaskReport {
 
 impl TaskReport {
     /// Returns the approximate size in the queue.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.status.encoded_len() + self.task_id.len()
     }
 }
 
 /// A change to a node's status and description.
 #[derive(Debug, Default)]
-pub struct NodeUpdate {
+pub(crate) struct NodeUpdate {
     pub state: NodeState,
     pub message: &'static str,
     /// `None` keeps the stored address.
@@ -50,7 +50,7 @@ pub struct NodeUpdate {
 
 impl NodeUpdate {
     /// Returns an update that sets only the state and its message.
-    pub fn new(state: NodeState, message: &'static str) -> NodeUpdate {
+    pub(crate) fn new(state: NodeState, message: &'static str) -> NodeUpdate {
         NodeUpdate {
             state,
             message,
@@ -58,7 +58,7 @@ impl NodeUpdate {
         }
     }
 
-    pub fn ready() -> NodeUpdate {
+    pub(crate) fn ready() -> NodeUpdate {
         NodeUpdate::new(NodeState::Ready, "")
     }
 
@@ -74,7 +74,7 @@ impl NodeUpdate {
 
 /// A mutation of one object.
 #[derive(Debug)]
-pub enum Write {
+pub(crate) enum Write {
     Node(Arc<str>, NodeUpdate),
     Task(TaskReport),
     /// A node ID and the ID of its task to orphan. Skipped if the node is no longer down.
@@ -83,7 +83,7 @@ pub enum Write {
 
 /// The effect of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The write was applied, or skipped as redundant or outdated.
     Done,
     /// The object no longer exists.
@@ -91,7 +91,7 @@ pub enum Outcome {
 }
 
 /// Inputs shared by the writes of a batch.
-pub struct WriteContext<'a> {
+pub(crate) struct WriteContext<'a> {
     /// Node ID of the leader.
     pub applied_by: &'a str,
     pub now: Timestamp,
@@ -110,7 +110,11 @@ impl Write {
     }
 
     /// Applies the write within a transaction.
-    pub fn apply(&self, tx: &mut Tx, context: &WriteContext<'_>) -> Result<Outcome, StoreError> {
+    pub(crate) fn apply(
+        &self,
+        tx: &mut Tx,
+        context: &WriteContext<'_>,
+    ) -> Result<Outcome, StoreError> {
         match self {
             Write::Node(id, update) => update_if_changed(tx, id, |node| updated_node(node, update)),
             Write::Task(report) => update_if_changed(tx, &report.task_id, |task| {

@@ -84,7 +84,7 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
 }
 
 /// Describes rejected nodes, in a phrase that follows their count: `drained` in `3 drained`.
-pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
+pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     match &group.reason {
         Reason::Down => "down".to_owned(),
         Reason::Unreachable => "unreachable".to_owned(),
@@ -163,7 +163,7 @@ fn shell_quote(text: &str) -> String {
 }
 
 /// Lists the node count per reason, such as `3 with less than 2 GiB of memory free, 1 drained`.
-pub fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
+pub(crate) fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
     let reasons = groups.iter().take(REASONS_MAX);
     let mut texts: Vec<String> = reasons
         .map(|group| format!("{} {}", group.nodes, reason(group, spec)))
@@ -182,7 +182,7 @@ pub(crate) fn suggestions(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<Str
 }
 
 /// Converts the reasons to their API form.
-pub fn rejections(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionReport> {
+pub(crate) fn rejections(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionReport> {
     let reasons = groups.iter().take(REASONS_MAX);
     reasons
         .map(|group| RejectionReport {

@@ -20,7 +20,7 @@ use super::wire::{
 };
 
 /// Interval between calls of [`Swim::tick`]. The timings match the Engine's.
-pub const TICK: Duration = Duration::from_millis(200);
+pub(crate) const TICK: Duration = Duration::from_millis(200);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a probe is retried through other members.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);

@@ -48,7 +48,7 @@ static PEERS: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
 });
 
 /// A source of the cluster state that a member depends on. Results may change between calls.
-pub trait Directory: Sync {
+pub(crate) trait Directory: Sync {
     /// Returns the current gossip keys.
     fn keys(&self) -> Keyring;
     /// Returns the addresses at which other members are expected, called seeds.

@@ -59,7 +59,7 @@ const PACKET_INFLATED_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of messages, including wrappers, in a UDP packet.
 const MESSAGES_MAX: usize = 1024;
 /// Maximum number of members in a push/pull state, besides its sender.
-pub const MEMBERS_MAX: usize = 20_000;
+pub(crate) const MEMBERS_MAX: usize = 20_000;
 /// Maximum number of network entries in a push/pull state.
 pub(crate) const NETWORK_ENTRIES_MAX: usize = 250_000;
 /// Deepest nesting of wrappers, and of MessagePack values. Engines use four levels.
@@ -80,10 +80,10 @@ type Result<T> = std::result::Result<T, WireError>;
 
 /// The cluster's gossip keys, oldest first. As in the Engine, the second one encrypts and any may
 /// decrypt.
-pub struct Keyring(Vec<LessSafeKey>);
+pub(crate) struct Keyring(Vec<LessSafeKey>);
 
 impl Keyring {
-    pub fn new(keys: &[EncryptionKey]) -> Keyring {
+    pub(crate) fn new(keys: &[EncryptionKey]) -> Keyring {
         let mut keys: Vec<_> = keys
             .iter()
             .filter(|key| key.subsystem == SUBSYSTEM_GOSSIP)
@@ -96,7 +96,7 @@ impl Keyring {
     }
 
     /// Encrypts a message and prefixes it with `header`, which is empty for UDP.
-    pub fn seal(&self, header: &[u8], mut message: Vec<u8>) -> Result<Vec<u8>> {
+    pub(crate) fn seal(&self, header: &[u8], mut message: Vec<u8>) -> Result<Vec<u8>> {
         const ENCRYPTION_VERSION: u8 = 1;
         let key = self.0.get(1).ok_or(WireError::Unauthenticated)?;
         let nonce: [u8; NONCE_LEN] = rand::random();
@@ -120,7 +120,7 @@ impl Keyring {
     }
 
     /// Decrypts the packet that follows `header`.
-    pub fn open(&self, header: &[u8], packet: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn open(&self, header: &[u8], packet: &[u8]) -> Result<Vec<u8>> {
         let [version @ (0 | 1), rest @ ..] = packet else {
             return Err(WireError::Unauthenticated);
         };
@@ -156,7 +156,7 @@ pub(crate) fn frame_length(header: [u8; HEADER_BYTES]) -> Result<u64> {
 }
 
 /// A byte string. Go encodes an empty one as nil.
-pub type Bytes = Option<ByteBuf>;
+pub(crate) type Bytes = Option<ByteBuf>;
 
 /// Decodes an address of 4 or 16 bytes.
 pub(crate) fn socket_addr(ip: &Bytes, port: u16) -> Option<SocketAddr> {
@@ -176,7 +176,7 @@ pub(crate) fn ip_bytes(ip: IpAddr) -> Bytes {
 /// A probe of `node`. In an indirect ping, `target` and `port` are that node's address.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Ping {
+pub(crate) struct Ping {
     pub seq_no: u32,
     pub node: String,
     pub target: Bytes,
@@ -190,14 +190,14 @@ pub struct Ping {
 /// The response to a probe.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Ack {
+pub(crate) struct Ack {
     pub seq_no: u32,
 }
 
 /// A report by `from` that `node` is suspect or dead.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Failure {
+pub(crate) struct Failure {
     pub incarnation: u32,
     pub node: String,
     pub from: String,
@@ -206,7 +206,7 @@ pub struct Failure {
 /// A member's announcement of itself. `node` is its name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Alive {
+pub(crate) struct Alive {
     pub incarnation: u32,
     pub node: String,
     pub addr: Bytes,
@@ -219,7 +219,7 @@ pub struct Alive {
 /// A member's health. Of two reports with the same incarnation, the one with the worse health wins.
 /// The incarnation is a counter that a member raises to refute reports of its failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Health {
+pub(crate) enum Health {
     Alive = 0,
     Suspect = 1,
     Dead = 2,
@@ -227,14 +227,14 @@ pub enum Health {
 
 /// A member's view of all members and their networks, exchanged over TCP.
 #[derive(Debug, Clone, PartialEq)]
-pub struct PushPull {
+pub(crate) struct PushPull {
     pub members: Vec<(Alive, Health)>,
     pub networks: NetworkState,
 }
 
 /// The overlay networks that each member has joined, as known to `node_name`.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct NetworkState {
+pub(crate) struct NetworkState {
     #[prost(uint64, tag = "1")]
     pub lamport_time: u64,
     #[prost(message, repeated, tag = "2")]
@@ -245,7 +245,7 @@ pub struct NetworkState {
 
 /// One member's participation in one network.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct NetworkEntry {
+pub(crate) struct NetworkEntry {
     #[prost(string, tag = "1")]
     pub network_id: String,
     #[prost(uint64, tag = "2")]
@@ -258,7 +258,7 @@ pub struct NetworkEntry {
 
 /// A member joining or leaving an overlay network, or the cluster if `network_id` is empty.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Event {
+pub(crate) struct Event {
     #[prost(int32, tag = "1")]
     pub kind: i32,
     #[prost(uint64, tag = "2")]
@@ -313,7 +313,7 @@ struct Compressed {
 
 /// A message with all wrappers removed.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Message {
+pub(crate) enum Message {
     Ping(Ping),
     IndirectPing(Ping),
     Ack(Ack),
@@ -326,7 +326,7 @@ pub enum Message {
 }
 
 impl Message {
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         match self {
             Message::Ping(ping) => pack(vec![PING], ping),
             Message::IndirectPing(ping) => pack(vec![INDIRECT_PING], ping),

@@ -5,7 +5,7 @@
 //! - [`network`]: the keys that encrypt gossip and overlay traffic.
 //! - [`root_key`]: the passphrase that encrypts the root CA key.
 
-pub mod dek_rotation;
+pub(crate) mod dek_rotation;
 pub(crate) mod kek_rotation;
-pub mod network;
-pub mod root_key;
+pub(crate) mod network;
+pub(crate) mod root_key;

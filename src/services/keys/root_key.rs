@@ -23,7 +23,7 @@ use crate::storage::{By, Store, StoreError, Tx};
 
 /// An error re-encrypting the CA key, which is left unchanged.
 #[derive(Debug, thiserror::Error)]
-pub enum RootKeyError {
+pub(crate) enum RootKeyError {
     #[error("cluster not found: {0}")]
     NoCluster(String),
     #[error("{source} inside of cluster {cluster_id}")]
@@ -42,23 +42,23 @@ pub enum RootKeyError {
 
 /// The `RootKey` gRPC service. Cheap to clone.
 #[derive(Clone)]
-pub struct RootKeyService {
+pub(crate) struct RootKeyService {
     store: Store,
     security: Arc<SecurityConfig>,
 }
 
 impl RootKeyService {
-    pub fn new(store: Store, security: Arc<SecurityConfig>) -> RootKeyService {
+    pub(crate) fn new(store: Store, security: Arc<SecurityConfig>) -> RootKeyService {
         RootKeyService { store, security }
     }
 
-    pub fn server(&self) -> RootKeyServer<RootKeyService> {
+    pub(crate) fn server(&self) -> RootKeyServer<RootKeyService> {
         RootKeyServer::new(self.clone())
     }
 
     /// Re-encrypts the key with this manager's passphrase, or decrypts it if only a previous
     /// passphrase is set. Returns whether the stored key changed. Must run on the leader.
-    pub async fn protect(&self) -> Result<bool, RootKeyError> {
+    pub(crate) async fn protect(&self) -> Result<bool, RootKeyError> {
         let passphrases = self.security.ca_passphrases().clone();
         if let Err(error) = passphrases.reload() {
             tracing::warn!(%error, "failed to reload passphrases; using the cached ones");
@@ -77,7 +77,7 @@ impl RootKeyService {
     }
 
     /// Returns the key's encryption state, relative to this manager's passphrases.
-    pub fn state(&self) -> RootKeyState {
+    pub(crate) fn state(&self) -> RootKeyState {
         let credentials = self.security.current();
         let passphrases = self.security.ca_passphrases();
         let cluster = self

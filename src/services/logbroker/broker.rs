@@ -48,7 +48,7 @@ pub(crate) fn not_running() -> Status {
 }
 
 /// The log broker of one leadership term.
-pub struct Broker {
+pub(crate) struct Broker {
     store: Store,
     cancel: CancellationToken,
     started_at: Instant,
@@ -68,7 +68,7 @@ struct Listeners {
 
 impl Broker {
     /// Creates a broker whose streams end when `cancel` is cancelled.
-    pub fn new(store: Store, cancel: CancellationToken) -> Arc<Broker> {
+    pub(crate) fn new(store: Store, cancel: CancellationToken) -> Arc<Broker> {
         Arc::new(Broker {
             store,
             cancel,
@@ -80,7 +80,7 @@ impl Broker {
     }
 
     /// Starts a subscription and returns the client's stream.
-    pub fn subscribe(
+    pub(crate) fn subscribe(
         self: Arc<Self>,
         request: SubscribeLogsRequest,
     ) -> Result<BoxStream<'static, Result<SubscribeLogsMessage, Status>>, Status> {
@@ -263,7 +263,7 @@ impl Broker {
     }
 
     /// Forwards a node's batches of log messages to the subscription named in the first batch.
-    pub async fn publish(
+    pub(crate) async fn publish(
         &self,
         node_id: &str,
         mut batches: impl Stream<Item = Result<PublishLogsMessage, Status>> + Unpin,

@@ -58,7 +58,7 @@ impl Reading {
 
 /// The state shared by the nodes' `PublishLogs` calls and the task that ends the subscription
 /// (`Broker::supervise`).
-pub struct Subscription {
+pub(crate) struct Subscription {
     /// The request as it is sent to nodes.
     pub message: SubscriptionMessage,
     /// Cancelled once the subscription has ended.
@@ -79,7 +79,7 @@ pub struct Subscription {
 
 impl Subscription {
     /// Returns a subscription without nodes, and the client's stream.
-    pub fn new(
+    pub(crate) fn new(
         message: SubscriptionMessage,
         pauses: Arc<Semaphore>,
     ) -> (
@@ -121,7 +121,7 @@ impl Subscription {
     }
 
     /// Returns the IDs of all added nodes, including finished ones.
-    pub fn nodes(&self) -> Vec<String> {
+    pub(crate) fn nodes(&self) -> Vec<String> {
         self.nodes.lock().keys().cloned().collect()
     }
 
@@ -144,7 +144,7 @@ impl Subscription {
     }
 
     /// Returns the failures of all nodes, or `None` until every node has finished.
-    pub fn failures(&self) -> Option<Vec<String>> {
+    pub(crate) fn failures(&self) -> Option<Vec<String>> {
         let mut failures = Vec::new();
         for progress in self.nodes.lock().values() {
             match progress {
@@ -176,7 +176,7 @@ impl Subscription {
     }
 
     /// Queues a batch once the buffer has space, however long the client pauses.
-    pub async fn publish(&self, messages: Vec<LogMessage>) {
+    pub(crate) async fn publish(&self, messages: Vec<LogMessage>) {
         let batch = SubscribeLogsMessage { messages };
         let bytes = size_of::<Item>()
             + batch.messages.capacity() * size_of::<LogMessage>()
@@ -211,7 +211,7 @@ impl Subscription {
     }
 
     /// Ends the client's stream after the queued batches. The first result wins.
-    pub fn end(&self, result: Result<(), Status>) {
+    pub(crate) fn end(&self, result: Result<(), Status>) {
         let _ = self.queue.send(Item::End(result));
         self.buffer.close();
         self.ended.cancel();

@@ -97,7 +97,7 @@ pub(super) struct Pending {
 
 impl Workload {
     /// Summarizes `view` at `now`, in Unix seconds.
-    pub fn read(view: &ReadTx, now: i64) -> Result<Workload, StoreError> {
+    pub(crate) fn read(view: &ReadTx, now: i64) -> Result<Workload, StoreError> {
         let mut workload = Workload {
             now,
             tasks: view.task_totals().clone(),

@@ -20,7 +20,7 @@ const RESTART_TIMES_MAX: usize = 10_000;
 
 /// The restarts by service ID and slot.
 #[derive(Debug, Default)]
-pub struct RestartHistory {
+pub(crate) struct RestartHistory {
     services: HashMap<String, HashMap<SlotKey, SlotRestarts>>,
 }
 
@@ -111,7 +111,7 @@ impl RestartHistory {
     }
 
     /// Records a restart, unless the policy allows unlimited ones.
-    pub fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
+    pub(crate) fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
         if replacement.spec().restart().max_attempts > 0 {
             let time = window_ns(replacement).map(|_| now);
             self.add_restart(key, replacement.spec_version, time);
@@ -133,7 +133,7 @@ impl RestartHistory {
         }
     }
 
-    pub fn forget(&mut self, service_id: &str) {
+    pub(crate) fn forget(&mut self, service_id: &str) {
         self.services.remove(service_id);
     }
 

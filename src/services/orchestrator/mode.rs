@@ -19,7 +19,7 @@ use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
 
 /// The mode-specific part of an orchestrator. The value holds state that is cached between passes
 /// and reset on reload.
-pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
+pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for log messages.
     const NAME: &'static str;
     /// Whether this mode removes *ownerless* tasks, whose service no longer exists. Exactly one
@@ -81,7 +81,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
 
 /// Queued work, as sets of object IDs. Its size is bounded by the number of stored objects.
 #[derive(Debug, Default, PartialEq)]
-pub struct Pending {
+pub(crate) struct Pending {
     /// Services to reconcile.
     pub services: BTreeSet<String>,
     pub removed_services: BTreeSet<String>,
@@ -102,7 +102,7 @@ impl Pending {
 }
 
 /// The input, working state and result of one pass.
-pub struct Pass<M> {
+pub(crate) struct Pass<M> {
     /// The work to do. The services and job slots that remain in it afterwards need another pass.
     pub pending: Pending,
     /// The position in the round-robin over `pending.services`: the service to begin with, or empty

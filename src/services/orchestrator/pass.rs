@@ -28,7 +28,10 @@ pub(crate) const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 /// because the updater buffers all task events until the pass ends.
 const PASS_ENTRIES_MAX: u64 = 200;
 
-pub async fn run<M: ServiceMode>(store: Store, mut pass: Pass<M>) -> Result<Pass<M>, StoreError> {
+pub(crate) async fn run<M: ServiceMode>(
+    store: Store,
+    mut pass: Pass<M>,
+) -> Result<Pass<M>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
     pass.delayed_starts = start_tasks(&store, &mut pass).await?;
     let steps = std::mem::take(&mut pass.update_steps);

@@ -20,7 +20,7 @@ const MOVED_NODE_LABEL: &str = "swarmmanager.moved-node";
 /// Starts moving a task. Returns `false` and does nothing if the task is not running, does not
 /// match its service's spec or is already being replaced, or if its service is not replicated or
 /// has an unfinished update.
-pub fn begin(
+pub(crate) fn begin(
     tx: &mut Tx,
     task_id: &str,
     stop_first: bool,
@@ -84,7 +84,7 @@ pub(super) fn settling_delay(task: &Task) -> Option<DelayedStart> {
 
 /// Ends a move: stops the old task if `new` is running and may stay on its node, and otherwise
 /// stops `new`. Does nothing and returns `false` if the old task has stopped or been told to stop.
-pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
+pub(crate) fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let Some(old_id) = moved_task_id(new) else {
         return Ok(false);
     };

@@ -25,7 +25,7 @@ const BACKOFF_BASE: Duration = Duration::from_millis(500);
 const STABLE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The inputs of a restart that are not in the store.
-pub struct RestartContext<'a> {
+pub(crate) struct RestartContext<'a> {
     pub history: &'a mut RestartHistory,
     pub factory: &'a TaskFactory,
 }
@@ -34,7 +34,7 @@ pub struct RestartContext<'a> {
 /// after the commit, or `None` if the task was already told to stop, the restart policy forbids a
 /// replacement, or another task fills the slot. If `task` is itself a replacement, the caller must
 /// wait until its restart delay has ended.
-pub fn restart(
+pub(crate) fn restart(
     tx: &mut Tx,
     task: &Task,
     service: &Service,

@@ -12,7 +12,7 @@ use crate::api::types::Task;
 
 /// The tasks of a service by slot number.
 #[derive(Debug, Default)]
-pub struct Slots {
+pub(crate) struct Slots {
     /// Slots that count as a replica, with their [`occupants`].
     pub occupied: BTreeMap<u64, Vec<Arc<Task>>>,
     /// Slots that do not count as a replica, with their old tasks.
@@ -20,7 +20,7 @@ pub struct Slots {
 }
 
 /// Groups a service's tasks by slot. `keeps_slot` is passed on to [`occupants`].
-pub fn group(tasks: Vec<Arc<Task>>, mut keeps_slot: impl FnMut(&Task) -> bool) -> Slots {
+pub(crate) fn group(tasks: Vec<Arc<Task>>, mut keeps_slot: impl FnMut(&Task) -> bool) -> Slots {
     let mut slots = Slots::default();
     for (slot, tasks) in lifecycle::group_by(tasks, |task| task.slot) {
         let occupants = occupants(&tasks, &mut keeps_slot);

@@ -32,21 +32,21 @@ const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// A request to try starting a task later.
 #[derive(Debug, Clone)]
-pub struct DelayedStart {
+pub(crate) struct DelayedStart {
     pub task_id: String,
     pub until: StartCondition,
 }
 
 /// The condition that a start waits for.
 #[derive(Debug, Clone)]
-pub enum StartCondition {
+pub(crate) enum StartCondition {
     Elapsed(Duration),
     /// A change to one of these tasks, their nodes or their service.
     Changed(Vec<Arc<Task>>),
 }
 
 impl DelayedStart {
-    pub fn after(task_id: &str, delay: Duration) -> DelayedStart {
+    pub(crate) fn after(task_id: &str, delay: Duration) -> DelayedStart {
         DelayedStart {
             task_id: task_id.to_owned(),
             until: StartCondition::Elapsed(delay),
@@ -78,7 +78,7 @@ pub(crate) fn try_start(
 /// Stores a new task, unless its `slot` is occupied by a runnable task (for a job, one of the
 /// current iteration). If an earlier task that is still stopping blocks the start, the new task
 /// gets desired state READY and starts later.
-pub fn create(
+pub(crate) fn create(
     tx: &mut Tx,
     service: &Service,
     mut task: Task,
@@ -152,7 +152,7 @@ fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
 
 /// A task whose start should be tried now.
 #[derive(Debug)]
-pub struct DueStart {
+pub(crate) struct DueStart {
     pub task_id: String,
     /// The task failed or lost its node during its start delay, and must be replaced.
     pub needs_repair: bool,

@@ -20,7 +20,7 @@ pub(crate) const THRESHOLD: usize = 5;
 const FAILURES_MAX: usize = 100;
 
 /// A service ID and spec version. The version is 0 for tasks without one.
-pub type ServiceVersion = (Arc<str>, u64);
+pub(crate) type ServiceVersion = (Arc<str>, u64);
 
 /// The times of recent failures, by service version and then by node ID.
 #[derive(Debug, Default, Clone)]

@@ -39,7 +39,7 @@ pub(crate) struct Rank {
 }
 
 /// A host port: protocol number and published port.
-pub type HostPort = (i32, u32);
+pub(crate) type HostPort = (i32, u32);
 
 /// Returns the task's fixed host-mode ports, excluding those that the node chooses.
 pub(crate) fn host_ports(task: &Task) -> Vec<HostPort> {

@@ -191,7 +191,7 @@ impl Flat {
 
 /// Candidates grouped by their spread labels, one level per label.
 #[derive(Debug)]
-pub struct Tree {
+pub(crate) struct Tree {
     key_inputs: SortKeyInputs,
     /// Parents come before their children; the first is the root.
     vertices: Vec<Vertex>,

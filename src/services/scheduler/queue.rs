@@ -18,10 +18,10 @@ use super::requirements::{Filter, FilterCounts, Requirements};
 pub struct GroupId(u64);
 
 /// A task's sequence number, which orders placement within its group.
-pub type ArrivalNumber = u64;
+pub(crate) type ArrivalNumber = u64;
 
 /// Service ID and index of the spec version.
-pub type GroupKey = (Arc<str>, Option<u64>);
+pub(crate) type GroupKey = (Arc<str>, Option<u64>);
 
 /// Minimum interval between rewrites of a group's explanation. Each task adds
 /// [`REWRITE_INTERVAL_PER_TASK`], so that node churn does not rewrite a large group repeatedly.

@@ -24,7 +24,7 @@ pub(crate) const EXAMPLES_MAX: usize = 5;
 
 /// The filter results of all nodes for one task.
 #[derive(Debug, Default)]
-pub struct Survey {
+pub(crate) struct Survey {
     /// Number of nodes evaluated.
     pub nodes: u32,
     /// Number of nodes that pass all filters.
@@ -35,7 +35,7 @@ pub struct Survey {
 
 /// The nodes rejected for one reason.
 #[derive(Debug)]
-pub struct RejectionGroup {
+pub(crate) struct RejectionGroup {
     pub filter: Filter,
     pub reason: Reason,
     /// Number of nodes rejected for this reason.
@@ -46,7 +46,7 @@ pub struct RejectionGroup {
 
 /// A rejected node. `shortages` is empty unless it was rejected for its resources.
 #[derive(Debug)]
-pub struct ExampleNode {
+pub(crate) struct ExampleNode {
     pub node: Arc<Node>,
     pub shortages: Vec<Shortage>,
 }

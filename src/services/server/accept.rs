@@ -21,7 +21,7 @@ use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
 /// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
 const BACKLOG: u32 = 4096;
 /// Timeout for the TLS handshake, or for the first byte on the control socket.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes. Further connections wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1024;
 /// Maximum open connections that are authenticated or local.
@@ -114,7 +114,7 @@ impl Listener {
 }
 
 /// A connection that has completed its handshake.
-pub struct Accepted {
+pub(crate) struct Accepted {
     pub transport: Box<dyn Io>,
     pub connection: Connection,
     /// The connection's share of the connection quota.
@@ -137,7 +137,7 @@ struct Acceptor {
 
 /// Accepts connections until `stop` is cancelled, and yields each after its handshake. Cancelling
 /// `close_all` closes the connections.
-pub fn incoming(
+pub(crate) fn incoming(
     listener: Listener,
     security: Arc<SecurityConfig>,
     close_all: CancellationToken,

@@ -26,7 +26,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 static LAST_LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Logs a failed handshake, and counts it if it is a verification failure.
-pub fn report(error: &io::Error, from: &str) {
+pub(crate) fn report(error: &io::Error, from: &str) {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     let (label, advice) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(

@@ -92,7 +92,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The health of one manager. Clones share it.
 #[derive(Clone)]
-pub struct Liveness {
+pub(crate) struct Liveness {
     raft: Handle,
     /// Set while the writer lock is stuck.
     writer_failure: Arc<Mutex<Option<UnhealthyPart>>>,

@@ -52,7 +52,7 @@ pub(crate) fn rate_limit_key(address: IpAddr) -> IpAddr {
 }
 
 /// A fixed amount of a resource.
-pub struct Quota {
+pub(crate) struct Quota {
     max: usize,
     usage: Mutex<Usage>,
 }
@@ -64,7 +64,7 @@ struct Usage {
 }
 
 impl Quota {
-    pub fn new(max: usize) -> Arc<Quota> {
+    pub(crate) fn new(max: usize) -> Arc<Quota> {
         Arc::new(Quota {
             max,
             usage: Mutex::default(),
@@ -87,13 +87,13 @@ impl Quota {
     }
 
     #[cfg(test)]
-    pub fn available(&self) -> usize {
+    pub(crate) fn available(&self) -> usize {
         self.max - self.usage.lock().total
     }
 }
 
 /// An acquired part of a quota, released on drop.
-pub struct Permit {
+pub(crate) struct Permit {
     quota: Arc<Quota>,
     holder: Option<Holder>,
     amount: usize,

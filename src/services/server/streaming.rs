@@ -25,7 +25,7 @@ use tonic_prost::ProstDecoder;
 use super::message_size::{MESSAGE_BYTES_MAX, PREFIX_BYTES};
 
 /// Serves the server-streaming method at `path` with `handler`, overriding its generated service.
-pub fn route<T, In, Out, F, S>(
+pub(crate) fn route<T, In, Out, F, S>(
     routes: Routes,
     path: &str,
     service: T,

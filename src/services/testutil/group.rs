@@ -12,7 +12,7 @@ use crate::services::members::{Group, ReadFrom};
 use crate::storage::ProposeError;
 
 /// Returns a voter. The one with raft ID 1 is the leader.
-pub fn member(raft_id: u64, node_id: &str, reachable: bool) -> MemberView {
+pub(crate) fn member(raft_id: u64, node_id: &str, reachable: bool) -> MemberView {
     MemberView {
         raft_id,
         node_id: node_id.into(),
@@ -24,7 +24,7 @@ pub fn member(raft_id: u64, node_id: &str, reachable: bool) -> MemberView {
 }
 
 /// Returns one voter per flag: nodes `n1`, `n2`, … with raft IDs 1, 2, ….
-pub fn members(reachable: &[bool]) -> Vec<MemberView> {
+pub(crate) fn members(reachable: &[bool]) -> Vec<MemberView> {
     let members = reachable.iter().zip(1..);
     let members = members.map(|(reachable, id)| member(id, &format!("n{id}"), *reachable));
     members.collect()

@@ -7,8 +7,8 @@
 //! *pass* is one round of a leader service's work; see [`Reconciler`]. The *trace* is a log of all
 //! task changes, which golden scripts compare and failing tests print.
 
-pub mod group;
-pub mod objects;
+pub(crate) mod group;
+pub(crate) mod objects;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const START_UNIX_SECS: i64 = 1_700_000_000;
 
 /// Scales a count by `SWARM_TEST_SCALE`, which defaults to 0.1.
-pub fn scaled(count: usize) -> usize {
+pub(crate) fn scaled(count: usize) -> usize {
     let scale = std::env::var("SWARM_TEST_SCALE");
     let scale: f64 = scale.ok().and_then(|text| text.parse().ok()).unwrap_or(0.1);
     ((count as f64 * scale) as usize).max(1)
@@ -142,7 +142,7 @@ impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
 
 /// The behaviour of the simulated agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Agents {
+pub(crate) enum Agents {
     /// Start and stop tasks immediately. [`task_outcome`] decides how a started task behaves.
     Normal,
     /// Start tasks but never stop them.
@@ -174,7 +174,7 @@ pub(crate) fn task_outcome(task: &Task) -> TaskOutcome {
 }
 
 /// Returns a task's image, or `None` if it has the default image of [`objects::service`].
-pub fn image(task: &Task) -> Option<&str> {
+pub(crate) fn image(task: &Task) -> Option<&str> {
     match task.spec().runtime.as_ref()? {
         TaskRuntime::Container(container) if container.image != "image" => Some(&container.image),
         _ => None,

@@ -27,7 +27,7 @@ use crate::api::{generic, time};
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 /// Parses a duration such as `1m`, `5s` or `250ms`.
-pub fn parse_duration(text: &str) -> ScriptResult<Duration> {
+pub(crate) fn parse_duration(text: &str) -> ScriptResult<Duration> {
     Ok(humantime::parse_duration(text)?)
 }
 
@@ -101,7 +101,7 @@ fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
 }
 
 /// Creates a ready node.
-pub fn node(id: &str) -> Node {
+pub(crate) fn node(id: &str) -> Node {
     Node {
         id: id.to_owned(),
         role: NodeRole::Worker as i32,
@@ -121,7 +121,7 @@ pub fn node(id: &str) -> Node {
 }
 
 /// Creates a service with one replica, whose container image is named "image".
-pub fn service(id: &str) -> Service {
+pub(crate) fn service(id: &str) -> Service {
     Service {
         id: id.to_owned(),
         spec: Some(ServiceSpec {

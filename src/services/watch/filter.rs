@@ -24,7 +24,7 @@ pub(crate) fn action_bit(action: Action) -> i32 {
 
 /// A validated watch entry. A change matches if its object (after an update, the new version) meets
 /// every condition.
-pub struct Filter {
+pub(crate) struct Filter {
     table: Table,
     action_mask: i32,
     conditions: Vec<By>,
@@ -32,7 +32,7 @@ pub struct Filter {
 
 impl Filter {
     /// Validates an entry. A kind that is not built in selects `Resource` objects of that kind.
-    pub fn new(entry: WatchEntry) -> Result<Filter, Status> {
+    pub(crate) fn new(entry: WatchEntry) -> Result<Filter, Status> {
         if entry.kind.is_empty() {
             return Err(Status::invalid_argument("no kind of object specified"));
         }
@@ -79,7 +79,7 @@ impl Filter {
         narrower.unwrap_or(Interest::Table(self.table))
     }
 
-    pub fn matches(&self, change: &Change) -> bool {
+    pub(crate) fn matches(&self, change: &Change) -> bool {
         change.object.table() == self.table
             && self.action_mask & action_bit(change.action) != 0
             && self

@@ -30,7 +30,7 @@ const KEY_BYTES: usize = 32;
 /// Size of the check value that distinguishes a wrong passphrase from corruption.
 const CHECK_BYTES: usize = 8;
 /// Plaintext size of every chunk but the last.
-pub const CHUNK_BYTES: usize = 1 << 20;
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes that sealing adds to a chunk.
 pub(crate) const CHUNK_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
 /// Minimum length. Even a slow key derivation cannot protect a shorter passphrase from guessing.
@@ -78,7 +78,7 @@ impl std::fmt::Debug for Passphrase {
 
 /// The encryption parameters, stored in plaintext.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CipherParams {
+pub(crate) struct CipherParams {
     pub algorithm: String,
     pub rounds: u32,
     /// Hexadecimal.
@@ -89,7 +89,7 @@ pub struct CipherParams {
 
 /// The position that a sealed chunk is bound to.
 #[derive(Debug, Clone, Copy)]
-pub struct ChunkPosition<'a> {
+pub(crate) struct ChunkPosition<'a> {
     /// 0 for the manifest; files are numbered from 1 in manifest order.
     pub file: u32,
     /// The file's path or, for the manifest, the backup's plaintext metadata.
@@ -100,14 +100,14 @@ pub struct ChunkPosition<'a> {
 }
 
 /// The cipher for one backup's chunks.
-pub struct Cipher {
+pub(crate) struct Cipher {
     key: LessSafeKey,
     params: CipherParams,
 }
 
 impl Cipher {
     /// Creates a cipher with a fresh salt.
-    pub fn create(passphrase: &Passphrase) -> Result<Cipher, BackupError> {
+    pub(crate) fn create(passphrase: &Passphrase) -> Result<Cipher, BackupError> {
         let mut salt = [0; SALT_BYTES];
         SystemRandom::new()
             .fill(&mut salt)
@@ -120,7 +120,7 @@ impl Cipher {
     }
 
     /// Derives the cipher of an existing backup and checks the passphrase.
-    pub fn open(
+    pub(crate) fn open(
         backup: &Path,
         params: &CipherParams,
         passphrase: &Passphrase,
@@ -142,7 +142,7 @@ impl Cipher {
     }
 
     /// Seals a chunk in place, appending [`CHUNK_OVERHEAD_BYTES`].
-    pub fn seal(
+    pub(crate) fn seal(
         &self,
         position: ChunkPosition<'_>,
         chunk: &mut Vec<u8>,

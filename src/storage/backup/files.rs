@@ -21,14 +21,14 @@ use crate::storage::dir::state_dir::FILE_MODE;
 const RESERVE_BYTES: u64 = 256 << 20;
 
 /// The source of a backup file.
-pub enum Content<'a> {
+pub(crate) enum Content<'a> {
     Bytes(&'a [u8]),
     /// An immutable file, which may be hard-linked instead of copied.
     Immutable(&'a Path),
 }
 
 /// A writer for the files of one backup.
-pub struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     /// The directory that is being written.
     pub root: &'a Path,
     pub cipher: Option<&'a Cipher>,
@@ -40,7 +40,7 @@ pub struct Writer<'a> {
 
 impl Writer<'_> {
     /// Durably writes one file and lists it in `files`. `mode` is only recorded, for the restore.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         path: &str,
         mode: u32,
@@ -134,7 +134,7 @@ pub(crate) fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
 }
 
 /// Creates a file that must not exist yet.
-pub fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
+pub(crate) fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(mode).open(path);
     let file = file.map_err(BackupError::io("create", path))?;
@@ -161,7 +161,7 @@ fn read_chunk(source: &mut impl BufRead, bytes: usize) -> io::Result<(Vec<u8>, b
 
 /// Streams a decrypted file to `sink` and verifies it against the manifest. `file_number` is the
 /// position of `entry` in the manifest, from 1. The data is untrusted until this returns `Ok`.
-pub fn read(
+pub(crate) fn read(
     backup: &Path,
     file_number: u32,
     entry: &FileEntry,

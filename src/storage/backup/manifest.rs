@@ -110,7 +110,7 @@ pub(crate) struct ManifestFile {
 }
 
 /// Encodes a `BACKUP` file. With a cipher, the manifest is sealed.
-pub fn encode(
+pub(crate) fn encode(
     header: &BackupHeader,
     manifest: &Manifest,
     cipher: Option<&Cipher>,

@@ -35,13 +35,13 @@ pub struct Progress {
 pub type Observer<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
 /// A byte counter that reports progress.
-pub struct ProgressMeter<'a> {
+pub(crate) struct ProgressMeter<'a> {
     observe: Observer<'a>,
     progress: Progress,
 }
 
 impl<'a> ProgressMeter<'a> {
-    pub fn new(observe: Observer<'a>, step: Step, bytes_total: u64) -> Self {
+    pub(crate) fn new(observe: Observer<'a>, step: Step, bytes_total: u64) -> Self {
         let progress = Progress {
             step,
             bytes_done: 0,

@@ -28,14 +28,14 @@ const COMPRESSION_ZSTD: u8 = 7;
 
 /// The start of a corrupt part of a file, and what is wrong there.
 #[derive(Debug, PartialEq, Eq)]
-pub struct CorruptRegion {
+pub(crate) struct CorruptRegion {
     pub offset: u64,
     pub reason: String,
 }
 
 /// The result of verifying an SST file.
 #[derive(Default)]
-pub struct BlockReport {
+pub(crate) struct BlockReport {
     pub intact_blocks: u64,
     pub corruptions: Vec<CorruptRegion>,
 }
@@ -62,7 +62,7 @@ enum ReadError {
 }
 
 /// Verifies the footer and every block of an SST file.
-pub fn verify(path: &Path) -> io::Result<BlockReport> {
+pub(crate) fn verify(path: &Path) -> io::Result<BlockReport> {
     let mut report = BlockReport::default();
     if let Some(table) = report.record(SstFile::open(path))?
         && let Some(mut blocks) = report.record(table.read_metaindex())?

@@ -34,7 +34,7 @@ const RAFT_ENTRIES: [&str; 6] = ["log", "db", "incoming", "backup", "MARK", "FOR
 
 /// The part of its state that a node gives up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     /// The raft data. The node keeps its identity.
     RaftData,
     /// The identity as well.
@@ -57,7 +57,7 @@ fn time_of(path: &Path) -> Option<&str> {
 }
 
 /// Moves state into a new copy and returns its path. Erases the oldest copies beyond the limit.
-pub fn create(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
+pub(crate) fn create(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
     let copy = move_aside(dir, scope)?;
     tracing::warn!(path = %copy.display(), "state quarantined");
     // The clock may have been set back, so the new copy need not sort first.
@@ -109,7 +109,7 @@ fn move_aside(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
 }
 
 /// Finishes interrupted moves. Must run before the state is opened.
-pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
+pub(crate) fn resume(dir: &StateDir) -> Result<(), StateDirError> {
     let doomed = dir.quarantine().join(ERASING);
     if doomed.exists() {
         erase(&doomed)?;

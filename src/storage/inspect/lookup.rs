@@ -58,7 +58,7 @@ fn validated_selector(table: Table, index: Index, value: Option<&str>) -> Result
 }
 
 /// Calls `f` with each object in an index, optionally only those with `value`.
-pub fn each_in_index(
+pub(crate) fn each_in_index(
     view: &View,
     table: Table,
     index: Index,
@@ -121,7 +121,11 @@ pub fn each_in_index(
 }
 
 /// Calls `f` with each object in a table, in ID order.
-pub fn each_object(view: &View, table: Table, mut f: impl Visitor) -> Result<(), StoreError> {
+pub(crate) fn each_object(
+    view: &View,
+    table: Table,
+    mut f: impl Visitor,
+) -> Result<(), StoreError> {
     let mut cursor = rows::scan(view, table);
     while let Some((key, sealed)) = cursor.next_row()? {
         if f(rows::open_object(view.db(), key, sealed)).is_break() {

@@ -85,7 +85,7 @@ pub struct DbReport {
     pub removed: Vec<u64>,
 }
 
-pub fn build(dir: &StateDir, stores: &ReadOnlyStores) -> Report {
+pub(crate) fn build(dir: &StateDir, stores: &ReadOnlyStores) -> Report {
     Report {
         state_dir: dir.path().display().to_string(),
         startup: startup_status(stores),

@@ -7,8 +7,8 @@ use crate::api::time;
 use crate::storage::codec::Record;
 
 /// Keys of the records.
-pub mod key {
-    pub const HARD_STATE: &[u8] = b"hs";
+pub(crate) mod key {
+    pub(crate) const HARD_STATE: &[u8] = b"hs";
     /// The position of the last compacted entry.
     pub(crate) const TRUNCATED: &[u8] = b"ts";
     pub(crate) const IDENTITY: &[u8] = b"id";
@@ -16,7 +16,7 @@ pub mod key {
     /// The log's random salt, as raw bytes. It is not secret.
     pub(crate) const SALT: &[u8] = b"salt";
     /// The recovery epoch, as a protobuf `Epoch`.
-    pub const EPOCH: &[u8] = b"epoch";
+    pub(crate) const EPOCH: &[u8] = b"epoch";
     /// Prefix of markers, which are named strings stored with the log.
     pub(crate) const MARKER: &[u8] = b"mark/";
 }
@@ -110,7 +110,7 @@ impl Record for Identity {
 
 /// The log's format version and origin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Format {
+pub(crate) struct Format {
     pub version: u32,
     /// Release that created the log.
     pub created_by: String,

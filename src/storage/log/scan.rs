@@ -43,7 +43,7 @@ const OPERATION_PUT: u8 = 1;
 
 /// One of raft-engine's two file queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Queue {
+pub(crate) enum Queue {
     /// New writes.
     Append,
     /// Live data copied from purged append files.
@@ -82,7 +82,7 @@ impl fmt::Display for Corruption {
 
 /// The result of [`scan`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Scan {
+pub(crate) struct Scan {
     /// The first corruption, if any.
     pub corruption: Option<Corruption>,
     /// The start of a torn final write, if any.
@@ -96,7 +96,7 @@ pub struct Scan {
 /// raft-engine would drop the corrupt batch as torn, including its intact records, such as a vote.
 /// With the padding after it, the batch is kept until a compaction drops its entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Padding {
+pub(crate) struct Padding {
     /// The end of the corrupt batch.
     pub location: Location,
     /// The file's [`signature`].
@@ -123,7 +123,7 @@ impl Padding {
 
 /// Scans all log files in `dir`. Entries up to index `applied` are in the database already, so they
 /// need not be readable.
-pub fn scan(dir: &Path, applied: u64) -> io::Result<Scan> {
+pub(crate) fn scan(dir: &Path, applied: u64) -> io::Result<Scan> {
     let mut result = Scan::default();
     for queue in [Queue::Rewrite, Queue::Append] {
         let files = list(dir, queue)?;
@@ -231,7 +231,7 @@ pub(crate) fn locate(dir: &Path, index: u64) -> Option<Location> {
 }
 
 /// A file of one queue. The files of a queue are numbered consecutively.
-pub struct LogFile {
+pub(crate) struct LogFile {
     pub number: u64,
     pub path: PathBuf,
 }
@@ -253,7 +253,7 @@ pub(crate) fn list_all(dir: &Path) -> io::Result<Vec<LogFile>> {
 }
 
 /// Lists a queue's files in order.
-pub fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
+pub(crate) fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -567,7 +567,7 @@ fn entry_runs(mut items: &[u8]) -> Option<Vec<RangeInclusive<u64>>> {
 
 /// The result of [`verify_all`].
 #[derive(Debug, Default)]
-pub struct VerifyReport {
+pub(crate) struct VerifyReport {
     pub bytes: u64,
     /// Batches whose items match their checksum.
     pub batches: u64,
@@ -589,7 +589,7 @@ impl VerifyReport {
 }
 
 /// Verifies all log files in `dir`, one at a time. Calls `progress` with the bytes read.
-pub fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<VerifyReport> {
+pub(crate) fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<VerifyReport> {
     let mut result = VerifyReport::default();
     for queue in [Queue::Rewrite, Queue::Append] {
         let files = list(dir, queue)?;

@@ -22,7 +22,7 @@ const MAGIC: &[u8; 8] = b"SWARMRK1";
 
 /// The log state that is known to be durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Watermark {
+pub(crate) struct Watermark {
     /// The last durable entry.
     pub last: LogPosition,
     /// The term of the durable hard state.

@@ -33,9 +33,9 @@ use super::snapshot::{self, SnapshotError};
 use crate::storage::failure::FailureKind;
 use validate::{DiskState, RecoveryAction, validate};
 
-pub use read_only::ReadOnlyStores;
+pub(crate) use read_only::ReadOnlyStores;
 pub(crate) use read_only::missing_log_reason;
-pub use validate::ValidationError;
+pub(crate) use validate::ValidationError;
 
 /// The text before the version number in the file `raft/FORMAT`.
 const FORMAT_PREFIX: &str = "swarm-manager raft data, format ";

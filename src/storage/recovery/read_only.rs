@@ -22,7 +22,7 @@ use crate::storage::log::scan;
 use crate::storage::log::{LogPosition, Overlay, RaftLog, Watermark};
 
 /// The read-only database and log, and the predicted outcome of starting the node.
-pub struct ReadOnlyStores {
+pub(crate) struct ReadOnlyStores {
     pub db: Result<Arc<Db>, OpenError>,
     pub log: Result<RaftLog<Overlay>, OpenError>,
     /// The last applied entry if the node would start, or the error if it would not.
@@ -33,7 +33,7 @@ pub struct ReadOnlyStores {
 
 impl ReadOnlyStores {
     /// Opens the raft data of a directory. If a node is using it, any part may fail spuriously.
-    pub fn open(
+    pub(crate) fn open(
         dir: &StateDir,
         ring: &DekRing,
         options: &RaftStoreOptions,

@@ -54,7 +54,7 @@ impl fmt::Display for Report {
 
 /// A failed salvage. The source is unchanged.
 #[derive(Debug, thiserror::Error)]
-pub enum SalvageError {
+pub(crate) enum SalvageError {
     #[error(transparent)]
     Open(#[from] OpenError),
     #[error(transparent)]
@@ -75,7 +75,7 @@ pub enum SalvageError {
 ///
 /// `identity` and `epoch` are used if the log does not tell them. `replay` applies a log to a store
 /// up to an index.
-pub fn salvage(
+pub(crate) fn salvage(
     source: &StateDir,
     target: &StateDir,
     ring: &DekRing,

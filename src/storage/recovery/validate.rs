@@ -17,7 +17,7 @@ use crate::storage::log::{LogPosition, Watermark};
 
 /// The persisted state to validate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiskState {
+pub(crate) struct DiskState {
     /// The last entry that the database has applied.
     pub applied: LogPosition,
     /// The position of an installed snapshot for which the log may not have been reset yet.
@@ -38,7 +38,7 @@ pub struct DiskState {
 
 /// The action to take at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RecoveryAction {
+pub(crate) enum RecoveryAction {
     /// Start with this commit index.
     Start {
         commit: u64,
@@ -106,7 +106,7 @@ pub enum ValidationError {
 }
 
 /// Chooses the startup action.
-pub fn validate(disk: &DiskState) -> RecoveryAction {
+pub(crate) fn validate(disk: &DiskState) -> RecoveryAction {
     if disk.applied.index < disk.truncated.index {
         return RecoveryAction::Refuse(ValidationError::DatabaseBehind {
             applied: disk.applied.index,

@@ -30,7 +30,7 @@ pub enum SnapshotError {
     Dir(#[from] StateDirError),
 }
 
-pub fn corrupt(reason: impl ToString) -> SnapshotError {
+pub(crate) fn corrupt(reason: impl ToString) -> SnapshotError {
     SnapshotError::Corrupt(reason.to_string())
 }
 

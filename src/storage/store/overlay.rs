@@ -16,7 +16,7 @@ use crate::storage::watch::Change;
 
 /// A row in the overlay. `stored` is `None` for a tombstone.
 #[derive(Debug, Clone)]
-pub struct RowState {
+pub(crate) struct RowState {
     /// The writing transaction's sequence number or, during apply, the raft index.
     pub sequence: u64,
     pub stored: Option<AnyObject>,
@@ -24,7 +24,7 @@ pub struct RowState {
 
 /// An index entry in the overlay. `owner` is the indexed object's ID; `None` is a tombstone.
 #[derive(Debug, Clone)]
-pub struct IndexState {
+pub(crate) struct IndexState {
     /// As in [`RowState`].
     pub sequence: u64,
     pub owner: Option<Id>,
@@ -32,7 +32,7 @@ pub struct IndexState {
 
 /// One create, update or delete, with its index changes.
 #[derive(Debug, Clone)]
-pub struct TxChange {
+pub(crate) struct TxChange {
     pub change: Arc<Change>,
     /// The key of the object's row.
     pub row: Key,
@@ -43,7 +43,7 @@ pub struct TxChange {
 }
 
 impl TxChange {
-    pub fn table(&self) -> Table {
+    pub(crate) fn table(&self) -> Table {
         self.change.object.table()
     }
 
@@ -55,17 +55,17 @@ impl TxChange {
 
 /// Changed rows and index entries, by row key and by plain (unhashed) index key.
 #[derive(Debug, Clone, Default)]
-pub struct Overlay {
+pub(crate) struct Overlay {
     pub rows: HashMap<Key, RowState, RandomState>,
     pub index: BTreeMap<Key, IndexState>,
 }
 
 impl Overlay {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.index.is_empty()
     }
 
-    pub fn apply(&mut self, change: &TxChange, sequence: u64) {
+    pub(crate) fn apply(&mut self, change: &TxChange, sequence: u64) {
         let stored = change.stored().cloned();
         self.rows
             .insert(change.row.clone(), RowState { sequence, stored });
@@ -101,7 +101,10 @@ impl Overlay {
     }
 
     /// Iterates over the rows whose key starts with `prefix`, in no particular order.
-    pub fn rows_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &RowState)> {
+    pub(crate) fn rows_with_prefix(
+        &self,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = (&Key, &RowState)> {
         self.rows
             .iter()
             .filter(move |(key, _)| key.starts_with(prefix))

@@ -157,12 +157,12 @@ impl FailedWaiters {
 pub(super) struct Outcome(Option<oneshot::Receiver<Reply>>);
 
 impl Outcome {
-    pub fn completed() -> Outcome {
+    pub(crate) fn completed() -> Outcome {
         Outcome(None)
     }
 
     /// Waits until the transaction is applied or fails. Cancel-safe.
-    pub async fn wait(&mut self) -> Result<(), StoreError> {
+    pub(crate) async fn wait(&mut self) -> Result<(), StoreError> {
         let Some(reply) = &mut self.0 else {
             return Ok(());
         };

@@ -31,7 +31,7 @@ const SCAN_ROWS_PER_LOOKUP: u64 = 4;
 type Visitor<'a, E> = &'a mut dyn FnMut(AnyObject) -> Result<(), E>;
 
 /// An immutable snapshot of the store at one applied index.
-pub struct State {
+pub(crate) struct State {
     pub view: View,
     /// The last applied entry.
     pub applied: LogPosition,
@@ -42,7 +42,7 @@ pub struct State {
 
 impl State {
     /// Loads the current state of a database: names and counts, but no objects.
-    pub fn load(db: &Arc<Db>, cache_bytes: usize) -> Result<State, StoreError> {
+    pub(crate) fn load(db: &Arc<Db>, cache_bytes: usize) -> Result<State, StoreError> {
         let view = db.view();
         Ok(State {
             applied: db.applied()?,
@@ -84,7 +84,7 @@ impl State {
 }
 
 /// A state combined with unapplied changes.
-pub struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     pub state: &'a State,
     /// The changes of the pending transactions, then the reading transaction's own, which take
     /// precedence.
@@ -92,7 +92,7 @@ pub struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub fn get(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
+    pub(crate) fn get(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
         let key = keys::row(table, id);
         match self.overlay_row(&key) {
             Some(row) => Ok(row.stored.clone()),
@@ -100,7 +100,7 @@ impl Reader<'_> {
         }
     }
 
-    pub fn exists(&self, table: Table, id: &str) -> Result<bool, StoreError> {
+    pub(crate) fn exists(&self, table: Table, id: &str) -> Result<bool, StoreError> {
         let key = keys::row(table, id);
         match self.overlay_row(&key) {
             Some(row) => Ok(row.stored.is_some()),
@@ -114,14 +114,14 @@ impl Reader<'_> {
         Ok(object.as_ref().and_then(T::from_any).cloned())
     }
 
-    pub fn find<T: StoreObject>(&self, by: &By) -> Result<Vec<Arc<T>>, StoreError> {
+    pub(crate) fn find<T: StoreObject>(&self, by: &By) -> Result<Vec<Arc<T>>, StoreError> {
         let mut results = Vec::new();
         self.each(by, |object| results.push(object))?;
         Ok(results)
     }
 
     /// Calls `f` with every matching object, in order.
-    pub fn each<T: StoreObject>(
+    pub(crate) fn each<T: StoreObject>(
         &self,
         by: &By,
         mut f: impl FnMut(Arc<T>),
@@ -277,7 +277,7 @@ impl Reader<'_> {
         overlays.flat_map(|overlay| overlay.rows.get(key)).next()
     }
 
-    pub fn count(&self, table: Table, by: &By) -> Result<usize, StoreError> {
+    pub(crate) fn count(&self, table: Table, by: &By) -> Result<usize, StoreError> {
         check_selector(table, by)?;
         if matches!(by, By::All) && self.overlays.iter().all(|overlay| overlay.is_empty()) {
             return Ok(self.state.summary.count(table) as usize);
@@ -301,7 +301,7 @@ impl Reader<'_> {
     }
 
     /// Returns the matching IDs in order, without duplicates. The selector must be valid.
-    pub fn ids(&self, table: Table, by: &By) -> Result<Vec<Id>, StoreError> {
+    pub(crate) fn ids(&self, table: Table, by: &By) -> Result<Vec<Id>, StoreError> {
         let prefix = || by.key_prefix(table).ok_or(StoreError::InvalidFindBy);
         match by {
             _ if tables::is_unindexed(table, by) => self.unindexed_ids(by),

@@ -64,7 +64,7 @@ pub(crate) struct DirtyRecords {
 
 impl Summary {
     /// Returns the number of objects in a table.
-    pub fn count(&self, table: Table) -> u64 {
+    pub(crate) fn count(&self, table: Table) -> u64 {
         self.counts.of(table)
     }
 
@@ -74,7 +74,7 @@ impl Summary {
     }
 
     /// Returns the cluster's task counts by state.
-    pub fn task_totals(&self) -> &TaskCounts {
+    pub(crate) fn task_totals(&self) -> &TaskCounts {
         &self.task_totals
     }
 
@@ -93,7 +93,7 @@ impl Summary {
     }
 
     /// Applies a change and marks the affected records dirty.
-    pub fn apply(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
+    pub(crate) fn apply(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
         let (table, action) = (change.table(), change.change.action);
         let count = self.counts.of_mut(table);
         match action {
@@ -271,7 +271,7 @@ impl Summary {
     }
 
     /// Loads the summary from its records.
-    pub fn load(view: &View) -> Result<Summary, StoreError> {
+    pub(crate) fn load(view: &View) -> Result<Summary, StoreError> {
         let mut summary = Summary {
             counts: records::read_table_counts(view)?,
             ..Summary::default()
@@ -297,7 +297,11 @@ impl Summary {
     }
 
     /// Writes the dirty records.
-    pub fn write(&self, dirty: &DirtyRecords, changes: &mut Changes<'_>) -> Result<(), StoreError> {
+    pub(crate) fn write(
+        &self,
+        dirty: &DirtyRecords,
+        changes: &mut Changes<'_>,
+    ) -> Result<(), StoreError> {
         for (record, keys) in &dirty.names {
             records::put_names(changes, record, keys)?;
         }

@@ -34,10 +34,10 @@ use crate::storage::crypto::seal::{INDEX_HASH_BYTES, IndexHasher};
 use crate::storage::db::ColumnFamily;
 
 /// An encoded key. Reference-counted because overlays are cloned.
-pub type Key = Arc<[u8]>;
+pub(crate) type Key = Arc<[u8]>;
 
 /// An object's ID.
-pub type Id = Arc<str>;
+pub(crate) type Id = Arc<str>;
 
 /// Length of the table byte and index byte that start an index key.
 pub(crate) const INDEX_HEAD_BYTES: usize = 2;
@@ -136,13 +136,13 @@ impl Index {
 }
 
 /// Returns the key of an object's row.
-pub fn row(table: Table, id: &str) -> Vec<u8> {
+pub(crate) fn row(table: Table, id: &str) -> Vec<u8> {
     [&[table as u8], id.as_bytes()].concat()
 }
 
 /// A plain index key and the offset at which its ID starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IndexKey {
+pub(crate) struct IndexKey {
     /// `T I value`, followed by the ID unless the index is unique.
     pub plain: Key,
     /// Length of `T I value`.
@@ -150,7 +150,7 @@ pub struct IndexKey {
 }
 
 impl IndexKey {
-    pub fn as_ref(&self) -> KeyRef<'_> {
+    pub(crate) fn as_ref(&self) -> KeyRef<'_> {
         KeyRef {
             plain: &self.plain,
             value_end: self.value_end,
@@ -160,7 +160,7 @@ impl IndexKey {
 
 /// A borrowed [`IndexKey`], ordered by its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct KeyRef<'a> {
+pub(crate) struct KeyRef<'a> {
     pub plain: &'a [u8],
     pub value_end: u32,
 }
@@ -184,7 +184,7 @@ impl KeyRef<'_> {
         }
     }
 
-    pub fn family(&self) -> ColumnFamily {
+    pub(crate) fn family(&self) -> ColumnFamily {
         if self.is_unique() {
             ColumnFamily::Uniq
         } else {
@@ -200,7 +200,7 @@ impl KeyRef<'_> {
         key
     }
 
-    pub fn to_owned(self) -> IndexKey {
+    pub(crate) fn to_owned(self) -> IndexKey {
         IndexKey {
             plain: self.plain.into(),
             value_end: self.value_end,

@@ -3,9 +3,9 @@
 //! [`AnyObject::index_keys`] is the single definition of what each index contains. Transactions,
 //! snapshot installs, checks and tools all use it, so they cannot disagree.
 
-pub mod counts;
+pub(crate) mod counts;
 pub(super) mod diff;
-pub mod keys;
+pub(crate) mod keys;
 mod object;
 pub(super) mod records;
 pub(super) mod rows;
@@ -14,7 +14,7 @@ mod selector;
 mod table;
 
 pub use object::{Action, AnyObject, StoreObject};
-pub use schemas::{Schema, service_name};
+pub(crate) use schemas::{Schema, service_name};
 pub use selector::By;
 pub(super) use selector::{check_selector, is_unindexed, task_matches};
 pub use table::Table;

@@ -160,7 +160,7 @@ pub(crate) fn open_names(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<Key>,
 }
 
 /// Checks that a record decodes, or that an index entry has an empty value.
-pub fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+pub(crate) fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     match key.get(1) {
         Some(&NAMES) => open_names(db, key, value).map(drop),
         Some(&SERVICE_TASKS) => open_service_tasks(db, key, value).map(drop),

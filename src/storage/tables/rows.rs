@@ -22,7 +22,7 @@ use crate::storage::membership::Membership;
 /// Size of a row header: u64be raft index and u32be payload length.
 pub(crate) const HEADER_BYTES: usize = 12;
 
-pub struct DecryptedRow {
+pub(crate) struct DecryptedRow {
     /// The index of the log entry that wrote the row.
     pub index: u64,
     /// The object's protobuf bytes.
@@ -31,7 +31,7 @@ pub struct DecryptedRow {
 
 impl DecryptedRow {
     /// Decodes the object. `key` is the row's key, which determines the table.
-    pub fn decode(&self, key: &[u8]) -> Result<AnyObject, StoreError> {
+    pub(crate) fn decode(&self, key: &[u8]) -> Result<AnyObject, StoreError> {
         let decode_error = |reason: String| {
             StoreError::corrupt(format!(
                 "cannot decode {}: {reason}; {ADVICE}",
@@ -66,7 +66,7 @@ pub(crate) fn family_of_row(key: &[u8]) -> ColumnFamily {
 }
 
 /// Seals and writes a row. `index` is the raft index of the log entry that is being applied.
-pub fn put(
+pub(crate) fn put(
     changes: &mut Changes<'_>,
     key: &[u8],
     index: u64,
@@ -87,7 +87,7 @@ pub fn put(
 }
 
 /// Authenticates and decrypts a row.
-pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreError> {
+pub(crate) fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreError> {
     let family = family_of_row(key);
     let corrupt = |reason: String| {
         // Only the latest version of a row proves corruption. A long-lived view may hold an older
@@ -136,7 +136,7 @@ pub(crate) fn read_object(
 }
 
 /// Iterates over the sealed rows of a table, in ID order.
-pub fn scan(view: &View, table: Table) -> Rows<'_> {
+pub(crate) fn scan(view: &View, table: Table) -> Rows<'_> {
     view.rows_with_prefix(family_of(table), &[table as u8])
 }
 
@@ -188,13 +188,13 @@ pub(crate) fn unique_owner(
 }
 
 /// Decodes an object ID: the end of a key, or the value of a unique index entry.
-pub fn id_of(bytes: &[u8]) -> Result<&str, StoreError> {
+pub(crate) fn id_of(bytes: &[u8]) -> Result<&str, StoreError> {
     std::str::from_utf8(bytes)
         .map_err(|_| StoreError::corrupt(format!("key has an invalid ID: {bytes:02x?}; {ADVICE}")))
 }
 
 /// Describes a row key for error messages.
-pub fn describe(key: &[u8]) -> String {
+pub(crate) fn describe(key: &[u8]) -> String {
     let id = String::from_utf8_lossy(key.get(1..).unwrap_or_default());
     match table_of(key) {
         Some(table) => format!("the row of {} {id}", table.name()),

@@ -212,7 +212,7 @@ impl Schema for Task {
 
 /// Returns the service name from which a task's name is derived, or `None` if the task has an
 /// explicit name.
-pub fn service_name(task: &Task) -> Option<&str> {
+pub(crate) fn service_name(task: &Task) -> Option<&str> {
     match &task.annotations {
         Some(own) if !own.name.is_empty() => None,
         _ => Some(task.service_annotations().name.as_str()),

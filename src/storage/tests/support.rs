@@ -10,17 +10,17 @@ use crate::api::types::*;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, CommittedEntry, Payload, Store, StoreError, StoreObject};
 
-pub use StoreActionKind::StoreActionCreate as CREATE;
+pub(crate) use StoreActionKind::StoreActionCreate as CREATE;
 pub(crate) use StoreActionKind::StoreActionRemove as REMOVE;
 
-pub fn annotations(name: &str) -> Option<Annotations> {
+pub(crate) fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations {
         name: name.into(),
         ..Default::default()
     })
 }
 
-pub fn service(id: &str, name: &str) -> Service {
+pub(crate) fn service(id: &str, name: &str) -> Service {
     Service {
         id: id.into(),
         spec: Some(ServiceSpec {
@@ -31,7 +31,7 @@ pub fn service(id: &str, name: &str) -> Service {
     }
 }
 
-pub fn node(id: &str, hostname: &str) -> Node {
+pub(crate) fn node(id: &str, hostname: &str) -> Node {
     Node {
         id: id.into(),
         description: Some(NodeDescription {
@@ -42,7 +42,7 @@ pub fn node(id: &str, hostname: &str) -> Node {
     }
 }
 
-pub fn task(id: &str, service_id: &str, slot: u64) -> Task {
+pub(crate) fn task(id: &str, service_id: &str, slot: u64) -> Task {
     Task {
         id: id.into(),
         service_id: service_id.into(),
@@ -76,7 +76,7 @@ pub(crate) fn typical_task(number: u64) -> Task {
 }
 
 /// Builds a committed raft log entry as if proposed by another manager.
-pub fn entry(
+pub(crate) fn entry(
     index: u64,
     actions: impl IntoIterator<Item = (StoreActionKind, Target)>,
 ) -> CommittedEntry {
@@ -111,7 +111,7 @@ pub(crate) async fn start_uncommitted_create(
 }
 
 /// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to a minimum of 1.
-pub fn scaled(full: u64) -> u64 {
+pub(crate) fn scaled(full: u64) -> u64 {
     let scale = std::env::var("SWARM_TEST_SCALE")
         .ok()
         .and_then(|scale| scale.parse::<f64>().ok())
@@ -120,13 +120,13 @@ pub fn scaled(full: u64) -> u64 {
 }
 
 /// Returns the IDs that a selector matches, in order.
-pub fn ids<T: StoreObject>(store: &Store, by: By) -> Vec<String> {
+pub(crate) fn ids<T: StoreObject>(store: &Store, by: By) -> Vec<String> {
     let found = store.view(|tx| tx.find::<T>(by)).unwrap();
     found.iter().map(|object| object.id().to_owned()).collect()
 }
 
 /// Creates an object in its own transaction.
-pub async fn create<T: StoreObject>(store: &Store, object: T) -> std::sync::Arc<T> {
+pub(crate) async fn create<T: StoreObject>(store: &Store, object: T) -> std::sync::Arc<T> {
     let created = store.update::<_, StoreError>(|tx| tx.create(object)).await;
     created.unwrap()
 }

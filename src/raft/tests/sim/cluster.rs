@@ -51,7 +51,7 @@ const LIVENESS_TIMEOUT: u64 = 40 * SECOND;
 
 /// A safety mechanism that a test disables to show that the simulator notices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mechanism {
+pub(crate) enum Mechanism {
     /// A joiner votes only after it has caught up.
     Learners,
     /// Members announce their current address to their peers.
@@ -67,7 +67,7 @@ pub enum Mechanism {
 
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Violation {
+pub(crate) enum Violation {
     #[error("{host} lost acknowledged write {write}")]
     LostWrite { host: String, write: u64 },
     #[error("{host} diverged from its epoch at index {index}")]
@@ -86,9 +86,9 @@ pub enum Violation {
     Failed(String),
 }
 
-pub type Result<T = ()> = std::result::Result<T, Violation>;
+pub(crate) type Result<T = ()> = std::result::Result<T, Violation>;
 
-pub fn name(host: usize) -> String {
+pub(crate) fn name(host: usize) -> String {
     format!("m{}", host + 1)
 }
 
@@ -160,7 +160,7 @@ enum Process {
 }
 
 #[derive(Default)]
-pub struct Host {
+pub(crate) struct Host {
     pub disk: Disk,
     /// Hosts can communicate only within their partition.
     pub partition: u8,
@@ -191,7 +191,7 @@ struct Packet {
 }
 
 /// A cluster in virtual time.
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub hosts: [Host; HOSTS],
     pub rng: SmallRng,
     /// The probability of losing a message. It also slows the applier, which stops for the current
@@ -227,7 +227,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(seed: u64, disabled: Option<Mechanism>) -> Cluster {
+    pub(crate) fn new(seed: u64, disabled: Option<Mechanism>) -> Cluster {
         Cluster {
             hosts: std::array::from_fn(|host| Host {
                 addr: name(host),
@@ -252,7 +252,7 @@ impl Cluster {
         }
     }
 
-    pub fn log(&mut self, host: usize, event: impl std::fmt::Display) {
+    pub(crate) fn log(&mut self, host: usize, event: impl std::fmt::Display) {
         self.trace
             .push((self.step, format!("{}: {event}", name(host))));
     }
@@ -273,11 +273,11 @@ impl Cluster {
         }
     }
 
-    pub fn handle(&self, host: usize) -> Option<&Handle> {
+    pub(crate) fn handle(&self, host: usize) -> Option<&Handle> {
         self.member(host).map(|member| &member.handle)
     }
 
-    pub fn is_down(&self, host: usize) -> bool {
+    pub(crate) fn is_down(&self, host: usize) -> bool {
         matches!(self.hosts[host].process, Process::Down)
     }
 
@@ -299,7 +299,7 @@ impl Cluster {
         self.acked.contains_key(&write)
     }
 
-    pub fn epoch(&self, host: usize) -> u64 {
+    pub(crate) fn epoch(&self, host: usize) -> u64 {
         self.hosts[host].disk.lock().data.epoch.id
     }
 
@@ -332,13 +332,13 @@ impl Cluster {
     // Operator and client actions
 
     /// Starts a host's manager without the flag, killing it first if it runs.
-    pub fn start(&mut self, host: usize) -> Result {
+    pub(crate) fn start(&mut self, host: usize) -> Result {
         self.hosts[host].flag = None;
         self.start_member(host, None)
     }
 
     /// Puts the flag into a host's unit file, unless it is there already, and restarts the manager.
-    pub fn force(&mut self, host: usize) -> Result {
+    pub(crate) fn force(&mut self, host: usize) -> Result {
         self.hosts[host].flag.get_or_insert_default();
         self.reboot(host)
     }
@@ -351,7 +351,7 @@ impl Cluster {
     }
 
     /// Runs `swarmctl cluster recover`, if the host's manager runs.
-    pub fn recover(&mut self, host: usize) -> Result {
+    pub(crate) fn recover(&mut self, host: usize) -> Result {
         if self.member(host).is_none() {
             return Ok(());
         }
@@ -359,7 +359,7 @@ impl Cluster {
     }
 
     /// Stops a host's manager, runs `swarm-db rejoin` with its `--join-addr`, and starts it.
-    pub fn rejoin(&mut self, host: usize) -> Result {
+    pub(crate) fn rejoin(&mut self, host: usize) -> Result {
         self.crash(host, Crash::ProcessExit);
         self.hosts[host].rejoin_via = self.hosts[host].join_via;
         if self.hosts[host].disk.lock().data.raft_id != 0 {
@@ -443,7 +443,7 @@ impl Cluster {
 
     /// Requests a host's removal. If the host leads, only transfers leadership, as a real leader
     /// does when it is demoted.
-    pub fn demote(&mut self, host: usize) {
+    pub(crate) fn demote(&mut self, host: usize) {
         let epoch = Some(self.epoch(host));
         let Some(leader) = (0..HOSTS).find_map(|observer| self.leader_for(observer, epoch)) else {
             return;
@@ -458,7 +458,7 @@ impl Cluster {
     }
 
     /// Makes an applied entry unreadable, if the log has one before the applied index.
-    pub fn corrupt(&mut self, host: usize) {
+    pub(crate) fn corrupt(&mut self, host: usize) {
         let data = &mut self.hosts[host].disk.lock().data;
         data.sync_state();
         let applied = data.truncated.index + 1..data.state.applied.index;
@@ -468,7 +468,7 @@ impl Cluster {
     }
 
     /// Proposes a write on `host`, and returns its ID unless it was rejected.
-    pub fn write(&mut self, host: usize) -> Option<u64> {
+    pub(crate) fn write(&mut self, host: usize) -> Option<u64> {
         let term = self.leader_term(host)?;
         let write = self.next_id();
         let proposal = Proposal {
@@ -935,7 +935,7 @@ impl Cluster {
     // Time
 
     /// Advances virtual time.
-    pub fn run(&mut self, steps: u64) -> Result {
+    pub(crate) fn run(&mut self, steps: u64) -> Result {
         for _ in 0..steps {
             self.step += 1;
             for packet in self.network.remove(&self.step).unwrap_or_default() {
@@ -1178,7 +1178,7 @@ impl Cluster {
     }
 
     /// Describes each host that runs or has data, one per line.
-    pub fn status(&self) -> String {
+    pub(crate) fn status(&self) -> String {
         let mut text = String::new();
         for (host, Host { disk, process, .. }) in self.hosts.iter().enumerate() {
             let data = &disk.lock().data;

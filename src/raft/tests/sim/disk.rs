@@ -26,7 +26,7 @@ pub(crate) const POWER_LOSS: &str = "power loss";
 
 /// A state machine's content. Each client write is identified by a unique number.
 #[derive(Clone, Default)]
-pub struct State {
+pub(crate) struct State {
     pub applied: LogPosition,
     /// A hash of all applied entries.
     pub hash: u64,
@@ -40,7 +40,7 @@ pub struct State {
 
 /// A member's raft data.
 #[derive(Clone, Default)]
-pub struct Data {
+pub(crate) struct Data {
     /// 0 while the host has no raft data.
     pub raft_id: u64,
     pub epoch: Epoch,
@@ -60,7 +60,7 @@ pub struct Data {
 }
 
 impl Data {
-    pub fn last(&self) -> LogPosition {
+    pub(crate) fn last(&self) -> LogPosition {
         let position = |entry: &Entry| LogPosition {
             index: entry.index,
             term: entry.term,
@@ -94,7 +94,7 @@ impl Data {
     }
 
     /// Durably appends `entries`, replacing any from their first index on, and stores `hard_state`.
-    pub fn write(&mut self, entries: &[Entry], hard_state: &HardState) {
+    pub(crate) fn write(&mut self, entries: &[Entry], hard_state: &HardState) {
         if let Some(first) = entries.first() {
             assert!(
                 first.index > self.hard_state.commit,
@@ -156,7 +156,7 @@ pub(crate) enum Crash {
 
 /// An injected disk failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub(crate) enum Fault {
     LogFull,
     StoreFull,
     /// The power fails during the next log write, after a leader has sent its entries.
@@ -165,7 +165,7 @@ pub enum Fault {
 
 /// A disk, and the volatile state of the store on it.
 #[derive(Default)]
-pub struct DiskState {
+pub(crate) struct DiskState {
     pub data: Data,
     pub fault: Option<Fault>,
     /// The last snapshot that was received, until it is installed.
@@ -180,10 +180,10 @@ pub struct DiskState {
 
 /// A shared handle to a disk.
 #[derive(Clone, Default)]
-pub struct Disk(Arc<Mutex<DiskState>>);
+pub(crate) struct Disk(Arc<Mutex<DiskState>>);
 
 impl Disk {
-    pub fn lock(&self) -> MutexGuard<'_, DiskState> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock()
     }
 

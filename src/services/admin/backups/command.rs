@@ -26,7 +26,7 @@ impl Drop for Shell {
 }
 
 /// Runs `script` with the backup's path in `$BACKUP`. Its output goes to this process's log.
-pub async fn run(script: &str, backup: &Path) -> io::Result<()> {
+pub(crate) async fn run(script: &str, backup: &Path) -> io::Result<()> {
     let mut command = Command::from(spawn::command("/bin/sh"));
     // Our own variables hold join tokens, unlock keys and passphrases.
     let env =

@@ -32,7 +32,7 @@ pub(crate) fn due_in(
 /// Returns the time left until `due_unix_s`, in a wait that began at `wait_start_unix_s` and has
 /// lasted `waited` by the monotonic clock. A forward jump of the wall clock shortens the wait, but
 /// a backward jump does not extend it.
-pub fn remaining(
+pub(crate) fn remaining(
     due_unix_s: i64,
     wait_start_unix_s: i64,
     now_unix_s: i64,

@@ -52,7 +52,7 @@ fn cluster() -> Cluster {
     }
 }
 
-pub async fn get(env: &Fixture) -> Cluster {
+pub(crate) async fn get(env: &Fixture) -> Cluster {
     let request = Request::new(GetClusterRequest {
         cluster_id: "c1".into(),
     });
@@ -62,7 +62,7 @@ pub async fn get(env: &Fixture) -> Cluster {
 }
 
 /// Reads, changes and writes the spec, as a client would.
-pub async fn update(
+pub(crate) async fn update(
     env: &Fixture,
     rotation: KeyRotation,
     change: impl FnOnce(&mut ClusterSpec),

@@ -42,7 +42,7 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    pub fn new() -> Fixture {
+    pub(crate) fn new() -> Fixture {
         Fixture::with_options(ControlOptions::default())
     }
 
@@ -61,7 +61,7 @@ impl Fixture {
     }
 
     /// Stores objects without validation.
-    pub async fn put<T: StoreObject>(&self, objects: impl IntoIterator<Item = T>) {
+    pub(crate) async fn put<T: StoreObject>(&self, objects: impl IntoIterator<Item = T>) {
         for object in objects {
             let stored: Result<_, StoreError> =
                 self.store.update(|tx: &mut Tx| tx.create(object)).await;
@@ -69,18 +69,18 @@ impl Fixture {
         }
     }
 
-    pub fn get<T: StoreObject>(&self, id: &str) -> Option<Arc<T>> {
+    pub(crate) fn get<T: StoreObject>(&self, id: &str) -> Option<Arc<T>> {
         self.store.view(|tx| tx.get::<T>(id)).expect("readable")
     }
 
-    pub fn all<T: StoreObject>(&self) -> Vec<Arc<T>> {
+    pub(crate) fn all<T: StoreObject>(&self) -> Vec<Arc<T>> {
         self.store
             .view(|tx| tx.find::<T>(By::All))
             .expect("readable")
     }
 
     /// Creates a service and returns it.
-    pub async fn create(&self, spec: ServiceSpec) -> Service {
+    pub(crate) async fn create(&self, spec: ServiceSpec) -> Service {
         let request = Request::new(CreateServiceRequest { spec: Some(spec) });
         let response = Control::create_service(&self.control, request).await;
         response

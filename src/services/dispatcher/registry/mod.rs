@@ -147,7 +147,7 @@ impl Deadlines {
 
 /// An expired deadline.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expiry {
+pub(crate) enum Expiry {
     /// The node must be marked down with this message.
     HeartbeatTimeout {
         node_id: Arc<str>,
@@ -159,7 +159,7 @@ pub enum Expiry {
 
 /// The session state of all nodes.
 #[derive(Default)]
-pub struct Registry {
+pub(crate) struct Registry {
     entries: HashMap<Arc<str>, Entry>,
     deadlines: Deadlines,
     /// Sequence number of the latest `Session` call of any node.
@@ -264,7 +264,7 @@ impl Registry {
 
     /// Records a heartbeat and moves the expiry to `deadline`. Returns the node ID if the node had
     /// been marked late.
-    pub fn heartbeat(
+    pub(crate) fn heartbeat(
         &mut self,
         node_id: &str,
         session_id: &str,
@@ -411,7 +411,7 @@ impl Registry {
     }
 
     /// Returns whether the node is down and its tasks are not yet orphaned.
-    pub fn is_down(&self, node_id: &str) -> bool {
+    pub(crate) fn is_down(&self, node_id: &str) -> bool {
         self.entries.get(node_id).is_some_and(Entry::is_down)
     }
 
@@ -440,7 +440,7 @@ impl Registry {
     }
 
     /// Removes a node and ends its session.
-    pub fn remove(&mut self, node_id: &str) {
+    pub(crate) fn remove(&mut self, node_id: &str) {
         if let Some(mut entry) = self.entries.remove(node_id) {
             entry.end_session(EndReason::Removed);
             self.deadlines.set(&mut entry, None);
@@ -448,7 +448,7 @@ impl Registry {
     }
 
     /// Removes the nodes for which `keep` returns false.
-    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         let removed = self.entries.keys().filter(|node_id| !keep(node_id));
         for node_id in removed.cloned().collect::<Vec<_>>() {
             self.remove(&node_id);
@@ -484,7 +484,7 @@ pub(super) mod tests {
 
     /// A node's session state, for inspection. Omits session IDs, which are secret.
     #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct NodeReport {
+    pub(crate) struct NodeReport {
         pub registered: bool,
         /// Time until the node is marked down or, if it is down, until its tasks are orphaned.
         pub deadline_in: Option<Duration>,
@@ -494,7 +494,7 @@ pub(super) mod tests {
 
     impl Registry {
         /// Returns a node's session state and history.
-        pub fn report(&self, node_id: &str, now: Instant) -> Option<NodeReport> {
+        pub(crate) fn report(&self, node_id: &str, now: Instant) -> Option<NodeReport> {
             let entry = self.entries.get(node_id)?;
             Some(NodeReport {
                 registered: matches!(entry.presence, Presence::Registered(_)),

@@ -14,7 +14,7 @@ pub(crate) const STREAMS_MAX: usize = 8;
 
 /// The reason a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EndReason {
+pub(crate) enum EndReason {
     /// The node registered again, or must do so.
     Replaced,
     /// The heartbeat timed out.
@@ -27,7 +27,7 @@ pub enum EndReason {
 
 impl EndReason {
     /// Returns the error for the session's calls and streams.
-    pub fn error(self) -> DispatcherError {
+    pub(crate) fn error(self) -> DispatcherError {
         match self {
             EndReason::Replaced => DispatcherError::SessionInvalid,
             EndReason::Expired | EndReason::Removed => DispatcherError::NotRegistered,
@@ -37,7 +37,7 @@ impl EndReason {
 }
 
 /// A node's session. The ID is a secret shared by the node and this leader.
-pub struct LiveSession {
+pub(crate) struct LiveSession {
     pub node_id: Arc<str>,
     /// 25 random characters, kept only in memory.
     pub id: String,
@@ -46,7 +46,7 @@ pub struct LiveSession {
 }
 
 impl LiveSession {
-    pub fn new(node_id: Arc<str>) -> LiveSession {
+    pub(crate) fn new(node_id: Arc<str>) -> LiveSession {
         LiveSession {
             node_id,
             id: ids::new_id(),
@@ -56,11 +56,11 @@ impl LiveSession {
     }
 
     /// Ends the session. The first reason wins.
-    pub fn end(&self, reason: EndReason) {
+    pub(crate) fn end(&self, reason: EndReason) {
         let _ = self.ended.set(reason);
     }
 
-    pub async fn ended(&self) -> EndReason {
+    pub(crate) async fn ended(&self) -> EndReason {
         *self.ended.wait().await
     }
 
@@ -84,7 +84,7 @@ impl LiveSession {
 }
 
 /// A stream reservation, released on drop.
-pub struct OpenStream(Arc<LiveSession>);
+pub(crate) struct OpenStream(Arc<LiveSession>);
 
 impl std::ops::Deref for OpenStream {
     type Target = LiveSession;
@@ -102,7 +102,7 @@ impl Drop for OpenStream {
 
 /// One session in a node's history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionRecord {
+pub(crate) struct SessionRecord {
     /// The host from which the node connected, if known.
     pub host: Option<String>,
     /// When and why the session ended, or `None` if it is the current one.

@@ -40,7 +40,7 @@ pub(crate) struct Enforcer {
 }
 
 /// The input of one pass.
-pub struct Pass {
+pub(crate) struct Pass {
     nodes: Vec<String>,
     applied_by: String,
     now: Timestamp,

@@ -55,7 +55,7 @@ use survey::Survey;
 
 pub(crate) use outdated::is_outdated;
 pub(super) use policy::changes_resolution_mode;
-pub use policy::is_paused;
+pub(crate) use policy::is_paused;
 pub(crate) use policy::{has_unfinished_update, is_in_progress, is_rolling_back, is_start_first};
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
@@ -121,7 +121,7 @@ pub(super) fn begin_if_tasks_were_pending(
 
 /// All updates in progress.
 #[derive(Debug, Default)]
-pub struct Updates {
+pub(crate) struct Updates {
     /// The runs by service ID.
     runs: HashMap<String, Run>,
     /// The time at which a run next has work, by service ID.
@@ -178,7 +178,7 @@ impl Updates {
     }
 
     /// Passes a task event to its service's run, ignoring updates of tasks that are still starting.
-    pub fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
+    pub(crate) fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
         let is_starting = task::observed_state(task) < RUNNING && task.desired_state <= RUNNING;
         if action == Action::Update && is_starting {
             return;
@@ -191,7 +191,7 @@ impl Updates {
     }
 
     /// Drops the update of a removed service.
-    pub fn cancel(&mut self, service_id: &str) {
+    pub(crate) fn cancel(&mut self, service_id: &str) {
         self.runs.remove(service_id);
         self.unschedule(service_id);
     }
@@ -203,13 +203,13 @@ impl Updates {
     }
 
     /// Returns the time at which [`Updates::plan`] next has work.
-    pub fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.by_time.first().map(|(due, _)| *due)
     }
 
     /// Takes the steps that are due at `now`. Must be followed by [`Updates::settle`] or
     /// [`Updates::reload`], even if there are none.
-    pub fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
+    pub(crate) fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
         let by_time = self.by_time.iter();
         let due_runs = by_time.take_while(|(due, _)| *due <= now.instant);
         let mut planned_steps = Vec::new();
@@ -232,7 +232,7 @@ impl Updates {
     }
 
     /// Applies the results of a pass.
-    pub fn settle(&mut self, update_results: UpdateResults, now: Now) {
+    pub(crate) fn settle(&mut self, update_results: UpdateResults, now: Now) {
         let mut changed_services = BTreeSet::new();
         for (PlannedStep { service, step }, outcome) in update_results.outcomes {
             let service_id = &service.id;
@@ -311,7 +311,7 @@ impl Updates {
 
 /// A step, with the service as it was when the step's run began.
 #[derive(Debug)]
-pub struct PlannedStep {
+pub(crate) struct PlannedStep {
     service: Arc<Service>,
     step: Step,
 }
@@ -325,7 +325,7 @@ impl AsRef<str> for PlannedStep {
 
 /// The step results and surveys of one pass.
 #[derive(Debug, Default)]
-pub struct UpdateResults {
+pub(crate) struct UpdateResults {
     /// Each step with its outcome, which is `None` if the store rejected its write.
     outcomes: Vec<(PlannedStep, Option<Outcome>)>,
     surveys: Vec<Survey>,

@@ -86,7 +86,7 @@ pub(crate) fn is_start_first(service: &Service) -> bool {
 }
 
 /// Returns the state of the current or last update.
-pub fn state(service: &Service) -> Option<UpdateState> {
+pub(crate) fn state(service: &Service) -> Option<UpdateState> {
     let status = service.update_status.as_ref()?;
     Some(UpdateState::try_from(status.state).unwrap_or(UpdateState::Unknown))
 }
@@ -96,7 +96,7 @@ pub(crate) fn is_rolling_back(service: &Service) -> bool {
 }
 
 /// Returns true if an update or rollback is paused.
-pub fn is_paused(service: &Service) -> bool {
+pub(crate) fn is_paused(service: &Service) -> bool {
     matches!(
         state(service),
         Some(UpdateState::Paused | UpdateState::RollbackPaused)

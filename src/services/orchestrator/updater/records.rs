@@ -26,7 +26,7 @@ const UPDATES_MAX: usize = 10;
 
 /// Appends the outcome of an update. `before` and `after` are the service before and after the
 /// status change that ends the update.
-pub fn append(
+pub(crate) fn append(
     tx: &mut Tx,
     before: &Service,
     after: &Service,
@@ -69,7 +69,7 @@ pub(crate) fn delete_history(tx: &mut Tx, service_id: &str) -> Result<(), StoreE
 }
 
 /// Returns the updates stored in a `Resource` object, oldest first.
-pub fn read(resource: &Resource) -> Vec<UpdateRecord> {
+pub(crate) fn read(resource: &Resource) -> Vec<UpdateRecord> {
     let stored = records::read::<StoredUpdates>(resource);
     stored.unwrap_or_default().updates
 }

@@ -41,7 +41,7 @@ const CONTINUE_ATTEMPTS: usize = 3;
 
 /// A step of a run, executed as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     Status(StatusChange),
     /// Starts or continues the update of a slot, counted towards parallelism.
     Slot(SlotKey),
@@ -58,7 +58,7 @@ pub enum Step {
 
 /// One update in progress.
 #[derive(Debug)]
-pub struct Run {
+pub(crate) struct Run {
     /// The service as it was when the run began.
     pub service: Arc<Service>,
     policy: Policy,
@@ -123,7 +123,7 @@ impl Run {
     /// `is_resumed` means that the update began earlier, such as under another leader. The number
     /// of slots that were outdated then is unknown, so the run assumes that all were. A
     /// resumed run also counts the failures that the survey found.
-    pub fn begin(survey: Survey, is_resumed: bool, now: Now) -> Option<Run> {
+    pub(crate) fn begin(survey: Survey, is_resumed: bool, now: Now) -> Option<Run> {
         let in_progress = policy::is_in_progress(&survey.service);
         if policy::blocks_replacement(&survey.service) || (survey.is_up_to_date() && !in_progress) {
             return None;
@@ -289,7 +289,7 @@ impl Run {
         self.unplaced_slots.extend(unplaced);
     }
 
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.finished
     }
 
@@ -300,7 +300,7 @@ impl Run {
 
     /// Returns when [`Run::take_steps`] next has work, or `None` if steps are in flight or nothing
     /// is scheduled.
-    pub fn next_due(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_due(&self, now: Instant) -> Option<Instant> {
         if !self.in_flight.is_empty() {
             return None;
         }
@@ -420,13 +420,13 @@ impl Run {
     }
 
     /// Returns the IDs of all tracked tasks.
-    pub fn task_ids(&self) -> BTreeSet<String> {
+    pub(crate) fn task_ids(&self) -> BTreeSet<String> {
         let awaited = self.awaited_tasks().map(|(task_id, _)| task_id);
         self.monitor.task_ids().chain(awaited).cloned().collect()
     }
 
     /// Handles an event for a task of the service.
-    pub fn observe(&mut self, task: &Task, action: Action, now: Instant) {
+    pub(crate) fn observe(&mut self, task: &Task, action: Action, now: Instant) {
         let task_id = task.id.as_str();
         let deleted = action == Action::Remove;
         let exited = !deleted && has_exited(task);

@@ -17,7 +17,7 @@ use crate::storage::{ReadTx, StoreError, Tx};
 
 /// The state of a slot after a step.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Progress {
+pub(crate) enum Progress {
     Done,
     /// The slot is waiting for this task to run.
     Waiting {

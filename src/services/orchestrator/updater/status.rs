@@ -13,7 +13,7 @@ use crate::storage::{By, StoreError, Tx};
 
 /// A transition of the update status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StatusChange {
+pub(crate) enum StatusChange {
     Begin,
     /// All slots were updated, with this many tolerated failures.
     Complete {
@@ -49,7 +49,7 @@ impl StatusChange {
     }
 
     /// Returns the service after the transition, or `None` if the transition does not apply.
-    pub fn apply(
+    pub(crate) fn apply(
         &self,
         tx: &Tx,
         before: &Service,

@@ -21,7 +21,7 @@ use crate::storage::{ReadTx, StoreError};
 
 /// The state of a service's slots relative to its spec. The pairs are (task ID, slot).
 #[derive(Debug, Default)]
-pub struct Survey {
+pub(crate) struct Survey {
     pub service: Arc<Service>,
     /// Outdated slots, in the order in which to update them.
     pub outdated: Vec<SlotKey>,

@@ -25,7 +25,7 @@ pub(crate) const ANONYMOUS_KIB_MAX: usize = 16 * 1024;
 
 /// Buffers a single-message request and charges it to `quota`. An oversized message fails with the
 /// status that the service would return.
-pub async fn buffer(
+pub(crate) async fn buffer(
     parts: &Parts,
     mut body: Body,
     quota: &Arc<Quota>,
@@ -74,7 +74,7 @@ fn check_size(buffered: &[u8]) -> Result<(), Status> {
 }
 
 /// Builds a request from a buffered message.
-pub fn request(head: Parts, message: Bytes) -> http::Request<Body> {
+pub(crate) fn request(head: Parts, message: Bytes) -> http::Request<Body> {
     http::Request::from_parts(head, Body::new(Full::new(message)))
 }
 

@@ -31,7 +31,7 @@ pub(crate) enum Route {
 
 /// The remote leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+pub(crate) struct Peer {
     pub raft_id: u64,
     pub addr: String,
 }

@@ -24,7 +24,7 @@ const CORRUPTIONS_MAX: usize = 100;
 
 /// The result of verifying a file.
 #[derive(Debug, Default)]
-pub struct RecordReport {
+pub(crate) struct RecordReport {
     pub bytes: u64,
     /// Records whose checksums match.
     pub records: u64,
@@ -35,7 +35,7 @@ pub struct RecordReport {
 }
 
 /// Verifies a file one block at a time.
-pub fn verify(path: &Path) -> io::Result<RecordReport> {
+pub(crate) fn verify(path: &Path) -> io::Result<RecordReport> {
     let mut file = File::open(path)?;
     let mut result = RecordReport::default();
     let mut block = Vec::with_capacity(BLOCK_BYTES);
