@@ -374,7 +374,9 @@ fn no_tokio_worker_waits_for_the_disk() {
     let writers: Vec<_> = writers.collect();
     let until = Instant::now() + Duration::from_secs(10) * scaled(10) / 10;
     let (mut raft_syncs, mut worker_disk_calls) = (0, Vec::new());
-    while Instant::now() < until {
+    // On a busy machine, the first sample of a sync may take longer.
+    let deadline = until + Duration::from_secs(60);
+    while Instant::now() < if raft_syncs > 0 { until } else { deadline } {
         for (name, call, argument) in sample_threads() {
             raft_syncs += u32::from(name == "raft" && SYNCS.contains(&call));
             let target = || std::fs::read_link(format!("/proc/self/fd/{argument}"));
