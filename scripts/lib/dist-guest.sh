@@ -5,7 +5,8 @@ set -euo pipefail
 trap 'echo "failed at line $LINENO: $BASH_COMMAND"; journalctl -n 25 -o cat | cut -c -250' ERR
 
 config=/etc/swarmd/swarmd.toml
-step() { echo "== $*"; }
+# Docker's unit allows only three starts a minute, so each step resets the count.
+step() { echo "== $*" && systemctl reset-failed; }
 property() { systemctl show --value -p "$2" "$1"; }
 fails() { ! "$@"; }
 
@@ -127,7 +128,6 @@ prints web.1 docker ps
 
 step "removal restores Docker and keeps the state"
 dpkg --purge swarmd
-systemctl reset-failed
 systemctl restart docker
 prints plain docker ps -a
 [ -z "$(find /etc -name 'swarmd*')" ]
