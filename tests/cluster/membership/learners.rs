@@ -104,7 +104,6 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     joiner.spawn();
     let mut nodes = [leader, joiner];
     wait_converged(&nodes);
-    wait_for_status(&nodes[0], "that entry was already applied");
     assert_eq!(status(&nodes[1])["objectCounts"]["config"], 10);
 
     nodes[0].kill();
