@@ -353,7 +353,7 @@ fn down_node_is_flagged_and_pruned() {
 #[tokio::test(flavor = "multi_thread")]
 async fn short_outage_replaces_no_task() {
     let network = Network::new();
-    let mut manager = Swarmd::prepare(&[]);
+    let mut manager = Swarmd::prepare(PROCESS_EXECUTOR);
     let target = manager.remote().parse().expect("the address is valid");
     let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     manager
@@ -362,7 +362,8 @@ async fn short_outage_replaces_no_task() {
     tokio::task::block_in_place(|| manager.start_and_wait_ready());
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
     let token = manager.token("worker");
-    let mut worker = Swarmd::prepare(&["--join-addr", &proxy_addr, "--join-token", &token]);
+    let join = ["--join-addr", &proxy_addr, "--join-token", &token];
+    let mut worker = Swarmd::prepare(&[&join[..], PROCESS_EXECUTOR].concat());
     let worker_addr = worker.remote().parse().expect("the address is valid");
     network.add(&worker.state_dir(), worker_addr);
     tokio::task::block_in_place(|| worker.start_and_wait_ready());
