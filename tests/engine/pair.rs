@@ -51,6 +51,8 @@ fn pair_appears_as_one_manager() {
     );
     pair.wait_output(LIST_RUNNING_SERVICES, "pinned");
     pair.sh("docker node update --label-add a=b host1");
+    let print_versions = "docker version -f '{{.Server.MinAPIVersion}} {{.Server.APIVersion}}'";
+    let engine_versions = shell(&pair.engine.socket(), print_versions).unwrap();
     for (script, expected) in [
         (PRINT_NODE_ID, id.as_str()),
         (LIST_NODES, "host1:Active:Leader"),
@@ -63,7 +65,7 @@ fn pair_appears_as_one_manager() {
             "docker info -f '{{.Swarm.Nodes}} {{.Swarm.Managers}} {{.ContainersRunning}}'",
             "1 1 1",
         ),
-        ("docker version -f {{.Server.MinAPIVersion}}", "1.24"),
+        (print_versions, engine_versions.as_str()),
         ("echo x | docker exec -i $(docker ps -q) cat", "x"),
         (
             "head -c 9000000 /dev/zero | docker exec -i $(docker ps -q) cat | wc -c",
