@@ -95,7 +95,7 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
     })
 }
 
-/// The outcome of [`salvage`].
+/// The outcome of [`salvage()`].
 pub struct Salvage {
     /// The directory that was read. It is unchanged, and now in `quarantine/`.
     pub original: PathBuf,
