@@ -19,7 +19,7 @@ which needs a quorum of the other managers. `swarm-db salvage` brings the old da
 pub struct RejoinArgs {
     /// State directory of a stopped manager
     dir: PathBuf,
-    /// Manager to join through, HOST[:PORT] (default: any that this manager knows)
+    /// Manager to join through, as HOST or HOST:PORT (default: any that this manager knows)
     #[arg(long)]
     join_addr: Option<String>,
 }
