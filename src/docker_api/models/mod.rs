@@ -15,8 +15,8 @@ mod task;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use json::{Codec, Fields, Prefix, decode_body, read_body};
 pub use json::ToJson;
+pub(crate) use json::{Codec, Fields, Prefix, decode_body, read_body};
 pub(crate) use json::{Input, Writer};
 pub use network::NetworkResource;
 pub(crate) use network::network_driver;
