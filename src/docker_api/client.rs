@@ -1,6 +1,6 @@
 //! A client of the manager's Control service, with lookup of objects by ID, name or ID prefix.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use futures::TryStreamExt as _;
 use tonic::service::interceptor::{InterceptedService, Interceptor};
@@ -9,12 +9,14 @@ use tonic::{Code, Request};
 
 use super::error::{Error, Result};
 use super::state::LocalNode;
+use crate::api::admin::Actor;
 use crate::api::ids::is_valid_id;
 use crate::api::list::{self, Pages};
 use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::control_server::Control;
 use crate::api::types::*;
+use crate::identity::auth::actor;
 use crate::services::control::{DirectReader, Scan};
 
 /// A connection to the local manager, which forwards requests to the leader.
@@ -22,13 +24,16 @@ pub(crate) struct Client {
     channel: Channel,
     /// Serves reads without gRPC while the local manager is the leader.
     reader: Weak<DirectReader>,
+    actor: Arc<Actor>,
 }
 
-/// An interceptor that makes the manager show a `swarmd` and the Engine on its host as one node.
-pub(crate) struct MergePairs;
+/// An interceptor that names the actor, and makes the manager show a `swarmd` and the Engine on its
+/// host as one node.
+pub(crate) struct AddMetadata(Arc<Actor>);
 
-impl Interceptor for MergePairs {
-    fn call(&mut self, request: Request<()>) -> tonic::Result<Request<()>> {
+impl Interceptor for AddMetadata {
+    fn call(&mut self, mut request: Request<()>) -> tonic::Result<Request<()>> {
+        actor::pass_on(&self.0, request.metadata_mut());
         Ok(pair::merged(request))
     }
 }
@@ -102,11 +107,13 @@ macro_rules! list_and_lookup {
 }
 
 impl Client {
-    /// Returns a client of the node's manager, or status 503 if it has none.
-    pub(crate) fn new(node: &LocalNode) -> Result<Client> {
+    /// Returns a client of the node's manager that calls on behalf of `actor`, or status 503 if
+    /// the node has no manager.
+    pub(crate) fn new(node: &LocalNode, actor: Arc<Actor>) -> Result<Client> {
         Ok(Client {
             channel: node.state.channel()?,
             reader: node.reader.clone(),
+            actor,
         })
     }
 
@@ -116,8 +123,8 @@ impl Client {
     }
 
     /// Returns a Control client with no response size limit, because the manager enforces its own.
-    pub(crate) fn control(&self) -> ControlClient<InterceptedService<Channel, MergePairs>> {
-        ControlClient::with_interceptor(self.channel(), MergePairs)
+    pub(crate) fn control(&self) -> ControlClient<InterceptedService<Channel, AddMetadata>> {
+        ControlClient::with_interceptor(self.channel(), AddMetadata(self.actor.clone()))
             .max_decoding_message_size(usize::MAX)
     }
 

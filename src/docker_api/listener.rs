@@ -16,6 +16,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
 use super::{escape, metrics};
+use crate::identity::origin::Origin;
 use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
 
 /// Maximum open connections. Further clients wait in the listen backlog.
@@ -58,7 +59,7 @@ impl Listener {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
                 stream = self.accept(), if connections.len() < MAX_CONNECTIONS => {
-                    connections.spawn(serve_connection(stream, router.clone()));
+                    connections.spawn(serve_peer(stream, router.clone()));
                 }
             }
         }
@@ -79,11 +80,20 @@ impl Listener {
     }
 }
 
+async fn serve_peer(stream: UnixStream, router: axum::Router) {
+    match Origin::of_peer(&stream, "docker").await {
+        Ok(origin) => serve_connection(stream, origin, router).await,
+        Err(error) => tracing::warn!(%error, "cannot identify Docker API client"),
+    }
+}
+
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    origin: Origin,
     router: axum::Router,
 ) {
-    let service = service_fn(move |request: http::Request<Incoming>| {
+    let service = service_fn(move |mut request: http::Request<Incoming>| {
+        request.extensions_mut().insert(origin.clone());
         metrics::observe(router.clone(), request.map(Body::new))
     });
     let connection = http1::Builder::new()
@@ -117,7 +127,11 @@ mod tests {
             ("GET / HTTP/1.1\r\n\r\n", true),
         ] {
             let (mut client, server) = tokio::io::duplex(1024);
-            tokio::spawn(serve_connection(server, axum::Router::new().fallback(slow)));
+            tokio::spawn(serve_connection(
+                server,
+                Origin::default(),
+                axum::Router::new().fallback(slow),
+            ));
             client.write_all(request.as_bytes()).await.unwrap();
             let mut response = String::new();
             let closed =

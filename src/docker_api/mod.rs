@@ -36,10 +36,14 @@ pub use models::{NetworkResource, ToJson, container_of, mode_name};
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};
 
+use crate::identity::origin::Origin;
 use events::EventLog;
 use lifecycle::Lifecycle;
 use request::Call;
 use routes::Context;
+
+/// The request header in which `swarmd proxy` names its client's user.
+const USER_HEADER: &str = "swarm-user";
 
 /// The request handler. Clones share their state.
 #[derive(Clone)]
@@ -59,6 +63,7 @@ impl Api {
                 node,
                 lifecycle,
                 events,
+                actor: Arc::default(),
             }),
             _event_recorder: Arc::new(AbortOnDropHandle::new(recorder)),
         }
@@ -68,8 +73,32 @@ impl Api {
         self.context.node.borrow().state.clone()
     }
 
+    /// Returns a handler that acts for the client of `request`, as its listener identified it.
+    fn acting_for(&self, request: &Request) -> Api {
+        let origin = request.extensions().get::<Origin>().cloned();
+        let Origin {
+            mut actor,
+            may_delegate,
+        } = origin.unwrap_or_default();
+        let user = request.headers().get(USER_HEADER).filter(|_| may_delegate);
+        if let Some(user) = user.and_then(|user| user.to_str().ok()) {
+            user.clone_into(&mut actor.user);
+        }
+        let context = Context {
+            actor: Arc::new(actor),
+            ..Context::clone(&self.context)
+        };
+        Api {
+            context: Arc::new(context),
+            ..self.clone()
+        }
+    }
+
     pub(crate) fn router(self) -> Router {
-        Router::new().fallback(move |request: Request| async move { self.handle(request).await })
+        Router::new().fallback(move |request: Request| {
+            let api = self.acting_for(&request);
+            async move { api.handle(request).await }
+        })
     }
 
     /// Serves one request. Failures become Docker's JSON error responses.

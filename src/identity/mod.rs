@@ -25,6 +25,7 @@ pub mod enroll;
 pub(crate) mod external_ca;
 pub(crate) mod files;
 pub mod keys;
+pub mod origin;
 pub mod pki;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,7 @@
 //! The two request handlers behind the proxy.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::response::Response;
 use http::{HeaderValue, Method};
@@ -10,11 +12,12 @@ use super::upstream::{self, Upstream};
 use crate::docker_api::{Api, Result};
 
 /// This process's implementation of the swarm routes (the *swarm API*), and the host's Engine.
+#[derive(Clone)]
 pub(crate) struct Backends {
     pub api: Api,
     pub engine: Upstream,
     /// The `Api-Version` header of the Engine's last ping.
-    pub engine_version: Mutex<Option<HeaderValue>>,
+    pub engine_version: Arc<Mutex<Option<HeaderValue>>>,
 }
 
 impl Backends {

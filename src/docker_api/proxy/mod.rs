@@ -13,8 +13,6 @@ mod system;
 mod table;
 mod upstream;
 
-use std::sync::Arc;
-
 use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
@@ -27,13 +25,16 @@ use table::Route;
 
 /// Returns a router that presents `api` and `engine` as one Docker Engine.
 pub(crate) fn router(api: Api, engine: Upstream) -> Router {
-    let backends = Arc::new(Backends {
+    let backends = Backends {
         api,
         engine,
         engine_version: Default::default(),
-    });
+    };
     into_router(move |request| {
-        let backends = backends.clone();
+        let backends = Backends {
+            api: backends.api.acting_for(&request),
+            ..backends.clone()
+        };
         async move { route(&backends, request).await }
     })
 }

@@ -12,12 +12,13 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt as _;
-use http::Method;
+use http::{HeaderValue, Method};
 
 use super::table::Route;
 use super::upstream::{self, Upstream};
 use super::{into_router, system};
-use crate::docker_api::{Error, Result};
+use crate::docker_api::{Error, Result, USER_HEADER};
+use crate::identity::origin::Origin;
 
 /// Time after which a manager that has not answered a probe counts as hung.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +42,7 @@ struct Proxy {
 }
 
 impl Proxy {
-    async fn route(self, request: Request) -> Result<Response> {
+    async fn route(self, mut request: Request) -> Result<Response> {
         let route = Route::of(request.method(), request.uri());
         let timeout = match route {
             Route::Engine => return self.engine.forward(request).await,
@@ -52,6 +53,11 @@ impl Proxy {
         if let Err(error) = self.probe(timeout).await {
             return self.route_without_manager(route, request, error).await;
         }
+        // The manager believes this header, so a value from the client must never reach it.
+        let origin = request.extensions().get::<Origin>();
+        let user = origin.and_then(|origin| HeaderValue::from_str(&origin.actor.user).ok());
+        let user = user.unwrap_or(HeaderValue::from_static("unknown"));
+        request.headers_mut().insert(USER_HEADER, user);
         let (method, uri) = (request.method().clone(), request.uri().to_string());
         let response = tokio::select! {
             response = self.manager.forward(request) => response,

@@ -27,23 +27,25 @@ use super::lifecycle::Lifecycle;
 use super::registry;
 use super::request::{ApiVersion, Call};
 use super::state::LocalNode;
+use crate::api::admin::Actor;
 use response::{empty, json};
 
 /// The time allowed for producing the response headers. Streamed bodies have no deadline.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The state shared by all requests.
+/// The state shared by all requests, and the actor of one.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub node: watch::Receiver<LocalNode>,
     pub lifecycle: Lifecycle,
     pub events: Arc<EventLog>,
+    pub actor: Arc<Actor>,
 }
 
 impl Context {
     /// Returns a client of the local manager, or status 503 if this node is not a manager.
     pub(crate) fn client(&self) -> Result<Client> {
-        Client::new(&self.node.borrow())
+        Client::new(&self.node.borrow(), self.actor.clone())
     }
 }
 

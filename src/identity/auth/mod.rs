@@ -1,5 +1,6 @@
 //! Authentication and authorization of requests.
 
+pub(crate) mod actor;
 pub(super) mod audit;
 pub(crate) mod authorize;
 pub(crate) mod epoch;

@@ -24,6 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::{SecurityConfig, TlsError};
 use crate::api::time;
 use crate::identity::clock::Clock;
+use crate::identity::origin::Origin;
 use crate::identity::pki::cert::{CertError, Certificate, Subject};
 use crate::identity::tls;
 
@@ -388,6 +389,8 @@ pub struct Connection {
     pub chain: Arc<[CertificateDer<'static>]>,
     /// Identity in the leaf certificate, if present and complete.
     pub subject: Option<Arc<Subject>>,
+    /// The client process; `None` on the remote port.
+    pub origin: Option<Arc<Origin>>,
     /// Closes this connection when cancelled.
     pub close: CancellationToken,
 }
@@ -400,6 +403,7 @@ impl Connection {
             local: true,
             chain: Arc::from([]),
             subject: None,
+            origin: None,
             close,
         }
     }
@@ -419,6 +423,7 @@ impl Connection {
             local: false,
             chain: chain.iter().map(|der| der.clone().into_owned()).collect(),
             subject: subject.map(Arc::new),
+            origin: None,
             close,
         })
     }

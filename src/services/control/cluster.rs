@@ -63,15 +63,15 @@ impl ControlService {
             validate::duration_label(spec.annotations.as_ref(), label)?;
         }
         let rotation = request.rotation.unwrap_or_default();
-        let (store, security) = (self.store.clone(), self.security.clone());
+        let control = self.clone();
         let write = async move {
             // Read in a write transaction, which also sees proposed but unapplied changes.
             let fetch = |tx: &mut Tx| fetch_for_update::<Cluster>(tx, &request.cluster_id);
-            let current = store.update(fetch).await?;
+            let current = control.store.update(fetch).await?;
             // Fail early if the stored root is invalid.
             load_root_ca(&current)?;
             let new_root = if current.version() == version.index && !abort {
-                change::plan_root_change(&current, spec.ca_config(), &security).await?
+                change::plan_root_change(&current, spec.ca_config(), &control.security).await?
             } else {
                 None
             };
@@ -99,7 +99,7 @@ impl ControlService {
                     .map_err(ControlError::internal)?;
                 Ok(tx.update(cluster)?)
             };
-            store.update(update).await
+            control.transact(update).await
         };
         let cluster = Some(redacted(&*self.write(write).await?));
         Ok(Response::new(UpdateClusterResponse { cluster }))

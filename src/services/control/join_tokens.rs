@@ -35,12 +35,13 @@ impl JoinTokens for ControlService {
         &self,
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
+        let control = self.acting_for(&request)?;
         let request = request.into_inner();
         validate(&request)?;
         let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
         let create = move |tx: &mut Tx| create(tx, &cluster_id, request, now);
-        let response = self.update(create).await?;
+        let response = control.finish("create_join_token", control.update(create).await)?;
         if let Some(token) = &response.token {
             tracing::info!(token = token.id, role = token.role, "created join token");
         }
@@ -69,6 +70,7 @@ impl JoinTokens for ControlService {
         &self,
         request: Request<RevokeJoinTokenRequest>,
     ) -> Result<Response<RevokeJoinTokenResponse>, Status> {
+        let control = self.acting_for(&request)?;
         let id_or_text = request.into_inner().token;
         let id = match TokenText::parse(required(&id_or_text)?) {
             Ok(token) => token_id(&token.secret_digest()),
@@ -77,7 +79,7 @@ impl JoinTokens for ControlService {
         let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
         let revoke = move |tx: &mut Tx| revoke(tx, &cluster_id, &id, now);
-        let token = self.update(revoke).await?;
+        let token = control.finish("revoke_join_token", control.update(revoke).await)?;
         tracing::info!(token = token.id, "revoked join token");
         let token = Some(token);
         Ok(Response::new(RevokeJoinTokenResponse { token }))

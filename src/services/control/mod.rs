@@ -34,10 +34,11 @@ mod volume;
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
-use tonic::Response;
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
+use tonic::{Request, Response, Status};
 
+use crate::api::admin::Actor;
 use crate::api::admin::join_tokens_server::JoinTokensServer;
 use crate::api::admin::nodes_server::NodesServer;
 use crate::api::types::control_server::ControlServer;
@@ -46,6 +47,7 @@ use crate::api::types::{
     ListServicesRequest, ListTasksRequest, Version,
 };
 use crate::identity::SecurityConfig;
+use crate::identity::auth::actor;
 use crate::services::allocator::Allocator;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
 
@@ -114,6 +116,8 @@ pub struct ControlService {
     paged_list_permits: Arc<Semaphore>,
     allocator: Allocator,
     ports: service::ports::PortIndex,
+    /// The client of the request being served; see [`ControlService::acting_for`].
+    actor: Arc<Actor>,
 }
 
 impl ControlService {
@@ -128,6 +132,7 @@ impl ControlService {
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
+            actor: Arc::default(),
             store,
             security,
             members,
@@ -151,6 +156,33 @@ impl ControlService {
         let routes = list::route::<ListSecretsRequest>(routes, self);
         let routes = list::route::<ListServicesRequest>(routes, self);
         list::route::<ListTasksRequest>(routes, self)
+    }
+
+    /// Returns a service whose transactions run in the name of the request's actor.
+    fn acting_for<T>(&self, request: &Request<T>) -> Result<ControlService, Status> {
+        Ok(ControlService {
+            actor: Arc::new(actor::of(request)?),
+            ..self.clone()
+        })
+    }
+
+    /// Converts a handler's result, and logs the refusal of a request that is not a read.
+    fn finish<R>(&self, method: &str, result: ControlResult<R>) -> Result<R, Status> {
+        if let Err(error) = &result
+            && !method.starts_with("get_")
+            && !method.starts_with("list_")
+        {
+            tracing::info!(
+                target: "audit",
+                method,
+                user = self.actor.user,
+                listener = self.actor.listener,
+                node = self.actor.node_id,
+                error = error.to_string(),
+                "request refused"
+            );
+        }
+        Ok(result?)
     }
 
     /// Serves a point read. Use [`ControlService::list`] for scans.
@@ -217,8 +249,27 @@ impl ControlService {
         &self,
         f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send + 'static,
     ) -> ControlResult<R> {
-        let store = self.store.clone();
-        self.write(async move { store.update(f).await }).await
+        let control = self.clone();
+        self.write(async move { control.transact(f).await }).await
+    }
+
+    /// Runs one transaction for a client. Every change that a client makes passes through here.
+    /// Call it within [`ControlService::write`].
+    async fn transact<R: Send>(
+        &self,
+        f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send,
+    ) -> ControlResult<R> {
+        let run = |tx: &mut Tx| -> ControlResult<R> {
+            let result = f(tx)?;
+            let changes = tx.changed();
+            tracing::debug!(
+                user = self.actor.user,
+                changes = changes.len(),
+                "client transaction"
+            );
+            Ok(result)
+        };
+        self.store.update(run).await
     }
 
     /// Deletes an object, unless `before_delete`, which runs in the same transaction, fails.

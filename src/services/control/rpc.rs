@@ -20,7 +20,9 @@ macro_rules! control_service {
                 &self,
                 request: Request<$request>,
             ) -> Result<Response<$response>, Status> {
-                Ok(ControlService::$method(self, request.into_inner()).await?)
+                let control = self.acting_for(&request)?;
+                let result = ControlService::$method(&control, request.into_inner()).await;
+                control.finish(stringify!($method), result)
             })+
             $(async fn $list(
                 &self,
@@ -32,7 +34,9 @@ macro_rules! control_service {
                 &self,
                 request: Request<$meta_request>,
             ) -> Result<Response<$meta_response>, Status> {
-                Ok(ControlService::$meta(self, request).await?)
+                let control = self.acting_for(&request)?;
+                let result = ControlService::$meta(&control, request).await;
+                control.finish(stringify!($meta), result)
             })+
         }
     };

@@ -31,7 +31,7 @@ impl ControlService {
         request: RemoveTaskRequest,
     ) -> ControlResult<Response<RemoveTaskResponse>> {
         required(&request.task_id)?;
-        let store = self.store.clone();
+        let control = self.clone();
         self.write(async move {
             let id = request.task_id.as_str();
             let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
@@ -40,7 +40,7 @@ impl ControlService {
                 tx.delete::<Task>(id)?;
                 Ok((task, has_service))
             };
-            let (task, has_service) = store.update(remove).await?;
+            let (task, has_service) = control.transact(remove).await?;
             if has_service {
                 let service = task.service_id.as_str();
                 tracing::warn!(

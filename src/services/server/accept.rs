@@ -16,6 +16,7 @@ use super::control_socket::ControlSocket;
 use super::handshake_error;
 use super::quota::{Holder, Permit, Quota};
 use crate::identity::SecurityConfig;
+use crate::identity::origin::Origin;
 use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
 
 /// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
@@ -237,6 +238,7 @@ impl Acceptor {
 
     async fn handshake_control(self: Arc<Self>, stream: UnixStream) -> io::Result<Accepted> {
         let permit = acquire(&self.authenticated, None)?;
+        let origin = Origin::of_peer(&stream, "control").await?;
         // Peek at the first byte to detect TLS. With a capacity of 1, later reads are unbuffered.
         let mut stream = BufReader::with_capacity(1, stream);
         let transport: Box<dyn Io> = if stream.fill_buf().await? == [TLS_HANDSHAKE] {
@@ -245,7 +247,10 @@ impl Acceptor {
         } else {
             Box::new(stream)
         };
-        let connection = Connection::local(self.close_all.child_token());
+        let connection = Connection {
+            origin: Some(Arc::new(origin)),
+            ..Connection::local(self.close_all.child_token())
+        };
         Ok(Accepted {
             transport,
             connection,

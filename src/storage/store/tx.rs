@@ -306,6 +306,12 @@ impl Tx {
         undone
     }
 
+    /// Returns this transaction's changes so far, in order. Updates include the old object.
+    pub(crate) fn changed(&self) -> Vec<Arc<Change>> {
+        let changes = self.changes.iter();
+        changes.map(|change| change.change.clone()).collect()
+    }
+
     pub(super) fn changes(&self) -> &[TxChange] {
         &self.changes
     }

@@ -141,18 +141,18 @@ impl ControlService {
             tokio::time::sleep(DEMOTION_POLL_INTERVAL).await;
         }
         let members = self.members.members();
-        let store = self.store.clone();
+        let control = self.clone();
         self.write(async move {
             let id = request.node_id.as_str();
             let remove = |tx: &mut Tx, id: &str| remove(tx, id, members.as_deref(), &removal);
-            let orphan_outcome = store.update(|tx: &mut Tx| {
+            let orphan_outcome = control.transact(|tx: &mut Tx| {
                 if merge_pairs {
                     pairs::remove_swarmd(tx, id, remove)?;
                 }
                 remove(tx, id)
             });
             if orphan_outcome.await? == OrphanOutcome::NeedsBatches {
-                orphans::orphan_with_retries(&store, id).await?;
+                orphans::orphan_with_retries(&control.store, id).await?;
             }
             Ok(())
         })

@@ -217,11 +217,12 @@ impl Nodes for ControlService {
         &self,
         request: Request<PairEngineRequest>,
     ) -> Result<Response<PairEngineResponse>, Status> {
+        let control = self.acting_for(&request)?;
         let manager_id = Caller::of(&request)?.node_id;
         let request = request.into_inner();
         required(&request.engine_id)?;
         let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &request);
-        self.update(create).await?;
+        control.update(create).await?;
         Ok(Response::new(PairEngineResponse {}))
     }
 
@@ -229,13 +230,14 @@ impl Nodes for ControlService {
         &self,
         request: Request<RenewNodeCertificateRequest>,
     ) -> Result<Response<RenewNodeCertificateResponse>, Status> {
+        let control = self.acting_for(&request)?;
         let id = request.into_inner().node_id;
         required(&id)?;
         let renew = move |tx: &mut Tx| {
             let node = fetch_for_update::<Node>(tx, &id)?;
             Ok(request_renewal(tx, &node)?)
         };
-        self.update(renew).await?;
+        control.finish("renew_node_certificate", control.update(renew).await)?;
         Ok(Response::new(RenewNodeCertificateResponse {}))
     }
 
@@ -263,11 +265,12 @@ impl Nodes for ControlService {
         &self,
         request: Request<RestoreNodeRequest>,
     ) -> Result<Response<RestoreNodeResponse>, Status> {
+        let control = self.acting_for(&request)?;
         let id = request.into_inner().node_id;
         required(&id)?;
         let clock = self.security.clock().clone();
         let restore = move |tx: &mut Tx| restore(tx, &id, &clock);
-        let node = self.update(restore).await?;
+        let node = control.finish("restore_node", control.update(restore).await)?;
         tracing::info!(node_id = node.node_id, "restored removed node");
         Ok(Response::new(RestoreNodeResponse { node: Some(node) }))
     }

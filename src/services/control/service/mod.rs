@@ -37,12 +37,11 @@ impl ControlService {
             spec: Some(spec),
             ..Default::default()
         };
-        let store = self.store.clone();
-        let ports = self.ports.clone();
+        let control = self.clone();
         let write = async move {
             let endpoint = service.spec().endpoint.as_ref();
-            let claim = claim_ports(ports, &service.id, endpoint).await?;
-            store.update(|tx| create(tx, service, &claim)).await
+            let claim = claim_ports(control.ports.clone(), &service.id, endpoint).await?;
+            control.transact(|tx| create(tx, service, &claim)).await
         };
         let service = Some(Arc::unwrap_or_clone(self.write(write).await?));
         Ok(Response::new(CreateServiceResponse { service }))

@@ -46,18 +46,20 @@ impl ControlService {
             spec,
             rollback: rollback == Rollback::Previous,
         };
-        let store = self.store.clone();
-        let ports = self.ports.clone();
+        let control = self.clone();
         let write = async move {
             // A rollback claims the ports of the previous spec. Reading it outside the transaction
             // is safe: if the service changes meanwhile, the transaction's version check fails.
-            let stored = store.view(|tx| tx.get::<Service>(&change.id))?;
+            let stored = control.store.view(|tx| tx.get::<Service>(&change.id))?;
             let new = match &stored {
                 Some(stored) if change.rollback => stored.previous_spec(),
                 _ => &change.spec,
             };
-            let claim = claim_ports(ports, &change.id, new.endpoint.as_ref()).await?;
-            store.update(|tx: &mut Tx| update(tx, change, &claim)).await
+            let claim =
+                claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;
+            control
+                .transact(|tx: &mut Tx| update(tx, change, &claim))
+                .await
         };
         let service = Some(Arc::unwrap_or_clone(self.write(write).await?));
         Ok(Response::new(UpdateServiceResponse { service }))

@@ -3,7 +3,7 @@
 //! [`Proxied`] runs before authorization on both listeners and forwards the methods marked in
 //! [`crate::api::roles`]. It never decodes messages, so all methods and stream types share one
 //! path. Network calls carry the caller's identity in metadata, which the leader authorizes.
-//! Control socket calls use this manager's identity.
+//! Control socket calls use this manager's identity, and name their actor in metadata.
 //!
 //! - A call is forwarded at most one hop, so it cannot loop.
 //! - A call is retried only if it was not executed or is idempotent. Otherwise the caller is told
@@ -31,13 +31,14 @@ use http::{Request, Response};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tower::Service;
 
 use super::quota::{Holder, Permit, Quota};
 use crate::api::roles::{self, MethodAuth, Role};
 use crate::identity::SecurityConfig;
-use crate::identity::auth::forwarded;
+use crate::identity::auth::{actor, forwarded};
 use crate::identity::tls::connect::Connection;
 use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use body::RelayedBody;
@@ -221,6 +222,9 @@ fn forwarded_head(incoming: &Parts, connection: &Connection) -> Result<Parts, St
     if connection.local {
         forwarded::strip_metadata(&mut head.headers);
         head.headers.remove(METADATA_READ);
+        let mut metadata = MetadataMap::from_headers(head.headers);
+        actor::pass_on(&actor::of_local(connection, &metadata)?, &mut metadata);
+        head.headers = metadata.into_headers();
     } else {
         forwarded::set_origin(&mut head.headers, connection)?;
     }

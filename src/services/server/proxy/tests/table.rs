@@ -76,6 +76,7 @@ impl RequestFactory {
             local: false,
             chain: chain.iter().map(|byte| vec![*byte].into()).collect(),
             subject,
+            origin: None,
             close: CancellationToken::new(),
         }
     }
