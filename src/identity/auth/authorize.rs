@@ -400,6 +400,7 @@ mod tests {
                 units: vec![unit.into()],
             };
             Connection {
+                origin: None,
                 remote_addr: Some(ADDRESS.parse().unwrap()),
                 local: false,
                 chain: Arc::from([vec![0u8].into()]),
