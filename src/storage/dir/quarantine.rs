@@ -175,6 +175,7 @@ pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
         erase(&path)?;
     }
     Marker::JoinPending.clear(dir)?;
+    Marker::BackupCommand.clear(dir)?;
     remove_if_empty(&dir.safety());
     sync_dir(dir.path())
 }

@@ -1,4 +1,4 @@
-//! The two markers in `safety/`. They are outside `raft/`, so that they outlive the raft data.
+//! The markers in `safety/`. They are outside `raft/`, so that they outlive the raft data.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,6 +15,8 @@ pub(crate) enum Marker {
     /// The node has yet to finish a join, and must not create a cluster. The text is the address
     /// that `swarm-db rejoin` was given, if any.
     JoinPending,
+    /// `--backup-command` has yet to succeed. The text is the path of the backup.
+    BackupCommand,
 }
 
 impl Marker {
@@ -48,6 +50,7 @@ impl Marker {
         dir.safety().join(match self {
             Marker::ForceFlagUsed => "force-new-cluster",
             Marker::JoinPending => "join-pending",
+            Marker::BackupCommand => "backup-command",
         })
     }
 }

@@ -14,7 +14,7 @@
 //! raft/incoming/             snapshots being received
 //! raft/backup/               checkpoint of a backup in progress
 //! worker/                    unused; left by earlier builds and erased with the node
-//! safety/                    two markers that outlive the raft data; see `safety`
+//! safety/                    markers that outlive the raft data; see `safety`
 //! quarantine/raft-<time>/    state that the node gave up; see `quarantine`
 //! ```
 //!

@@ -491,10 +491,18 @@ fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
         &output_text(&node.ctl_output(&["backup", "create"])),
         failure,
     );
+    // A restart repeats the command, so it does not hide the failure.
+    node.kill();
+    node.start_and_wait_ready();
     wait_for("doctor reports it", TIMEOUT, || {
         let report = output_text(&node.ctl_output(&["doctor"]));
         report.contains(failure).then_some(()).ok_or(report)
     });
+    node.kill();
+    std::fs::remove_file(&copies).unwrap();
+    std::fs::create_dir(&copies).unwrap();
+    node.start_and_wait_ready();
+    wait_for_copies(1);
 }
 
 #[test]

@@ -9,7 +9,8 @@
 //! trust a manager that is restored from an earlier one, or its key may have been discarded.
 //!
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
-//! is also logged and retried.
+//! is also logged and retried. A `--backup-command` that has not succeeded runs again at the next
+//! start.
 
 mod command;
 mod schedule;
@@ -18,9 +19,10 @@ mod stopped;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
@@ -35,6 +37,7 @@ use crate::storage::backup::{
 };
 use crate::storage::db::DbError;
 use crate::storage::dir::files;
+use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, Table};
 
@@ -42,12 +45,8 @@ pub use stopped::{OfflineBackupOptions, back_up_stopped};
 
 /// Directory under `raft/` that holds the checkpoint during a backup.
 const STAGING_DIR: &str = "backup";
-/// Interval for rereading the wall clock, in case it has been changed.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval for noticing a rotation of the root CA or the unlock key.
-const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Poll interval while a joining manager's store has no cluster object yet.
-const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for noticing the end of a join, a change of the wall clock, or a key rotation.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
 /// The backup settings of a manager.
@@ -256,79 +255,76 @@ impl Backups {
         let Some(script) = &self.options().command else {
             return Ok(());
         };
-        let run = self
-            .shared
-            .stop
-            .run_until_cancelled(command::run(script, path));
-        run.await.ok_or(BackupError::Cancelled)?.map_err(|error| {
+        let (shared, text) = (self.shared.clone(), path.to_string_lossy().into_owned());
+        // On a full disk, copying the backup matters more than the marker.
+        let _ = blocking(move || Marker::BackupCommand.set(&shared.parts.state_dir, &text)).await;
+        let shared = self.shared.clone();
+        let run = shared.stop.run_until_cancelled(command::run(script, path));
+        if let Err(error) = run.await.ok_or(BackupError::Cancelled)? {
+            tracing::error!(%error, "backup command failed");
             let (path, reason) = (path.to_owned(), error.to_string());
             let failure = BackupFailure::Command { path, reason };
-            self.shared.state.lock().error = Some((failure.to_string(), unix_now()));
-            failure
-        })
+            shared.state.lock().error = Some((failure.to_string(), unix_now()));
+            return Err(failure);
+        }
+        let _ = blocking(move || Marker::BackupCommand.clear(&shared.parts.state_dir)).await;
+        Ok(())
     }
 
     async fn run_schedule(&self) {
-        let shared = &self.shared;
-        let parts = &shared.parts;
-        // An interrupted backup may have left its checkpoint behind.
+        let (shared, parts) = (&self.shared, &self.shared.parts);
+        // An interrupted backup may have left its checkpoint behind, or its command undone.
         let guard = shared.backup_lock.clone().lock_owned().await;
         let task_shared = shared.clone();
-        blocking(move || {
+        let (unfinished, guard) = blocking(move || {
             task_shared.remove_staging();
-            drop(guard);
+            let marker = Marker::BackupCommand.read(&task_shared.parts.state_dir);
+            (marker.ok().flatten(), guard)
         })
         .await;
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
+        let guard = unfinished.is_some().then_some(guard);
         shared.load_newest(directory.clone()).await;
+        if let Some(path) = unfinished {
+            // A failure is recorded in the status.
+            let _ = self.run_command(Path::new(&path)).await;
+        }
+        drop(guard);
         let Some(interval) = parts.options.interval else {
             return;
         };
+        while parts.store.len(Table::Cluster) == 0 {
+            sleep(POLL_INTERVAL).await;
+        }
         let mut failures = 0;
         loop {
-            let newest = shared.state.lock().newest_unix_s;
-            let now = unix_now();
-            let delay = match parts.store.len(Table::Cluster) {
-                0 => STATE_POLL_INTERVAL,
-                _ => schedule::due_in(newest, now, interval, failures),
-            };
-            let next = now.saturating_add(delay.as_secs().try_into().unwrap_or(i64::MAX));
+            let (now, started) = (unix_now(), Instant::now());
+            let delay = schedule::due_in(self.state().newest_unix_s, now, interval, failures);
+            let next = now.saturating_add_unsigned(delay.as_secs());
             shared.state.lock().next_unix_s = Some(next);
-            let may_start_early = failures == 0 && parts.store.len(Table::Cluster) > 0;
-            tokio::select! {
-                () = sleep_until(next) => {}
-                () = self.wait_until_outdated(), if may_start_early => {}
-            }
-            if parts.store.len(Table::Cluster) == 0 {
-                continue;
+            // Either clock ends the wait, so a backward jump of the wall clock does not extend it.
+            while started.elapsed() < delay
+                && unix_now() <= next
+                && (failures > 0 || !self.is_outdated())
+            {
+                sleep(POLL_INTERVAL.min(delay.saturating_sub(started.elapsed()))).await;
             }
             match self.create(None, None, |_| {}).await {
-                Ok(written) => {
-                    failures = 0;
-                    self.prune(directory.clone(), written.path).await;
-                }
-                // The backup itself is good, and more of them would only fill the disk.
-                Err(BackupFailure::Command { path, reason }) => {
-                    tracing::error!(reason, "backup command failed");
+                // If only the command failed, more backups would only fill the disk.
+                Ok(CompletedBackup { path, .. }) | Err(BackupFailure::Command { path, .. }) => {
                     failures = 0;
                     self.prune(directory.clone(), path).await;
                 }
                 // Check again shortly: the backup in progress may make this one unnecessary.
-                Err(BackupFailure::Busy) => sleep_until(unix_now() + 1).await,
+                Err(BackupFailure::Busy) => sleep(POLL_INTERVAL).await,
                 Err(_) if shared.stop.is_cancelled() => return,
                 Err(error) => {
                     failures += 1;
                     tracing::error!(%error, failures, "scheduled backup failed; will retry");
                 }
             }
-        }
-    }
-
-    async fn wait_until_outdated(&self) {
-        while !self.is_outdated() {
-            tokio::time::sleep(ROTATION_CHECK_INTERVAL).await;
         }
     }
 
@@ -343,18 +339,6 @@ impl Backups {
                 }
             }
             Err(error) => tracing::error!(%error, "failed to prune backups"),
-        }
-    }
-}
-
-/// Sleeps until the wall clock reaches `unix_s`. A backward clock jump does not extend the sleep.
-async fn sleep_until(unix_s: i64) {
-    let (start_unix_s, start) = (unix_now(), Instant::now());
-    loop {
-        let remaining = schedule::remaining(unix_s, start_unix_s, unix_now(), start.elapsed());
-        tokio::time::sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
-        if remaining <= CLOCK_CHECK_INTERVAL {
-            return;
         }
     }
 }

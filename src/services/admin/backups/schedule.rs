@@ -1,4 +1,4 @@
-//! Pure functions that compute when the next backup is due.
+//! The computation of when the next backup is due.
 
 use std::time::Duration;
 
@@ -29,22 +29,6 @@ pub(crate) fn due_in(
     }
 }
 
-/// Returns the time left until `due_unix_s`, in a wait that began at `wait_start_unix_s` and has
-/// lasted `waited` by the monotonic clock. A forward jump of the wall clock shortens the wait, but
-/// a backward jump does not extend it.
-pub(crate) fn remaining(
-    due_unix_s: i64,
-    wait_start_unix_s: i64,
-    now_unix_s: i64,
-    waited: Duration,
-) -> Duration {
-    let until_due = |from: i64| {
-        let seconds = u64::try_from(due_unix_s.saturating_sub(from)).unwrap_or(0);
-        Duration::from_secs(seconds)
-    };
-    until_due(now_unix_s).min(until_due(wait_start_unix_s).saturating_sub(waited))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,22 +45,6 @@ mod tests {
         assert_eq!(due_in(Some(1_000_000), 1_900_000, HOUR, 0), Duration::ZERO);
         // The clock was set back.
         assert_eq!(due_in(Some(1_000_000), 10, HOUR, 0), HOUR);
-    }
-
-    #[test]
-    fn backward_clock_jump_does_not_extend_wait() {
-        let started = 1_900_000_000;
-        let due_at = started + 3600;
-        let half = HOUR / 2;
-        assert_eq!(remaining(due_at, started, started, Duration::ZERO), HOUR);
-        assert_eq!(remaining(due_at, started, started + 1800, half), half);
-        // The clock jumps forward, and then back by years.
-        assert_eq!(remaining(due_at, started, due_at + 5, half), Duration::ZERO);
-        assert_eq!(remaining(due_at, started, 1_700_000_000, half), half);
-        assert_eq!(
-            remaining(due_at, started, 1_700_000_000, HOUR),
-            Duration::ZERO
-        );
     }
 
     #[test]
