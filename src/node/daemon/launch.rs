@@ -185,9 +185,7 @@ impl Launch {
     }
 
     pub(crate) fn listen_addr(&self) -> SocketAddr {
-        self.settings
-            .listen_addr
-            .unwrap_or(self.config.listen_remote)
+        self.settings.listen_addr(&self.config)
     }
 
     /// Returns the address that the node would advertise, if it is valid.

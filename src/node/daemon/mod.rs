@@ -53,6 +53,7 @@ use crate::storage::recovery::OPEN_BYTES_MIN;
 use launch::Launch;
 use pairing::Pairing;
 use settings::Settings;
+pub use settings::adopt_address;
 use status::StatusTask;
 
 /// The process exits if a graceful stop takes longer.

@@ -1,11 +1,13 @@
 //! Node settings that were given through the Docker API, kept in `node.json` until the node leaves.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use crate::node::{NodeConfig, addresses};
+use crate::node::NodeConfig;
+use crate::node::addresses::{self, DEFAULT_REMOTE_PORT};
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 
@@ -15,7 +17,10 @@ use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
 pub(crate) struct Settings {
     pub listen_addr: Option<SocketAddr>,
     pub advertise_addr: Option<String>,
-    /// This host's address on the route to the manager that it joined through.
+    /// The port that the workers of a restored backup know. Used unless a port is given.
+    pub restored_port: Option<u16>,
+    /// This host's address on the route to the manager that it joined through, or the one that the
+    /// workers of a restored backup know.
     pub source_addr: Option<IpAddr>,
     pub data_path_addr: Option<String>,
     /// The manager to dial until the agent has saved a list of managers.
@@ -49,10 +54,20 @@ impl Settings {
         Ok(write_atomic(&dir.node_json(), &content, FILE_MODE)?)
     }
 
+    /// Returns the address to listen on.
+    pub(crate) fn listen_addr(&self, config: &NodeConfig) -> SocketAddr {
+        let mut listen = config.listen_remote;
+        let advertise = self.advertise_addr.as_ref().or(config.advertise_remote.as_ref());
+        if listen.port() == DEFAULT_REMOTE_PORT && !advertise.is_some_and(|a| addresses::has_port(a)) {
+            listen.set_port(self.restored_port.unwrap_or(DEFAULT_REMOTE_PORT));
+        }
+        self.listen_addr.unwrap_or(listen)
+    }
+
     /// Returns the address to advertise: the one that was given or, unless the listener is bound
     /// to one, the source address of the join for as long as this host has it.
     pub(crate) fn advertise_addr(&self, config: &NodeConfig) -> Option<String> {
-        let listen = self.listen_addr.unwrap_or(config.listen_remote);
+        let listen = self.listen_addr(config);
         let is_usable = |ip: &IpAddr| listen.ip().is_unspecified() && addresses::is_local(*ip);
         let given = self
             .advertise_addr
@@ -63,10 +78,53 @@ impl Settings {
 
     /// Overrides the listen and advertise addresses. The saved join address is only a fallback.
     pub(crate) fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
-        config.listen_remote = self.listen_addr.unwrap_or(config.listen_remote);
+        config.listen_remote = self.listen_addr(config);
         config.advertise_remote = self.advertise_addr(config);
         if config.join_addr.is_none() && !dir.state_json().exists() {
             config.join_addr.clone_from(&self.join_addr);
         }
+    }
+}
+
+/// Makes the backup that was restored to `dir` serve at an address that its workers know, even if
+/// the backed-up manager had it from a flag or this is another manager's host.
+///
+/// `managers` are the advertised addresses, beginning with that of the backed-up manager. Returns
+/// the first that this host has. Without one, only the port is adopted.
+pub fn adopt_address(dir: &Path, managers: &[SocketAddr]) -> anyhow::Result<Option<SocketAddr>> {
+    let dir = StateDir::open(dir)?;
+    let mut settings = Settings::load(&dir)?;
+    let local = managers.iter().find(|addr| addresses::is_local(addr.ip()));
+    if local.is_some() && local != managers.first() {
+        (settings.listen_addr, settings.advertise_addr) = (None, None);
+        settings.data_path_addr = None;
+    }
+    settings.source_addr = local.map(SocketAddr::ip);
+    settings.restored_port = local.or(managers.first()).map(SocketAddr::port);
+    settings.save(&dir)?;
+    Ok(local.copied())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_manager_adopts_the_address_that_this_host_has() {
+        let [own, local] = ["198.51.100.1:2400", "127.0.0.1:2378"].map(|a| a.parse().unwrap());
+        let restore = |managers: &[SocketAddr]| {
+            let dir = tempfile::tempdir().unwrap();
+            let saved = r#"{"advertise_addr": "198.51.100.1"}"#;
+            std::fs::write(dir.path().join("node.json"), saved).unwrap();
+            let adopted = adopt_address(dir.path(), managers).unwrap();
+            let settings = Settings::load(&StateDir::open(dir.path()).unwrap()).unwrap();
+            (adopted, settings.advertise_addr, settings.restored_port)
+        };
+        assert_eq!(restore(&[own, local]), (Some(local), None, Some(2378)));
+        // The address may be that of a NAT gateway.
+        assert_eq!(
+            restore(&[own]),
+            (None, Some("198.51.100.1".into()), Some(2400))
+        );
     }
 }

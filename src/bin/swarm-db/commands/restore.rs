@@ -10,6 +10,7 @@ use swarm_manager::api::time;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::node::daemon::adopt_address;
 use swarm_manager::storage::backup::{self, Backup};
 use swarm_manager::storage::dir::remedy::Remedy;
 
@@ -53,6 +54,15 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let ring = parse_node_keys(&key_file, &name, &key_valid_when, &args.unlock.read()?)?.ring;
     warn_if_ca_passphrase_missing(backup.manifest());
     ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
+    let members = backup.manifest().members.iter().map(|member| &member.address);
+    let addresses = [&backup.manifest().address].into_iter().chain(members);
+    let addresses = Vec::from_iter(addresses.filter_map(|address| address.parse().ok()));
+    if adopt_address(&args.dir, &addresses)?.is_none() {
+        eprintln!(
+            "warning: this host has no address that the workers know; if one is forwarded to it, \
+             give that as --advertise-addr"
+        );
+    }
     let _ = io::stdout().write_all(report(&backup, &args.dir.display().to_string()).as_bytes());
     Ok(Outcome::Success)
 }
