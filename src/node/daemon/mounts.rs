@@ -8,17 +8,24 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use tokio::net::UnixStream;
+use tonic::transport::Channel;
 
-use super::pairing::text;
+use super::pairing::{RPC_TIMEOUT, text};
+use crate::api::task::restart_condition;
+use crate::api::types::control_client::ControlClient;
+use crate::api::types::restart_policy::RestartCondition;
+use crate::api::types::{GetTaskRequest, Task};
 use crate::docker_api::proxy::Upstream;
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
-/// Kills the task containers whose mount of the Docker socket or of `api_socket` is dead, so that
-/// they are replaced. Returns the names of all other containers that mount a former socket.
+/// Kills the task containers whose mount of the Docker socket or of `api_socket` is dead, if
+/// `manager` is sure to replace them. Returns the names of all other containers that mount a former
+/// socket.
 pub(crate) async fn check(
     engine: &Upstream,
     api_socket: Option<&Path>,
+    manager: Option<Channel>,
 ) -> anyhow::Result<Vec<String>> {
     let sockets = api_socket.into_iter().chain([Path::new(DOCKER_SOCKET)]);
     let sockets: Vec<PathBuf> = sockets.flat_map(Path::canonicalize).collect();
@@ -45,7 +52,8 @@ pub(crate) async fn check(
         let name = text(&details["Name"]).trim_start_matches('/');
         let connected = UnixStream::connect(format!("{process}/root{target}")).await;
         let is_dead = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
-        if is_dead && container["Labels"]["com.docker.swarm.task.id"].is_string() {
+        let task_id = text(&container["Labels"]["com.docker.swarm.task.id"]);
+        if is_dead && get_task(manager.clone(), task_id).await.is_some_and(is_replaced) {
             tracing::warn!(name, "replacing task that mounts a dead Docker socket");
             // After a graceful stop it could exit with status 0, and the `on-failure` restart
             // policy would then not replace it.
@@ -57,6 +65,20 @@ pub(crate) async fn check(
         }
     }
     Ok(names)
+}
+
+async fn get_task(manager: Option<Channel>, id: &str) -> Option<Task> {
+    let mut request = tonic::Request::new(GetTaskRequest { task_id: id.into() });
+    request.set_timeout(RPC_TIMEOUT);
+    let response = ControlClient::new(manager?).get_task(request).await;
+    response.ok()?.into_inner().task
+}
+
+/// Returns whether a task is always replaced after a failure. A job would lose its work.
+fn is_replaced(task: Task) -> bool {
+    restart_condition(&task) != RestartCondition::None
+        && task.spec().restart().max_attempts == 0
+        && task.job_iteration.is_none()
 }
 
 /// Returns the mount point of a deleted file that was named like `socket`. See proc(5).

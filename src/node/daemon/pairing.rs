@@ -42,7 +42,7 @@ use crate::storage::dir::state_dir::StateDir;
 /// An event stream that is held open only to notice the Engine's exit. The filter selects the rare
 /// `daemon` events.
 const QUIET_EVENTS_URI: &str = "/events?filters=%7B%22type%22:%5B%22daemon%22%5D%7D";
-const RPC_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The `Swarm` object of the Engine's `/info`.
 #[derive(Deserialize)]
@@ -268,8 +268,8 @@ impl Pairing {
 
     /// Replaces the tasks that mount a dead Docker socket. Returns the names of the other
     /// containers that mount a former one.
-    pub(crate) async fn check_mounts(&self) -> anyhow::Result<Vec<String>> {
-        mounts::check(&self.engine, self.api_socket.as_deref()).await
+    pub(crate) async fn check_mounts(&self, manager: Option<Channel>) -> anyhow::Result<Vec<String>> {
+        mounts::check(&self.engine, self.api_socket.as_deref(), manager).await
     }
 
     async fn join(

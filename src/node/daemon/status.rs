@@ -174,7 +174,8 @@ impl StatusTask<'_> {
             self.update_silently(|status| status.id = engine_id);
         }
         // A failure here is not a failure to pair.
-        match pairing.check_mounts().await {
+        let manager = self.node.manager().map(|running| running.channel.clone());
+        match pairing.check_mounts(manager).await {
             Ok(names) => self.update_silently(|status| status.stale_mounts = names),
             Err(error) => tracing::warn!(%error, "cannot check the mounts of the Docker socket"),
         }
