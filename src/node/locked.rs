@@ -200,6 +200,7 @@ fn static_status(dir: &Path) -> StatusResponse {
         (subject.node_id, subject.organization)
     });
     StatusResponse {
+        host_id: node_id.clone(),
         node_id,
         cluster_id,
         version: env!("CARGO_PKG_VERSION").to_owned(),

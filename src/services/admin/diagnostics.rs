@@ -92,18 +92,18 @@ impl Diagnostics {
         // An unreadable node must not keep the status from reporting the corruption.
         let node = self.store.view(|tx| tx.get::<Node>(&member.node_id));
         let node = node.ok().flatten();
-        // A pair goes by the name of its Engine.
+        // A pair goes by the name and ID of its Engine, unless that is a member too.
         let engine_id = node.as_deref().and_then(pair::engine_id);
         let engine = engine_id.and_then(|id| self.store.view(|tx| tx.get::<Node>(id)).ok()?);
-        let name = engine
-            .as_deref()
-            .or(node.as_deref())
-            .map(naming::node_display_name);
+        let host = engine.filter(|engine| pair::hidden_swarmd_id(engine).is_some());
+        let host = host.or(node.clone());
+        let name = host.as_deref().map(naming::node_display_name);
         let demoted = node.filter(|node| node.spec().desired_role() == NodeRole::Worker);
         let demoted_at = demoted.and_then(|node| node.meta().updated_at);
         MemberStatus {
             raft_id: member.raft_id,
             node_id: member.node_id.clone(),
+            host_id: host.map_or(member.node_id.clone(), |host| host.id.clone()),
             name: name.unwrap_or_else(|| member.node_id.clone()),
             addr: member.addr.clone(),
             leader: member.leader,

@@ -287,7 +287,10 @@ fn require_control_socket<T>(request: &Request<T>) -> Result<(), Status> {
 impl AdminParts {
     /// Returns the status, with `data_dir_bytes` 0 because measuring it takes a directory walk.
     pub(super) fn status(&self) -> StatusResponse {
+        let group = self.diagnostics.status();
+        let own = group.members.iter().find(|member| member.node_id == self.node_id);
         StatusResponse {
+            host_id: own.map_or(&self.node_id, |own| &own.host_id).clone(),
             node_id: self.node_id.clone(),
             cluster_id: self.cluster_id.clone(),
             version: handshake::release().version,
@@ -304,7 +307,7 @@ impl AdminParts {
             root_key: Some(self.root_key.state()),
             consistency: self.consistency.report(),
             unhealthy: self.liveness.unhealthy(),
-            ..self.diagnostics.status()
+            ..group
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Progress reporting for root CA rotations.
 
+use std::collections::HashMap;
+
 use super::rotation::Issuer;
+use crate::api::pair;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, Node};
@@ -15,7 +18,7 @@ pub struct Progress {
 }
 
 /// A node that has not switched to the new root.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct PendingNode {
     pub node_id: String,
     pub hostname: String,
@@ -24,19 +27,25 @@ pub struct PendingNode {
 }
 
 impl Progress {
-    /// Returns the progress of the cluster's rotation, if one is running.
+    /// Returns the progress of the cluster's rotation, if one is running. `nodes` are as stored;
+    /// a pair counts as one node, which is pending until both of its certificates are renewed.
     pub fn of(cluster: &Cluster, nodes: &[Node]) -> Option<Progress> {
         let root = cluster.root_ca.as_ref()?;
         root.root_rotation.as_ref()?;
         let target = Issuer::desired(root);
-        let pending = nodes.iter().filter(|node| Issuer::of(node) != target);
-        let pending = pending.map(|node| PendingNode {
-            node_id: node.id.clone(),
-            hostname: node.description().hostname.clone(),
-            reason: pending_reason(node),
+        let by_id: HashMap<&str, &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
+        let hosts = nodes.iter().filter(|node| pair::engine_id(node).is_none());
+        let pending = hosts.clone().filter_map(|host| {
+            let swarmd = pair::swarmd_id(host).and_then(|id| by_id.get(id).copied());
+            let mut halves = [host].into_iter().chain(swarmd);
+            Some(PendingNode {
+                node_id: host.id.clone(),
+                hostname: host.description().hostname.clone(),
+                reason: pending_reason(halves.find(|node| Issuer::of(node) != target)?),
+            })
         });
         Some(Progress {
-            nodes: nodes.len(),
+            nodes: hosts.count(),
             pending: pending.collect(),
         })
     }

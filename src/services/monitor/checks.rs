@@ -270,7 +270,7 @@ impl Checks<'_> {
                     fix += &format!(", then `{unlock}`");
                 }
                 if raft.leader_raft_id != 0 {
-                    let id = &member.node_id;
+                    let id = &member.host_id;
                     fix += &format!("; if it is lost for good, `swarmctl node demote {id}`");
                 }
                 let message = format!("{manager} is unreachable");
@@ -315,7 +315,7 @@ impl Checks<'_> {
 
     /// Reports a demotion that waits because the remaining managers would have no quorum.
     fn demotion(&mut self, member: &MemberStatus) {
-        let (raft, name, id) = (self.facts.raft_status(), &member.name, &member.node_id);
+        let (raft, name, id) = (self.facts.raft_status(), &member.name, &member.host_id);
         // Without a leader, the lost quorum is the problem to report.
         let Some(seconds) = member.demotion_seconds.filter(|_| raft.leader_raft_id != 0) else {
             return;
@@ -418,8 +418,8 @@ impl Checks<'_> {
         if let Some(error) = &self.facts.store_error {
             let message = format!("cannot read this manager's store: {error}");
             let fix = "stop it and run `swarm-db verify` on its state directory";
-            let node_id = &self.facts.local.status.node_id;
-            self.add("manager_unhealthy", CRITICAL, node_id, message, fix);
+            let id = &self.facts.local.status.host_id;
+            self.add("manager_unhealthy", CRITICAL, id, message, fix);
         }
     }
 
@@ -485,8 +485,8 @@ impl Checks<'_> {
         let facts = self.facts;
         for manager in facts.managers() {
             if let Some((severity, expiry)) = expiry(manager.node_certificate, manager.now) {
-                let id = &manager.status.node_id;
-                let name = facts.node_name(id);
+                let id = &manager.status.host_id;
+                let name = facts.node_name(&manager.status.node_id);
                 let message = format!("the certificate of manager {name} {expiry}");
                 let fix = format!(
                     "`swarmctl node renew {id}`; without a leader, stop the manager and run \

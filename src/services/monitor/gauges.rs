@@ -68,7 +68,7 @@ impl Gauges {
         let (manager, status) = (&facts.local, &facts.local.status);
         let help = "Identity of this node";
         let set_info = self.register("swarm_node_info", help, ["swarm_id", "node_id"])?;
-        set_info([&status.cluster_id, &status.node_id], 1.0);
+        set_info([&status.cluster_id, &status.host_id], 1.0);
         self.set(
             "swarm_node_manager",
             "1 on a running manager",
@@ -154,7 +154,7 @@ impl Gauges {
         )?;
         for member in status.members.iter().filter(|member| !member.leader) {
             if let Some(lag) = facts.lag(member) {
-                set_lag([&member.node_id, &member.name], lag as f64);
+                set_lag([&member.host_id, &member.name], lag as f64);
             }
         }
         Ok(())

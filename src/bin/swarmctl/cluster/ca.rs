@@ -276,7 +276,7 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     }
     let mut text = format!("Root CA:      {}\n", root.ca_cert_hash);
     text += &format!("Name:         {name}\nExpires:      {expires}\nCert expiry:  {validity}\n");
-    let nodes = context.list(ListNodesRequest::default()).await?;
+    let nodes = resolve::nodes(context).await?;
     if let Some(expiry) = crate::node::earliest_expiry_text(nodes.iter()) {
         text += &format!("Next expiry:  {expiry}\n");
     }
@@ -301,12 +301,9 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
 
 fn rotation_json(rotation: &Rotation, next_cert: &[u8]) -> serde_json::Value {
     let (name, expires) = name_and_expiry(next_cert);
-    let pending = rotation.pending.iter().map(
-        |node| json!({ "node_id": node.node_id, "hostname": node.hostname, "reason": node.reason }),
-    );
     json!({
         "digest": digest(next_cert), "name": name, "expires": expires, "nodes": rotation.nodes,
-        "rotated": rotation.rotated(), "left": pending.collect::<Vec<_>>(),
+        "rotated": rotation.rotated(), "left": rotation.pending,
     })
 }
 

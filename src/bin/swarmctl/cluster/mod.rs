@@ -203,7 +203,7 @@ fn status_text(status: &StatusResponse) -> String {
     let leader_text = match leader {
         _ if status.is_leader => "this node".into(),
         Some(leader) if leader.node_id == status.node_id => "this node, not ready yet".into(),
-        Some(leader) => format!("{} at {}", leader.node_id, leader.addr),
+        Some(leader) => format!("{} at {}", leader.host_id, leader.addr),
         None => "none".into(),
     };
     let raft_log = format!(
@@ -215,7 +215,7 @@ fn status_text(status: &StatusResponse) -> String {
     let objects = objects.map(|(table, count)| format!("{table} {count}"));
     let mut fields = vec![
         ("Cluster", status.cluster_id.clone()),
-        ("Node", status.node_id.clone()),
+        ("Node", status.host_id.clone()),
         ("Version", status.version.clone()),
         ("Leader", leader_text),
         ("Managers", QuorumStatus::from(status).to_string()),
@@ -282,7 +282,7 @@ fn version_mismatch_text(status: &StatusResponse) -> Option<String> {
     let mut nodes_by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in status.members.iter().filter(|m| !m.version.is_empty()) {
         let nodes = nodes_by_version.entry(&member.version).or_default();
-        nodes.push(&member.node_id);
+        nodes.push(&member.host_id);
     }
     let versions = nodes_by_version
         .iter()
@@ -311,7 +311,7 @@ fn learner_text(status: &StatusResponse, member: &MemberStatus) -> String {
     };
     format!(
         "{} at {} does not vote yet: {progress}",
-        member.node_id, member.addr
+        member.host_id, member.addr
     )
 }
 
@@ -326,7 +326,7 @@ fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
     };
     cells![
         format!("{:x}", member.raft_id),
-        member.node_id,
+        member.host_id,
         member.addr,
         match member.version.as_str() {
             "" if member.engine => "Docker",
@@ -490,7 +490,8 @@ mod tests {
     fn status(reachable: &[bool], leader: Option<u64>) -> StatusResponse {
         let member = |(index, reachable): (usize, &bool)| MemberStatus {
             raft_id: index as u64 + 1,
-            node_id: format!("n{}", index + 1),
+            node_id: format!("swarmd{}", index + 1),
+            host_id: format!("n{}", index + 1),
             addr: format!("10.0.0.{}:2377", index + 1),
             leader: leader == Some(index as u64 + 1),
             reachable: *reachable,
@@ -498,7 +499,8 @@ mod tests {
             ..Default::default()
         };
         StatusResponse {
-            node_id: "n1".into(),
+            node_id: "swarmd1".into(),
+            host_id: "n1".into(),
             is_leader: leader == Some(1),
             leader_raft_id: leader.unwrap_or_default(),
             last_index: 92,
@@ -511,6 +513,7 @@ mod tests {
     fn leader_shows_replication_progress() {
         let text = status_text(&status(&[true, true, false], Some(1)));
         assert!(text.contains("this node"), "{text}");
+        assert!(!text.contains("swarmd1"), "{text}");
         assert!(text.contains("2 of 3 reachable, 2 needed"), "{text}");
         let line = text.lines().find(|line| line.contains("n1 ")).unwrap();
         // The match index, then the lag behind the last index, 92.

@@ -3,6 +3,8 @@
 //! The managers keep a record of each removed node, in order to reject its certificate. `restore`
 //! recreates the node from that record.
 
+use std::collections::HashSet;
+
 use anyhow::bail;
 
 use super::role::demote_for_removal;
@@ -102,16 +104,22 @@ pub async fn list(context: &mut Context) -> anyhow::Result<()> {
         Format::Json => Names::default(),
     };
     let nodes = removed_nodes(context).await?;
-    let rows: Vec<RemovedRow> = nodes.iter().map(|node| row(node, &names)).collect();
+    let ids: HashSet<&String> = nodes.iter().map(|node| &node.node_id).collect();
+    let hosts = nodes.iter().filter(|node| !ids.contains(&node.engine_id));
+    let rows: Vec<RemovedRow> = hosts.map(|node| row(node, &names)).collect();
     print_rows(context.format, &rows)
 }
 
 pub async fn restore(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
     for reference in references {
-        let node_id = resolve_removed_id(&removed_nodes(context).await?, reference)?;
-        let request = RestoreNodeRequest { node_id };
-        let response = context.nodes.restore_node(request).await?.into_inner();
-        print_line(response.node.unwrap_or_default().node_id)?;
+        let nodes = removed_nodes(context).await?;
+        let id = resolve_removed_id(&nodes, reference)?;
+        let swarmd = nodes.into_iter().find(|node| node.engine_id == id);
+        for node_id in [id.clone()].into_iter().chain(swarmd.map(|node| node.node_id)) {
+            let request = RestoreNodeRequest { node_id };
+            context.nodes.restore_node(request).await?;
+        }
+        print_line(id)?;
     }
     Ok(())
 }

@@ -307,7 +307,6 @@ pub(super) fn remove(
             "node {id} is not down and can't be removed"
         )));
     }
-    pairs::unpair(tx, &mut node)?;
     let mut cluster = default_cluster(tx)?;
     // Purge first, so that this node's revocation and removal record are both kept even if its
     // certificate expired long ago.
@@ -317,6 +316,7 @@ pub(super) fn remove(
         removed::revoke(tx, &mut cluster, &node, removal)?;
     }
     tx.update(cluster)?;
+    pairs::unpair(tx, &mut node)?;
     let orphan_outcome = orphans::orphan_in_tx(tx, id)?;
     tx.delete::<Node>(id)?;
     Ok(orphan_outcome)

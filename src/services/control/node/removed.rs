@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::*;
 use crate::api::naming::node_name;
-use crate::api::time;
+use crate::api::{pair, time};
 use crate::api::types::issuance_status::State as Issuance;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
@@ -76,6 +76,7 @@ pub(super) fn revoke(
         info: Some(RemovedNode {
             node_id: node.id.clone(),
             name: node_name(node),
+            engine_id: pair::engine_id(node).unwrap_or_default().to_owned(),
             removed_unix_seconds: removal.unix_seconds,
             removed_by: removal.requested_by.clone(),
             // Zero means that the revocation list has the expiry.
@@ -317,6 +318,14 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         message: "restored; waiting for the node to register".to_owned(),
         ..Default::default()
     });
+    pair::unlink(&mut node);
+    if let Some(engine) = tx.get::<Node>(&removed.engine_id)?
+        && pair::swarmd_id(&engine).is_none()
+    {
+        let mut engine = Node::clone(&engine);
+        pair::link(&mut node, &mut engine);
+        tx.update(engine)?;
+    }
     tx.update(cluster)?;
     records::delete::<StoredRemovedNode>(tx, id)?;
     tx.create(node)?;
