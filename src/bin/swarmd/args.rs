@@ -1,4 +1,4 @@
-//! Command-line flags. Unsupported flags are rejected by name, never ignored.
+//! Command-line flags.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,7 +32,8 @@ Examples:
 pub struct Cli {
     #[command(flatten)]
     config: ConfigFlag,
-    /// Check the flags and the configuration file, and exit
+    /// Check the flags, the environment and the configuration file, and exit. `systemctl reload
+    /// swarmd` does so with those of the unit, and then restarts it
     #[arg(long)]
     pub check_config: bool,
     #[command(flatten)]
@@ -41,8 +42,6 @@ pub struct Cli {
     pub backups: BackupFlags,
     #[command(flatten)]
     pub keys: KeyFlags,
-    #[command(flatten)]
-    pub unsupported: UnsupportedFlags,
     #[command(subcommand)]
     pub command: Option<Command>,
 }
@@ -351,31 +350,6 @@ impl KeyFlags {
     }
 }
 
-/// SwarmKit flags that are not supported.
-#[derive(Args)]
-pub struct UnsupportedFlags {
-    #[arg(long, hide = true)]
-    external_ca: Vec<String>,
-    #[arg(long, hide = true)]
-    listen_debug: Option<String>,
-}
-
-impl Cli {
-    /// Returns the first unsupported flag or combination that was given.
-    pub fn unsupported_flag(&self) -> Option<&'static str> {
-        let node = &self.node;
-        if !self.unsupported.external_ca.is_empty() {
-            Some("--external-ca")
-        } else if self.unsupported.listen_debug.is_some() {
-            Some("--listen-debug")
-        } else if !node.sim.is_empty() && node.executor != ExecutorName::Sim {
-            Some("--sim without --executor sim")
-        } else {
-            None
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use clap::builder::Resettable;
@@ -402,8 +376,7 @@ mod tests {
                 let args = ["swarmd".to_owned(), format!("--{name}{value}")];
                 command.try_get_matches_from(args).ok()
             });
-            let cli = Cli::from_arg_matches(&matches.expect(name)).unwrap();
-            assert_eq!(cli.unsupported_flag(), None, "--{name}");
+            Cli::from_arg_matches(&matches.expect(name)).unwrap();
         }
     }
 }

@@ -55,11 +55,7 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    let result = match cli.unsupported_flag() {
-        Some(flag) => Err(anyhow::anyhow!("{flag} is not supported")),
-        None => dispatch(cli),
-    };
-    result.unwrap_or_else(|error| {
+    dispatch(cli).unwrap_or_else(|error| {
         eprintln!("Error: {}", error_chain(&error));
         if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
             eprintln!("{TOKEN_HINT}");

@@ -55,6 +55,9 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     if flags.join_token.is_some() && flags.join_addr.is_none() {
         bail!("--join-token needs --join-addr: the address of a manager of the cluster");
     }
+    if !flags.sim.is_empty() && flags.executor != ExecutorName::Sim {
+        bail!("--sim needs --executor sim");
+    }
     if flags.raft_tick.is_zero() {
         bail!("--raft-tick must be longer than zero");
     }
@@ -148,15 +151,7 @@ fn parse_availability(text: &str) -> anyhow::Result<Availability> {
 
 /// Resolves a group name or number to its ID.
 fn group_id(group: &str) -> anyhow::Result<u32> {
-    if let Ok(id) = group.parse() {
-        return Ok(id);
-    }
-    let groups = std::fs::read_to_string("/etc/group").context("cannot read /etc/group")?;
-    // Each line is NAME:PASSWORD:ID:MEMBERS.
-    let entries = groups
-        .lines()
-        .filter_map(|line| line.strip_prefix(group)?.strip_prefix(':'));
-    let mut ids = entries.filter_map(|fields| fields.split(':').nth(1)?.parse().ok());
-    ids.next()
-        .with_context(|| format!("this system has no group {group:?}"))
+    let by_name = || Some(uzers::get_group_by_name(group)?.gid());
+    let id = group.parse().ok().or_else(by_name);
+    id.with_context(|| format!("this system has no group {group:?}"))
 }

@@ -35,9 +35,8 @@ pub(crate) struct Upstream {
 impl Upstream {
     /// Creates a client of a Docker Engine, without connecting.
     pub(crate) fn engine(socket: PathBuf) -> Upstream {
-        let name = "the Docker Engine";
         Upstream {
-            name,
+            name: "the Docker Engine",
             socket,
             unit: None,
         }
@@ -45,11 +44,9 @@ impl Upstream {
 
     /// Creates a client of a `swarmd`, without connecting.
     pub(super) fn manager(socket: PathBuf) -> Upstream {
-        let name = "swarmd";
         Upstream {
-            name,
-            socket,
-            unit: None,
+            name: "swarmd",
+            ..Upstream::engine(socket)
         }
     }
 

@@ -149,7 +149,7 @@ fn unsupported_flags_are_rejected_by_name() {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success());
     assert!(
-        text.contains("--listen-debug") && text.contains("is not supported"),
+        text.contains("--listen-debug") && text.contains("unexpected argument"),
         "{text}"
     );
     assert!(
