@@ -94,24 +94,12 @@ pub enum BackupFailure {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BackupState {
     pub running: bool,
-    /// Start time of the latest complete backup in the default directory, in Unix seconds.
-    pub newest_unix_s: Option<i64>,
-    /// Size of that backup.
-    pub newest_bytes: u64,
-    /// The [`backup::BackupHeader::credentials`] of that backup.
-    newest_credentials: String,
+    /// The latest complete backup in the default directory.
+    pub newest: Option<backup::BackupHeader>,
     /// Error and Unix time of the last attempt, if it failed.
     pub error: Option<(String, i64)>,
     /// Unix time of the next scheduled backup.
     pub next_unix_s: Option<i64>,
-}
-
-impl BackupState {
-    fn set_newest(&mut self, header: &backup::BackupHeader) {
-        self.newest_unix_s = Some(header.created_unix_s);
-        self.newest_bytes = header.bytes;
-        self.newest_credentials.clone_from(&header.credentials);
-    }
 }
 
 /// The dependencies of [`Backups`].
@@ -176,8 +164,8 @@ impl Backups {
 
     /// Returns whether the root CA or the unlock key has changed since the latest backup.
     pub(crate) fn is_outdated(&self) -> bool {
-        let newest = self.state().newest_credentials;
-        !newest.is_empty() && newest != self.shared.credentials()
+        let saved = self.state().newest.map(|newest| newest.credentials);
+        saved.is_some_and(|saved| !saved.is_empty() && saved != self.shared.credentials())
     }
 
     /// Returns `requested` or the configured directory, which must be absolute.
@@ -301,7 +289,8 @@ impl Backups {
         let mut failures = 0;
         loop {
             let (now, started) = (unix_now(), Instant::now());
-            let delay = schedule::due_in(self.state().newest_unix_s, now, interval, failures);
+            let newest = self.state().newest.map(|newest| newest.created_unix_s);
+            let delay = schedule::due_in(newest, now, interval, failures);
             let next = now.saturating_add_unsigned(delay.as_secs());
             shared.state.lock().next_unix_s = Some(next);
             // Either clock ends the wait, so a backward jump of the wall clock does not extend it.
@@ -367,7 +356,7 @@ impl Shared {
         }
     }
 
-    /// Loads the time and size of this node's latest complete backup into `state`.
+    /// Loads the header of this node's latest complete backup into `state`.
     async fn load_newest(&self, directory: PathBuf) {
         let listed = list(directory).await;
         let listed = listed.inspect_err(|error| tracing::error!(%error, "failed to list backups"));
@@ -376,7 +365,7 @@ impl Shared {
             .flatten()
             .rfind(|backup| backup.is_complete() && backup.name.node_id == self.parts.node_id);
         if let Some(BackupStatus::Complete { header, .. }) = newest.map(|backup| &backup.status) {
-            self.state.lock().set_newest(header);
+            self.state.lock().newest = Some(*header.clone());
         }
     }
 
@@ -463,7 +452,7 @@ impl Shared {
                     "backup written and verified"
                 );
                 if self.parts.options.directory.as_deref() == Some(directory) {
-                    state.set_newest(&written.header);
+                    state.newest = Some(written.header.clone());
                 }
                 state.error = None;
             }
