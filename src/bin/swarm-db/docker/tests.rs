@@ -238,3 +238,53 @@ fn verification_finds_missing_extra_and_changed_objects() {
         );
     }
 }
+
+#[test]
+fn import_names_the_services_that_share_an_address() {
+    use swarm_manager::api::types::*;
+    let objects = [("web", "10.0.0.2"), ("db", "10.0.0.2"), ("cache", "10.0.0.3")];
+    let services = objects.map(|(name, _)| Service {
+        id: name.into(),
+        spec: Some(ServiceSpec {
+            annotations: Some(Annotations {
+                name: name.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }),
+        ..Default::default()
+    });
+    let tasks = objects.map(|(name, ip)| Task {
+        id: format!("{name}1"),
+        service_id: name.into(),
+        status: Some(TaskStatus {
+            state: TaskState::Running.into(),
+            ..Default::default()
+        }),
+        networks: vec![NetworkAttachment {
+            addresses: vec![format!("{ip}/24")],
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    let snapshot = Snapshot {
+        store: Some(StoreSnapshot {
+            services: services.into(),
+            tasks: tasks.into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let mut writer = Writer::new(Cipher::Plain);
+    writer.raw_snapshot(5, 2, snapshot.encode_to_vec());
+    writer.commit(5, 2);
+    writer.flush();
+    let mut source = open(&writer).unwrap();
+    let converted = TempConversion::create(&mut source, Mode::InPlace).unwrap();
+    let warnings = converted.1.summary.warnings;
+    let remedies = warnings.iter().filter_map(|text| text.split('`').nth(1));
+    assert_eq!(
+        Vec::from_iter(remedies),
+        ["db", "web"].map(|name| format!("docker service update --force {name}"))
+    );
+}
