@@ -53,7 +53,11 @@ pub(crate) async fn check(
         let connected = UnixStream::connect(format!("{process}/root{target}")).await;
         let is_dead = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
         let task_id = text(&container["Labels"]["com.docker.swarm.task.id"]);
-        if is_dead && get_task(manager.clone(), task_id).await.is_some_and(is_replaced) {
+        if is_dead
+            && get_task(manager.clone(), task_id)
+                .await
+                .is_some_and(is_replaced)
+        {
             tracing::warn!(name, "replacing task that mounts a dead Docker socket");
             // After a graceful stop it could exit with status 0, and the `on-failure` restart
             // policy would then not replace it.

@@ -268,7 +268,10 @@ impl Pairing {
 
     /// Replaces the tasks that mount a dead Docker socket. Returns the names of the other
     /// containers that mount a former one.
-    pub(crate) async fn check_mounts(&self, manager: Option<Channel>) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn check_mounts(
+        &self,
+        manager: Option<Channel>,
+    ) -> anyhow::Result<Vec<String>> {
         mounts::check(&self.engine, self.api_socket.as_deref(), manager).await
     }
 

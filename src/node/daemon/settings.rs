@@ -57,8 +57,13 @@ impl Settings {
     /// Returns the address to listen on.
     pub(crate) fn listen_addr(&self, config: &NodeConfig) -> SocketAddr {
         let mut listen = config.listen_remote;
-        let advertise = self.advertise_addr.as_ref().or(config.advertise_remote.as_ref());
-        if listen.port() == DEFAULT_REMOTE_PORT && !advertise.is_some_and(|a| addresses::has_port(a)) {
+        let advertise = self
+            .advertise_addr
+            .as_ref()
+            .or(config.advertise_remote.as_ref());
+        if listen.port() == DEFAULT_REMOTE_PORT
+            && !advertise.is_some_and(|a| addresses::has_port(a))
+        {
             listen.set_port(self.restored_port.unwrap_or(DEFAULT_REMOTE_PORT));
         }
         self.listen_addr.unwrap_or(listen)

@@ -288,7 +288,10 @@ impl AdminParts {
     /// Returns the status, with `data_dir_bytes` 0 because measuring it takes a directory walk.
     pub(super) fn status(&self) -> StatusResponse {
         let group = self.diagnostics.status();
-        let own = group.members.iter().find(|member| member.node_id == self.node_id);
+        let own = group
+            .members
+            .iter()
+            .find(|member| member.node_id == self.node_id);
         StatusResponse {
             host_id: own.map_or(&self.node_id, |own| &own.host_id).clone(),
             node_id: self.node_id.clone(),

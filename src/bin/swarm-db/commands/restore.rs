@@ -54,7 +54,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let ring = parse_node_keys(&key_file, &name, &key_valid_when, &args.unlock.read()?)?.ring;
     warn_if_ca_passphrase_missing(backup.manifest());
     ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
-    let members = backup.manifest().members.iter().map(|member| &member.address);
+    let members = backup
+        .manifest()
+        .members
+        .iter()
+        .map(|member| &member.address);
     let addresses = [&backup.manifest().address].into_iter().chain(members);
     let addresses = Vec::from_iter(addresses.filter_map(|address| address.parse().ok()));
     if adopt_address(&args.dir, &addresses)?.is_none() {

@@ -242,7 +242,11 @@ fn verification_finds_missing_extra_and_changed_objects() {
 #[test]
 fn import_names_the_services_that_share_an_address() {
     use swarm_manager::api::types::*;
-    let objects = [("web", "10.0.0.2"), ("db", "10.0.0.2"), ("cache", "10.0.0.3")];
+    let objects = [
+        ("web", "10.0.0.2"),
+        ("db", "10.0.0.2"),
+        ("cache", "10.0.0.3"),
+    ];
     let services = objects.map(|(name, _)| Service {
         id: name.into(),
         spec: Some(ServiceSpec {

@@ -115,7 +115,10 @@ pub async fn restore(context: &mut Context, references: &[String]) -> anyhow::Re
         let nodes = removed_nodes(context).await?;
         let id = resolve_removed_id(&nodes, reference)?;
         let swarmd = nodes.into_iter().find(|node| node.engine_id == id);
-        for node_id in [id.clone()].into_iter().chain(swarmd.map(|node| node.node_id)) {
+        for node_id in [id.clone()]
+            .into_iter()
+            .chain(swarmd.map(|node| node.node_id))
+        {
             let request = RestoreNodeRequest { node_id };
             context.nodes.restore_node(request).await?;
         }

@@ -15,7 +15,6 @@ use tonic::{Request, Response, Status};
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::*;
 use crate::api::naming::node_name;
-use crate::api::{pair, time};
 use crate::api::types::issuance_status::State as Issuance;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
@@ -23,6 +22,7 @@ use crate::api::types::{
     BlacklistedCertificate, Certificate, Cluster, IssuanceStatus, Node, NodeDescription, NodeRole,
     NodeSpec, NodeStatus, Resource,
 };
+use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
