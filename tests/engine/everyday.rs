@@ -215,6 +215,17 @@ fn name_resolves_after_a_change_of_endpoint_mode() {
         wait_update(&machine, "web", "completed");
         machine.wait_output(addresses, count);
     }
+
+    // The first new task fails while the second one runs with a virtual IP.
+    machine.sh(
+        "docker service update -d --no-resolve-image --endpoint-mode vip --update-monitor 1h \
+         --update-failure-action rollback --rollback-monitor 1s web",
+    );
+    machine.wait_output(addresses, "1");
+    machine.wait_output("docker service ps web | grep -c 'Running .* Running'", "2");
+    machine.sh("docker kill $(docker ps -q -f name=web.1)");
+    wait_update(&machine, "web", "rollback_completed");
+    machine.wait_output(addresses, "2");
 }
 
 #[test]

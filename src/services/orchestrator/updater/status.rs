@@ -111,6 +111,11 @@ impl StatusChange {
                     status.message = failure_message("update rolled back", task_id);
                     service.spec = service.previous_spec.take();
                     service.spec_version = service.previous_spec_version.take();
+                    // The rollback changes the mode again, which only the failed spec shows.
+                    if policy::changes_resolution_mode(before) {
+                        service.previous_spec = before.spec.clone();
+                        service.previous_spec_version = before.spec_version;
+                    }
                 }
             }
         }
