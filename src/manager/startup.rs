@@ -20,7 +20,7 @@ use crate::api::admin::LogEnd;
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
-use crate::raft::membership::recovery::members_at;
+use crate::raft::membership::recovery::members_at_end;
 use crate::raft::membership::start_mode::{
     self, LocalLog, OpaquePeer, RaftData, RecoveryRequest, StartError, StartFacts, StartMode,
 };
@@ -217,7 +217,8 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
             return Err(ManagerError::DataOfOtherNode(owner.node_id.clone()));
         }
         let store = Store::open(db)?;
-        let members = members_at(&log, &store.membership(), store.applied(), log.last_index())?;
+        let members = members_at_end(&log, &store.membership(), store.applied())?;
+        let members = members.members().cloned().collect();
         Ok(OpenData {
             log,
             store,

@@ -206,11 +206,10 @@ impl Services {
             raft: RaftRpc::new(
                 member.clone(),
                 Arc::new(SecureDialBack(config.security.clone())),
-                Some(incoming),
-            )
-            .with_directory(local.diagnostics.peers.clone())
-            .allow_engine_managers(config.allow_engine_managers)
-            .with_node_check(node_exists(store)),
+                incoming,
+                local.diagnostics.peers.clone(),
+                config.allow_engine_managers,
+            ),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
             root_rotation: root_rotation(config.security.clock().clone()),
@@ -282,7 +281,7 @@ impl Services {
             .add_service(peer.server())
             .add_service(self.consistency.server())
             .add_service(self.raft.raft_server())
-            .add_service(self.raft.membership_server())
+            .add_service(self.raft.membership_server(Arc::new(node_exists(&self.store))))
     }
 
     pub(crate) fn control(&self) -> ControlService {

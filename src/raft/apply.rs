@@ -20,7 +20,7 @@ use crate::storage::{
 };
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::{Condvar, Mutex};
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::{Entry};
 use raft_engine::env::FileSystem;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,7 +36,8 @@ const BACKLOG_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const BACKLOG_TASKS_MAX: usize = 960;
 /// The queue's capacity. The margin is for tasks without entries, which are rare.
 const TASKS_MAX: usize = BACKLOG_TASKS_MAX + 64;
-const REPLAY_BATCH_BYTES: u64 = 1024 * 1024;
+/// Entries per write of a replay. Each may hold 1.5 MiB.
+const REPLAY_BATCH_ENTRIES: usize = 32;
 /// The name of the cluster object that holds the raft settings.
 const DEFAULT_CLUSTER: &str = "default";
 
@@ -52,8 +53,6 @@ pub(crate) trait StateMachine: Send + 'static {
     fn sync(&mut self) -> Result<(), DiskError>;
     /// Returns the log retention according to the applied state.
     fn retention(&mut self) -> Retention;
-    /// Returns whether [`StateMachine::install`] is supported.
-    fn accepts_snapshots(&self) -> bool;
     /// Installs the received snapshot with this index and term. Fails with [`DiskError::Full`] as
     /// soon as `should_continue` returns false, which signals shutdown, not a lack of space.
     fn install(
@@ -164,7 +163,6 @@ impl TaskChannel {
 /// The raft loop's end of the queue. It never blocks.
 pub(crate) struct ApplyQueue {
     channel: Arc<TaskChannel>,
-    accepts_snapshots: bool,
     /// The last index sent to the applier, and the total size of the entries sent so far.
     dispatched: u64,
     dispatched_bytes: u64,
@@ -184,7 +182,6 @@ impl ApplyQueue {
         let channel = Arc::<TaskChannel>::default();
         let queue = ApplyQueue {
             channel: channel.clone(),
-            accepts_snapshots: machine.accepts_snapshots(),
             dispatched: applied,
             dispatched_bytes: 0,
             applied,
@@ -202,10 +199,6 @@ impl ApplyQueue {
                 abandoned: false,
             },
         )
-    }
-
-    pub(crate) fn accepts_snapshots(&self) -> bool {
-        self.accepts_snapshots
     }
 
     /// Returns the last index sent to the applier.
@@ -417,7 +410,7 @@ impl<M> Drop for Applier<M> {
 /// The object store as a state machine.
 pub(crate) struct StoreMachine {
     store: Store,
-    /// The receiver of snapshots. `None` if this member does not accept any.
+    /// The receiver of snapshots. Without one, every snapshot is unusable.
     incoming: Option<Arc<Incoming>>,
     /// The index and term of an accepted snapshot that is waiting for disk space.
     accepted: Option<(u64, u64)>,
@@ -461,10 +454,6 @@ impl StateMachine for StoreMachine {
             (self.retention, self.cluster_events) = watch_retention(&self.store);
         }
         self.retention
-    }
-
-    fn accepts_snapshots(&self) -> bool {
-        self.incoming.is_some()
     }
 
     fn install(
@@ -559,23 +548,15 @@ pub(crate) fn replay_until<F: FileSystem>(
     end: u64,
 ) -> Result<u64, ReplayError> {
     let first = store.applied() + 1;
-    let mut next = first;
     let mut members = Members::from(&store.membership());
-    while next <= end {
-        let entries = log.entries(next, end + 1, REPLAY_BATCH_BYTES)?;
-        let Some(last) = entries.last() else { break };
-        next = last.index + 1;
-        let mut batch = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let mut membership = None;
-            if entry.get_entry_type() != EntryType::EntryNormal && !entry.data.is_empty() {
-                let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)?;
-                members.apply_change(kind, &change);
-                membership = Some(members.to_membership());
-            }
-            batch.push(ApplyEntry { entry, membership }.to_committed());
+    let mut batch = Vec::new();
+    for (index, entry) in log.read_each(first..=end) {
+        let entry = entry?;
+        let membership = members.apply_entry(&entry)?;
+        batch.push(ApplyEntry { entry, membership }.to_committed());
+        if batch.len() == REPLAY_BATCH_ENTRIES || index == end {
+            store.apply(std::mem::take(&mut batch))?;
         }
-        store.apply(batch)?;
     }
-    Ok(next - first)
+    Ok((end + 1).saturating_sub(first))
 }

@@ -257,21 +257,19 @@ pub(crate) fn conf_change_entry(change: &raftpb::ConfChange) -> eraftpb::Entry {
     entry
 }
 
-/// Converts a change for raft-rs. Returns `None` for an address update or an unknown type.
-pub(crate) fn conf_change_to_raft_rs(change: &raftpb::ConfChange) -> Option<eraftpb::ConfChange> {
-    let kind = raftpb::ConfChangeType::try_from(change.r#type.unwrap_or_default()).ok()?;
-    let kind = match kind {
-        raftpb::ConfChangeType::ConfChangeAddNode => eraftpb::ConfChangeType::AddNode,
-        raftpb::ConfChangeType::ConfChangeRemoveNode => eraftpb::ConfChangeType::RemoveNode,
-        raftpb::ConfChangeType::ConfChangeAddLearnerNode => eraftpb::ConfChangeType::AddLearnerNode,
-        raftpb::ConfChangeType::ConfChangeUpdateNode => return None,
+/// Converts a change of member `node_id` for raft-rs. Returns `None` for an address update.
+pub(crate) fn conf_change_to_raft_rs(kind: ChangeKind, node_id: u64) -> Option<eraftpb::ConfChange> {
+    let change_type = match kind {
+        ChangeKind::Add => eraftpb::ConfChangeType::AddNode,
+        ChangeKind::Remove => eraftpb::ConfChangeType::RemoveNode,
+        ChangeKind::AddLearner => eraftpb::ConfChangeType::AddLearnerNode,
+        ChangeKind::Update => return None,
     };
-    let mut converted = eraftpb::ConfChange::default();
-    converted.set_change_type(kind);
-    converted.id = change.id.unwrap_or_default();
-    converted.node_id = change.node_id.unwrap_or_default();
-    converted.context = change.context.clone().unwrap_or_default().into();
-    Some(converted)
+    Some(eraftpb::ConfChange {
+        change_type,
+        node_id,
+        ..Default::default()
+    })
 }
 
 pub(crate) fn conf_state_to_raft_rs(state: raftpb::ConfState) -> eraftpb::ConfState {
@@ -393,7 +391,8 @@ mod tests {
         use eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
         // SwarmKit's numbers for AddNode, RemoveNode, UpdateNode and AddLearnerNode.
         let converted = [0, 1, 2, 3].map(|kind| {
-            conf_change_to_raft_rs(&conf_change(kind, 5)).map(|change| change.change_type)
+            let (kind, _) = decode_conf_change(1, &conf_change(kind, 5).encode_to_vec()).unwrap();
+            conf_change_to_raft_rs(kind, 5).map(|change| change.change_type)
         });
         assert_eq!(
             converted,

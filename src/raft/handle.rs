@@ -17,7 +17,6 @@ use crate::storage::dek_rotation::{LogKeys, RotationError};
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Position, Proposal, ProposeError, Proposer};
 use parking_lot::Mutex;
-use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -435,37 +434,9 @@ impl Handle {
         }
     }
 
-    /// Reports that a message could not be delivered to a peer.
-    pub(super) fn report_unreachable(&self, raft_id: u64) {
-        self.shared
-            .inbox
-            .push_request(Request::Unreachable { raft_id });
-    }
-
-    /// Reports that a peer's process has exited: it closed its connections and refuses new ones.
-    pub(super) fn report_peer_exited(&self, raft_id: u64) {
-        self.shared
-            .inbox
-            .push_request(Request::PeerExited { raft_id });
-    }
-
-    /// Reports how many bytes of a snapshot a peer has stored.
-    pub(super) fn report_snapshot_progress(&self, raft_id: u64, bytes: u64) {
-        self.shared
-            .inbox
-            .push_request(Request::SnapshotProgress { raft_id, bytes });
-    }
-
-    /// Reports the end of a snapshot transfer. Until then raft-rs sends the peer no entries.
-    pub(super) fn report_snapshot(&self, raft_id: u64, delivered: bool) {
-        let status = if delivered {
-            SnapshotStatus::Finish
-        } else {
-            SnapshotStatus::Failure
-        };
-        self.shared
-            .inbox
-            .push_request(Request::SnapshotSent { raft_id, status });
+    /// Reports an event of the transport.
+    pub(super) fn report(&self, event: Request) {
+        self.shared.inbox.push_request(event);
     }
 
     /// Reports that a peer lists this member as removed.

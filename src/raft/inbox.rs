@@ -70,9 +70,9 @@ pub(crate) enum Request {
     TakeLeadership,
     /// A message could not be delivered to a peer.
     Unreachable { raft_id: u64 },
-    /// A peer's process has exited.
+    /// A peer's process has exited: it closed its connections and refuses new ones.
     PeerExited { raft_id: u64 },
-    /// A snapshot transfer ended.
+    /// A snapshot transfer ended. Until then raft-rs sends the peer no entries.
     SnapshotSent {
         raft_id: u64,
         status: raft::SnapshotStatus,

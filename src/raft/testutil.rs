@@ -301,10 +301,6 @@ impl StateMachine for RecordingMachine {
         })
     }
 
-    fn accepts_snapshots(&self) -> bool {
-        false
-    }
-
     fn install(
         &mut self,
         _: u64,

@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use prost::Message as _;
+use raft::eraftpb::{Entry, EntryType};
 
-use super::convert::ChangeKind;
 use super::error::RaftError;
 use crate::api::admin::StatusResponse;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::storage::Membership;
+use crate::raft::convert::{ChangeKind, ConvertError, decode_conf_change};
 
 /// The voters, learners and removed raft IDs at one log index.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -153,6 +154,16 @@ impl Members {
             ChangeKind::Remove if self.is_sole_voter(raft_id) => Err(RaftError::CannotRemoveMember),
             _ => Ok(()),
         }
+    }
+
+    /// Applies `entry` if it is a configuration change, and then returns the new membership.
+    pub(crate) fn apply_entry(&mut self, entry: &Entry) -> Result<Option<Membership>, ConvertError> {
+        if entry.entry_type == EntryType::EntryNormal || entry.data.is_empty() {
+            return Ok(None);
+        }
+        let (kind, change) = decode_conf_change(entry.index, &entry.data)?;
+        self.apply_change(kind, &change);
+        Ok(Some(self.to_membership()))
     }
 
     /// Applies a committed change, idempotently. `Add` adds a voter or promotes a learner.

@@ -5,22 +5,18 @@
 //! beyond the known commit index are kept, because they may have been acknowledged. All of this is
 //! one atomic write.
 
-use std::collections::BTreeMap;
 
-use prost::Message as _;
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::{Entry};
 use raft_engine::env::FileSystem;
 
 use super::bootstrap::new_raft_id;
 use super::epoch::new_epoch_id;
-use crate::api::raftpb::{ConfChange, ConfChangeType};
 use crate::api::types::RaftMember;
-use crate::raft::convert::{self, ChangeKind};
 use crate::storage::Membership;
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, LogError, LogPosition, RESTORED_MARKER, RaftLog};
-
-const READ_BATCH_BYTES: u64 = 1024 * 1024;
+use super::Members;
+use crate::raft::convert::{self, ChangeKind, ConvertError};
 
 /// A failed forced recovery. The log is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -32,8 +28,8 @@ pub enum ForceError {
     #[error("this manager had not caught up after joining, so it lacks acknowledged writes")]
     Incomplete,
     /// A configuration change is malformed.
-    #[error("cannot decode raft log entry {index}: {reason}")]
-    Entry { index: u64, reason: String },
+    #[error(transparent)]
+    Entry(#[from] ConvertError),
     /// The log cannot be read or written.
     #[error(transparent)]
     Log(#[from] LogError),
@@ -67,9 +63,9 @@ impl ForcePlan {
             .filter(|_| committed > 0)
             .ok_or(ForceError::NoData)?;
         let last = log.last_index().max(committed);
-        let (members, removed) = replay_changes(log, membership, applied, last)?;
-        let is_complete = members.iter().any(|own| own.raft_id == identity.raft_id)
-            || removed.contains(&identity.raft_id)
+        let members = members_at_end(log, membership, applied)?;
+        let is_complete = members.member(identity.raft_id).is_some()
+            || members.is_removed(identity.raft_id)
             || log.marker(RESTORED_MARKER)?.is_some();
         Ok(ForcePlan {
             identity: identity.clone(),
@@ -77,7 +73,7 @@ impl ForcePlan {
                 index: last,
                 term: log.term(last)?,
             },
-            members,
+            members: members.members().cloned().collect(),
             uncertain_entries: last - committed,
             is_complete,
         })
@@ -105,9 +101,8 @@ impl ForcePlan {
         if detached {
             epoch.predecessors.clear();
         }
-        let old_ids: Vec<u64> = self.members.iter().map(|member| member.raft_id).collect();
         let mut hard_state = log.hard_state();
-        let entries = fork_entries(&own, &old_ids, self.last.index, hard_state.term);
+        let entries = fork_entries(&own, &self.members, self.last.index, hard_state.term);
         hard_state.commit = self.last.index + entries.len() as u64;
         Ok(log.fork(identity, &epoch, &entries, &hard_state)?)
     }
@@ -123,89 +118,35 @@ pub fn is_incomplete(dir: &Inspection) -> bool {
     matches!(result, Err(ForceError::NoData | ForceError::Incomplete))
 }
 
-/// Returns the entries after index `after` that replace the members `old_ids` with `own`. The
-/// addition comes first, because raft-rs rejects a configuration without voters.
-pub(crate) fn fork_entries(own: &RaftMember, old_ids: &[u64], after: u64, term: u64) -> Vec<Entry> {
-    let change = |kind: ConfChangeType, raft_id, context| ConfChange {
-        id: Some(0),
-        r#type: Some(kind as i32),
-        node_id: Some(raft_id),
-        context,
-    };
-    let add = change(
-        ConfChangeType::ConfChangeAddNode,
-        own.raft_id,
-        Some(own.encode_to_vec()),
-    );
-    let removals = old_ids
-        .iter()
-        .map(|id| change(ConfChangeType::ConfChangeRemoveNode, *id, None));
-    std::iter::once(add)
-        .chain(removals)
-        .zip(after + 1..)
-        .map(|(change, index)| Entry {
-            term,
-            index,
-            ..convert::conf_change_entry(&change)
-        })
-        .collect()
+/// Returns the entries after index `after` that replace the members `old` with `own`. The addition
+/// comes first, because raft-rs rejects a configuration without voters.
+pub(crate) fn fork_entries(
+    own: &RaftMember,
+    old: &[RaftMember],
+    after: u64,
+    term: u64,
+) -> Vec<Entry> {
+    let removals = old.iter().map(|member| (ChangeKind::Remove, member));
+    let changes = std::iter::once((ChangeKind::Add, own)).chain(removals);
+    let entries = changes.zip(after + 1..).map(|((kind, member), index)| Entry {
+        term,
+        index,
+        ..convert::conf_change_entry(&convert::conf_change(0, kind, member))
+    });
+    entries.collect()
 }
 
-/// Returns the voters and learners at index `end`, given the `membership` at index `applied`.
-pub(crate) fn members_at<F: FileSystem>(
+/// Returns the configuration at the end of the log, given the `membership` at index `applied`.
+pub(crate) fn members_at_end<F: FileSystem>(
     log: &RaftLog<F>,
     membership: &Membership,
     applied: u64,
-    end: u64,
-) -> Result<Vec<RaftMember>, ForceError> {
-    Ok(replay_changes(log, membership, applied, end)?.0)
-}
-
-/// Like [`members_at`], but also returns the raft IDs that have been removed by then.
-fn replay_changes<F: FileSystem>(
-    log: &RaftLog<F>,
-    membership: &Membership,
-    applied: u64,
-    end: u64,
-) -> Result<(Vec<RaftMember>, Vec<u64>), ForceError> {
-    let mut removed = membership.removed.clone();
-    let conf = &membership.conf_state;
-    let ids = conf.voters.iter().chain(&conf.learners);
-    let mut members: BTreeMap<_, _> = ids.map(|id| (*id, RaftMember::default())).collect();
-    members.extend(
-        membership
-            .members
-            .iter()
-            .map(|member| (member.raft_id, member.clone())),
-    );
-    let mut next = applied + 1;
-    while next <= end {
-        let entries = log.entries(next, end + 1, READ_BATCH_BYTES)?;
-        let Some(last) = entries.last() else { break };
-        next = last.index + 1;
-        for entry in entries {
-            if entry.get_entry_type() != EntryType::EntryConfChange || entry.data.is_empty() {
-                continue;
-            }
-            let (kind, change) =
-                convert::decode_conf_change(entry.index, &entry.data).map_err(|error| {
-                    ForceError::Entry {
-                        index: entry.index,
-                        reason: error.to_string(),
-                    }
-                })?;
-            let id = change.node_id();
-            if kind == ChangeKind::Remove {
-                members.remove(&id);
-                removed.push(id);
-            } else if kind != ChangeKind::Update || members.contains_key(&id) {
-                members.insert(id, RaftMember::decode(change.context()).unwrap_or_default());
-            }
-        }
+) -> Result<Members, ForceError> {
+    let mut members = Members::from(membership);
+    for (_, entry) in log.read_each(applied + 1..=log.last_index()) {
+        members.apply_entry(&entry?)?;
     }
-    let members = members.into_iter();
-    let members = members.map(|(raft_id, member)| RaftMember { raft_id, ..member });
-    Ok((members.collect(), removed))
+    Ok(members)
 }
 
 #[cfg(test)]
@@ -213,6 +154,7 @@ mod tests {
     use raft::eraftpb::HardState;
 
     use super::*;
+    use crate::api::raftpb::{ConfChange, ConfChangeType};
     use crate::storage::dir::state_dir::StateDir;
     use crate::storage::{RaftStoreOptions, RaftStores, testutil};
 
@@ -279,7 +221,8 @@ mod tests {
 
             let log = open(&dir);
             assert_eq!(log.hard_state().commit, log.last_index());
-            let members = members_at(&log, &no_members, 0, log.last_index()).unwrap();
+            let members = members_at_end(&log, &no_members, 0).unwrap();
+            let members = Vec::from_iter(members.members());
             let [only] = &members[..] else {
                 panic!("{members:?}")
             };

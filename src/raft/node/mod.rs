@@ -406,7 +406,6 @@ impl<L: LogStore> Node<L> {
         // A sole voter is the only possible leader; an unknown peer must not depose it.
         let is_unknown_peer = self.is_sole_voter() && self.members.member(from).is_none();
         if is_unknown_peer
-            || (kind == MessageType::MsgSnapshot && !self.apply.accepts_snapshots())
             || (self.is_fenced() && is_election_message(&message))
         {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
@@ -779,7 +778,7 @@ impl<L: LogStore> Node<L> {
             );
         }
         if outcome.changes_configuration()
-            && let Some(change) = convert::conf_change_to_raft_rs(&change)
+            && let Some(change) = convert::conf_change_to_raft_rs(kind, change.node_id())
         {
             let applied = self.raw.apply_conf_change(&change);
             applied.map_err(|error| unsupported_entry(entry, error))?;

@@ -19,6 +19,9 @@ use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{
     DialBack, MESSAGE_BYTES_MAX, METADATA_NO_RETRY, PeerService, RaftRpc,
 };
+use crate::storage::dir::state_dir::StateDir;
+use crate::storage::snapshot::Incoming;
+use crate::storage::testutil::TestStore;
 
 /// The raft ID that the test leader lists as removed.
 const REMOVED_ID: u64 = 66;
@@ -90,6 +93,7 @@ impl tonic::service::Interceptor for AuthenticateAs {
 struct TestServer {
     node: TestMember,
     channel: Channel,
+    _storage: (TestStore, tempfile::TempDir),
 }
 
 /// Serves the leader of a group of one.
@@ -117,9 +121,15 @@ async fn serve_member(node: TestMember) -> TestServer {
 
 /// Serves a member. The node ID "removed" counts as removed from the cluster.
 async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
-    let rpc = RaftRpc::new(node.member.clone(), Arc::new(FakeDialBack), None)
-        .allow_engine_managers(allow_engines)
-        .with_node_check(|node_id| node_id != "removed");
+    let (dir, store) = (tempfile::tempdir().unwrap(), TestStore::new());
+    let incoming = Incoming::new(StateDir::open(dir.path()).unwrap().into(), store.store());
+    let rpc = RaftRpc::new(
+        node.member.clone(),
+        Arc::new(FakeDialBack),
+        Arc::new(incoming),
+        Arc::default(),
+        allow_engines,
+    );
     let capabilities = || handshake::local_capabilities("node1", 1, 0, TICK);
     let peer = PeerService::new(capabilities, Some(rpc.clone()), Default::default());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -129,7 +139,7 @@ async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
             "node2",
         )))
         .add_service(rpc.raft_server())
-        .add_service(rpc.membership_server())
+        .add_service(rpc.membership_server(Arc::new(|node_id: &str| node_id != "removed")))
         .add_service(peer.server())
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
@@ -137,6 +147,7 @@ async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
     TestServer {
         node,
         channel: channel.connect().await.unwrap(),
+        _storage: (store, dir),
     }
 }
 

@@ -19,7 +19,6 @@ pub(crate) mod server;
 mod snapshot;
 #[cfg(test)]
 mod testutil;
-mod unary;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -33,6 +32,7 @@ use super::membership::Members;
 use crate::api::raftpb;
 use crate::identity::SecurityConfig;
 use crate::storage::Store;
+use crate::raft::inbox::Request;
 use handshake::{Capabilities, PeerDirectory};
 use peer::Peer;
 
@@ -58,7 +58,7 @@ struct Shared {
     runtime: tokio::runtime::Handle,
     /// The source of snapshots.
     store: Store,
-    snapshot_permits: Arc<Semaphore>,
+    snapshot_permits: Semaphore,
     /// Set right after the member has started.
     member: OnceLock<Handle>,
     reachable: Mutex<BTreeMap<u64, bool>>,
@@ -79,8 +79,8 @@ impl Shared {
                 tracing::warn!(raft_id = id, "peer became unreachable")
             }
         }
-        if !reachable && let Some(member) = self.member.get() {
-            member.report_unreachable(raft_id);
+        if !reachable {
+            self.report(Request::Unreachable { raft_id });
         }
     }
 
@@ -99,25 +99,13 @@ impl Shared {
         }
     }
 
-    /// Reports the outcome of a snapshot transfer.
-    fn report_snapshot(&self, raft_id: u64, delivered: bool) {
+    /// Passes an event to the raft member, once that has started.
+    fn report(&self, event: Request) {
         if let Some(member) = self.member.get() {
-            member.report_snapshot(raft_id, delivered);
+            member.report(event);
         }
     }
 
-    fn report_peer_exited(&self, raft_id: u64) {
-        if let Some(member) = self.member.get() {
-            member.report_peer_exited(raft_id);
-        }
-    }
-
-    /// Reports that a peer rejected this member as removed.
-    fn report_removed(&self) {
-        if let Some(member) = self.member.get() {
-            member.report_removed();
-        }
-    }
 }
 
 /// A handle for giving a transport its raft member, which is started after the transport.
@@ -141,7 +129,7 @@ impl Transport {
             security,
             runtime: tokio::runtime::Handle::current(),
             store,
-            snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            snapshot_permits: Semaphore::new(SNAPSHOTS_MAX),
             member: OnceLock::new(),
             reachable: Mutex::default(),
             capabilities: Mutex::default(),
@@ -292,13 +280,5 @@ pub trait Outbox: Send + 'static {
 pub struct NoPeers;
 
 impl Outbox for NoPeers {
-    fn send(&mut self, messages: Vec<raftpb::Message>) {
-        for message in messages {
-            tracing::debug!(
-                to = message.to.unwrap_or_default(),
-                kind = message.r#type.unwrap_or_default(),
-                "dropping raft message: no transport"
-            );
-        }
-    }
+    fn send(&mut self, _messages: Vec<raftpb::Message>) {}
 }

@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::send_queue::Queue;
-use super::unary::deliver;
 use super::{Shared, handshake, snapshot};
 use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
@@ -23,6 +23,9 @@ use crate::api::raftpb;
 use crate::identity::tls::connect::{ConnectError, OnClose, connect_with_on_close};
 use crate::raft::error::RaftError;
 use crate::runtime::Backoff;
+use crate::api::types::ProcessRaftMessageRequest;
+use crate::api::types::raft_client::RaftClient;
+use crate::raft::inbox::Request;
 
 /// The timeout for sending a message, including connecting.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,9 +48,7 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// A handle to a peer's task, which stops when this is dropped.
 pub(crate) struct Peer {
     link: Arc<PeerLink>,
-    cancel: CancellationToken,
-    /// Set if the task outlives this handle; see [`Peer::stop_after_grace_period`].
-    stops_later: bool,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// The state shared by a [`Peer`] and its task.
@@ -74,16 +75,8 @@ impl Peer {
             responded: false,
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
-        let cancel = CancellationToken::new();
-        let stop = cancel.clone();
-        link.shared.runtime.spawn(async move {
-            stop.run_until_cancelled(task.run()).await;
-        });
-        Peer {
-            link,
-            cancel,
-            stops_later: false,
-        }
+        let _task = AbortOnDropHandle::new(link.shared.runtime.spawn(task.run()));
+        Peer { link, _task }
     }
 
     pub(crate) fn addr(&self) -> &str {
@@ -105,21 +98,11 @@ impl Peer {
     }
 
     /// Stops the task after a grace period for queued messages.
-    pub(crate) fn stop_after_grace_period(mut self) {
-        self.stops_later = true;
-        let cancel = self.cancel.clone();
-        self.link.shared.runtime.spawn(async move {
+    pub(crate) fn stop_after_grace_period(self) {
+        self.link.shared.runtime.clone().spawn(async move {
             tokio::time::sleep(STOP_GRACE_PERIOD).await;
-            cancel.cancel();
+            drop(self);
         });
-    }
-}
-
-impl Drop for Peer {
-    fn drop(&mut self) {
-        if !self.stops_later {
-            self.cancel.cancel();
-        }
     }
 }
 
@@ -171,7 +154,7 @@ impl PeerTask {
             closed_by_peer = matches!(disconnect, Disconnect::Closed);
             match disconnect {
                 Disconnect::Closed => {}
-                Disconnect::Removed => return self.link.shared.report_removed(),
+                Disconnect::Removed => return self.link.shared.report(Request::Removed),
                 Disconnect::Failed(status) => self.back_off(&status).await,
             }
         }
@@ -207,7 +190,8 @@ impl PeerTask {
             match tokio::time::timeout(SEND_TIMEOUT, self.connect()).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) if error.is_refused() => {
-                    self.link.shared.report_peer_exited(self.link.raft_id);
+                    let raft_id = self.link.raft_id;
+                    self.link.shared.report(Request::PeerExited { raft_id });
                     return Err(unavailable(error));
                 }
                 Ok(Err(_)) => tokio::time::sleep(REDIAL_DELAY).await,
@@ -387,6 +371,13 @@ impl Unacked {
     }
 }
 
+/// Sends one message in SwarmKit's unary call.
+async fn deliver(channel: Channel, message: raftpb::Message) -> Result<(), Status> {
+    let (mut client, message) = (RaftClient::new(channel), Some(message));
+    let request = ProcessRaftMessageRequest { message };
+    client.process_raft_message(request).await.map(drop)
+}
+
 fn unavailable(error: ConnectError) -> Status {
     Status::unavailable(error.to_string())
 }
@@ -451,10 +442,11 @@ mod tests {
             ..Default::default()
         };
         transport.set_members(&Members::new(vec![member(1), member(2)], Vec::new()));
-        let sending = transport.peers[&2].cancel.clone();
+        let sending = transport.peers[&2]._task.abort_handle();
         transport.set_members(&Members::new(vec![member(2)], vec![1]));
         drop(transport);
-        assert!(!sending.is_cancelled());
+        tokio::task::yield_now().await;
+        assert!(!sending.is_finished());
     }
 
     #[test]

@@ -22,6 +22,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::runtime::blocking;
 use crate::storage::StoreError;
 use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Spool};
+use crate::raft::inbox::Request;
 
 /// A chunk is sent once it has this size. It may overshoot by one object of up to 1.5 MiB, and
 /// still fits into a gRPC message.
@@ -131,7 +132,8 @@ impl Sender<'_> {
                     if interrupted {
                         tracing::info!(raft_id, offset, "resumed snapshot transfer");
                     }
-                    member.report_snapshot_progress(self.peer, offset + chunk.data.len() as u64);
+                    let (raft_id, bytes) = (self.peer, offset + chunk.data.len() as u64);
+                    member.report(Request::SnapshotProgress { raft_id, bytes });
                     return Ok(());
                 }
                 Err(status)

@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::admission::{MembershipService, NodeExists, unknown_status};
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::resumable::{self, PartialSnapshot, ReceiveSlot};
-use super::snapshot::{self, ChunkAssembler, ChunkError};
+use super::snapshot::{ChunkError, validate_next_chunk};
 use crate::api::admin::peer_server::{Peer, PeerServer};
 use crate::api::admin::{
     CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk,
@@ -42,10 +42,9 @@ use crate::runtime::blocking;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
 pub(crate) use super::admission::{DialBack, METADATA_NO_RETRY, SecureDialBack};
-pub(crate) use super::unary::MESSAGE_BYTES_MAX;
 
-/// The most multi-chunk messages that are assembled concurrently.
-const ASSEMBLIES_MAX: usize = 4;
+/// The maximum size of a raft message or snapshot chunk, as in SwarmKit.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 4_194_304;
 /// The most concurrent dial-backs, which check that a candidate is reachable. At this limit, vote
 /// requests that need a dial-back are dropped.
 const DIAL_BACKS_MAX: usize = 8;
@@ -54,49 +53,33 @@ const DIAL_BACKS_MAX: usize = 8;
 #[derive(Clone)]
 pub(crate) struct RaftRpc {
     member: Handle,
-    assembly_permits: Arc<Semaphore>,
     dial_back_permits: Arc<Semaphore>,
     dial_back: Arc<dyn DialBack>,
     /// Stores received snapshots on disk.
-    incoming: Option<Arc<Incoming>>,
+    incoming: Arc<Incoming>,
     /// The snapshot being received.
     receiving: Arc<ReceiveSlot>,
-    node_exists: Arc<NodeExists>,
     directory: Arc<PeerDirectory>,
     allow_engine_managers: bool,
 }
 
 impl RaftRpc {
-    /// Creates the service. Without `incoming`, snapshots are dropped.
+    /// Creates the service. Handshakes are checked against `directory`.
     pub(crate) fn new(
         member: Handle,
         dial_back: Arc<dyn DialBack>,
-        incoming: Option<Arc<Incoming>>,
+        incoming: Arc<Incoming>,
+        directory: Arc<PeerDirectory>,
+        allow_engine_managers: bool,
     ) -> RaftRpc {
         RaftRpc {
-            incoming,
-            receiving: Arc::default(),
             member,
-            assembly_permits: Arc::new(Semaphore::new(ASSEMBLIES_MAX)),
             dial_back_permits: Arc::new(Semaphore::new(DIAL_BACKS_MAX)),
             dial_back,
-            node_exists: Arc::new(|_| true),
-            directory: Arc::default(),
-            allow_engine_managers: false,
-        }
-    }
-
-    /// Sets the peer directory that handshakes are checked against. The default has recovery epoch
-    /// 0; see the `handshake` module.
-    pub(crate) fn with_directory(self, directory: Arc<PeerDirectory>) -> RaftRpc {
-        RaftRpc { directory, ..self }
-    }
-
-    /// Sets whether Docker Engines may join the group.
-    pub(crate) fn allow_engine_managers(self, allow_engine_managers: bool) -> RaftRpc {
-        RaftRpc {
+            incoming,
+            receiving: Arc::default(),
+            directory,
             allow_engine_managers,
-            ..self
         }
     }
 
@@ -121,30 +104,19 @@ impl RaftRpc {
         self.member.status().storage_error.unwrap_or_default()
     }
 
-    /// Restricts joins to nodes that exist in the store. A removed node's certificate is normally
-    /// denied before this, but its deny-list entry expires.
-    pub(crate) fn with_node_check(
-        self,
-        node_exists: impl Fn(&str) -> bool + Send + Sync + 'static,
-    ) -> RaftRpc {
-        RaftRpc {
-            node_exists: Arc::new(node_exists),
-            ..self
-        }
-    }
-
     /// Returns the `Raft` server, which is never proxied.
     pub(crate) fn raft_server(&self) -> RaftServer<RaftRpc> {
         RaftServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Returns the `RaftMembership` server, which belongs behind the leader proxy.
-    pub(crate) fn membership_server(&self) -> RaftMembershipServer<MembershipService> {
+    /// Returns the `RaftMembership` server, which belongs behind the leader proxy. It admits only
+    /// nodes that exist: a removed node's certificate is normally denied, but that entry expires.
+    pub(crate) fn membership_server(&self, node_exists: Arc<NodeExists>) -> RaftMembershipServer<MembershipService> {
         RaftMembershipServer::new(MembershipService::new(
             self.member.clone(),
             self.directory.epoch().id,
             self.dial_back.clone(),
-            self.node_exists.clone(),
+            node_exists,
             self.allow_engine_managers,
         ))
     }
@@ -152,7 +124,6 @@ impl RaftRpc {
     /// Writes a streamed snapshot to the spool, a temporary file. Returns the message without data.
     async fn receive_snapshot(
         &self,
-        incoming: Arc<Incoming>,
         mut first: raftpb::Message,
         mut chunks: Streaming<StreamRaftMessageRequest>,
     ) -> Result<raftpb::Message, Status> {
@@ -163,6 +134,7 @@ impl RaftRpc {
         let header = without_data(&first);
         let metadata = header.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
+        let incoming = self.incoming.clone();
         let started = blocking(move || {
             Ok(LockedSpool {
                 spool: incoming.begin(&metadata)?,
@@ -171,10 +143,9 @@ impl RaftRpc {
         });
         let mut locked = append_chunk(started.await.map_err(snapshot_status)?, &mut first).await?;
         while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
-            let next = snapshot::validate_next_chunk(header.index(), chunk.message);
-            let mut message = next.map_err(chunk_status)?;
+            let mut message = validate_next_chunk(header.index(), chunk.message)?;
             if !is_snapshot(&message) {
-                return Err(chunk_status(ChunkError::NotSnapshot));
+                return Err(ChunkError::NotSnapshot.into());
             }
             locked = append_chunk(locked, &mut message).await?;
         }
@@ -285,39 +256,27 @@ impl RaftRpc {
         (message.from() == self.member.raft_id()).then_some("it claims to come from this member")
     }
 
-    /// Reads one message from a stream of chunks. Snapshot data goes to the spool, if there is one.
+    /// Reads one message from a stream of chunks. Snapshot data goes to the spool.
     async fn assemble(
         &self,
         caller: &Caller,
         mut chunks: Streaming<StreamRaftMessageRequest>,
     ) -> Result<raftpb::Message, Status> {
-        let mut assembly = ChunkAssembler::default();
-        let mut permit = None;
-        let mut count = 0;
-        while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
-            if count == 0
-                && let Some(incoming) = &self.incoming
-                && let Some(first) = chunk.message.as_ref().filter(|m| is_snapshot(m))
-            {
-                let members = self.member.configuration();
-                if self.reason_to_drop(&members, caller, first).is_some() {
-                    return Ok(without_data(first));
-                }
-                let first = first.clone();
-                return self.receive_snapshot(incoming.clone(), first, chunks).await;
+        let first = chunks.message().await.map_err(map_size_error)?;
+        let first = first.and_then(|chunk| chunk.message);
+        let first = first.ok_or(ChunkError::NoMessage)?;
+        if is_snapshot(&first) {
+            let members = self.member.configuration();
+            if self.reason_to_drop(&members, caller, &first).is_some() {
+                return Ok(without_data(&first));
             }
-            count += 1;
-            if count == 2 {
-                // Single-chunk messages, the common case, need no permit.
-                let granted = self.assembly_permits.try_acquire();
-                permit = Some(granted.map_err(|_| {
-                    Status::resource_exhausted("too many Raft messages are being assembled")
-                })?);
-            }
-            assembly.push(chunk.message).map_err(chunk_status)?;
+            return self.receive_snapshot(first, chunks).await;
         }
-        drop(permit);
-        assembly.finish().map_err(chunk_status)
+        // Only a snapshot without metadata, which is dropped, may go on.
+        while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
+            validate_next_chunk(first.index(), chunk.message)?;
+        }
+        Ok(first)
     }
 }
 
@@ -356,8 +315,8 @@ async fn append_chunk(
     mut locked: LockedSpool,
     message: &mut raftpb::Message,
 ) -> Result<LockedSpool, Status> {
-    let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot);
-    let data = snapshot.map_err(chunk_status)?.data.unwrap_or_default();
+    let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot)?;
+    let data = snapshot.data.unwrap_or_default();
     blocking(move || locked.spool.push(&data).map(|()| locked))
         .await
         .map_err(snapshot_status)
@@ -386,13 +345,6 @@ pub(crate) fn too_large(bytes: u64) -> Status {
     Status::resource_exhausted(format!(
         "grpc: received message larger than max ({bytes} vs. {MESSAGE_BYTES_MAX})"
     ))
-}
-
-fn chunk_status(error: ChunkError) -> Status {
-    match error {
-        ChunkError::TooLarge => Status::resource_exhausted(error.to_string()),
-        _ => Status::invalid_argument(error.to_string()),
-    }
 }
 
 #[tonic::async_trait]
@@ -503,11 +455,10 @@ impl Peer for PeerService {
     ) -> Result<Response<SendSnapshotResponse>, Status> {
         let not_serving = || Status::aborted(handshake::NOT_SERVING);
         let raft = self.raft.as_ref().ok_or_else(not_serving)?;
-        let incoming = raft.incoming.clone().ok_or_else(not_serving)?;
         let caller = raft.accept(&request)?;
         let chunk = request.into_inner();
         let message = chunk.message.clone().filter(is_snapshot);
-        let message = message.ok_or_else(|| chunk_status(ChunkError::NotSnapshot))?;
+        let message = message.ok_or(ChunkError::NotSnapshot)?;
         if let Some(reason) = raft.reason_to_drop(&raft.member.configuration(), &caller, &message) {
             return Err(Status::aborted(reason));
         }
@@ -515,7 +466,7 @@ impl Peer for PeerService {
             return Err(Status::aborted("the sender is no longer the leader"));
         }
         let complete = chunk.last.then_some(message);
-        resumable::receive(&raft.receiving, incoming, chunk).await?;
+        resumable::receive(&raft.receiving, raft.incoming.clone(), chunk).await?;
         raft.process(&caller, complete)?;
         Ok(Response::new(SendSnapshotResponse {}))
     }

@@ -1,8 +1,8 @@
 //! Snapshot sending, and SwarmKit's chunked `StreamRaftMessage` format.
 //!
-//! raft-rs only signals that a snapshot is due; the current state is read while it is sent. Peers
-//! without [`resumable`] transfer get a stream in which each chunk repeats the message header, and
-//! peers without streams get a single message.
+//! raft-rs only signals that a snapshot is due; the current state is read while it is sent. Docker
+//! Engines have no [`resumable`] transfer, and get a stream in which each chunk repeats the message
+//! header.
 //!
 //! The store writes a snapshot in *pieces* of bytes. A *chunk* is the request that carries one.
 
@@ -10,14 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
-use tonic::transport::Channel;
 use tonic::{Code, Status};
+use raft::SnapshotStatus;
 
-use super::unary::{self, MESSAGE_BYTES_MAX};
 use super::{Shared, resumable};
 use crate::api::raftpb::{self, Message, MessageType};
 use crate::api::types::StreamRaftMessageRequest;
@@ -27,12 +25,10 @@ use crate::raft::metrics::{SNAPSHOT_BYTES, SNAPSHOT_SEND_LATENCY};
 use crate::runtime::blocking;
 use crate::storage::metrics::observe;
 use crate::storage::snapshot::OutgoingSnapshot;
-use crate::storage::{Store, StoreError};
+use crate::raft::inbox::Request;
 
 /// Pieces of snapshot data that are read ahead of the network. Each becomes one chunk.
 const PIECES_AHEAD: usize = 4;
-/// The bytes that the enclosing gRPC request adds to a raft message.
-const WRAPPING_BYTES: usize = 16;
 /// The timeout for sending one piece.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the response, which follows the receiver's fsync.
@@ -48,49 +44,45 @@ pub(crate) async fn send(
     message: raftpb::Message,
 ) {
     let id = format!("{raft_id:x}");
-    let Ok(_permit) = shared.snapshot_permits.clone().try_acquire_owned() else {
-        tracing::warn!(raft_id = id, "too many snapshots in flight");
-        tokio::time::sleep(FAILURE_BACKOFF).await;
-        return shared.report_snapshot(raft_id, false);
-    };
     tracing::info!(raft_id = id, "sending snapshot");
     let start = std::time::Instant::now();
-    let result = match resumable::send(&shared, &addr, message.clone()).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            deliver_chunked(&shared, &addr, message)
-                .await
-                .map(|bytes| bytes as u64)
-        }
-        result => result,
-    };
-    let delivered = match result {
+    let status = match deliver(&shared, &addr, message).await {
         Ok(bytes) => {
             tracing::info!(raft_id = id, bytes, "sent snapshot");
             observe(&SNAPSHOT_SEND_LATENCY, start.elapsed());
             if let Some(counter) = &*SNAPSHOT_BYTES {
                 counter.inc_by(bytes);
             }
-            true
+            SnapshotStatus::Finish
         }
         Err(status) => {
-            tracing::warn!(
-                raft_id = id,
-                error = status.message(),
-                "cannot send snapshot"
-            );
+            let error = status.message();
+            tracing::warn!(raft_id = id, error, "cannot send snapshot");
             tokio::time::sleep(FAILURE_BACKOFF).await;
-            false
+            SnapshotStatus::Failure
         }
     };
-    shared.report_snapshot(raft_id, delivered);
+    shared.report(Request::SnapshotSent { raft_id, status });
 }
 
-/// Sends the snapshot over `StreamRaftMessage`, or else as one message. Returns its size.
+/// Sends the snapshot in the best way that the peer supports, and returns its size.
+async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Result<u64, Status> {
+    let permit = shared.snapshot_permits.try_acquire();
+    let _permit = permit.map_err(|_| Status::resource_exhausted("too many snapshots in flight"))?;
+    match resumable::send(shared, addr, message.clone()).await {
+        Err(status) if status.code() == Code::Unimplemented => {
+            deliver_chunked(shared, addr, message).await
+        }
+        result => result,
+    }
+}
+
+/// Sends the snapshot over `StreamRaftMessage`. Returns its size.
 async fn deliver_chunked(
     shared: &Shared,
     addr: &str,
     message: raftpb::Message,
-) -> Result<usize, Status> {
+) -> Result<u64, Status> {
     let channel = connect_manager(&shared.security, addr).await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
     let outgoing = OutgoingSnapshot::from_store(&shared.store);
@@ -104,7 +96,7 @@ async fn deliver_chunked(
         move || {
             let mut bytes = 0;
             let wrote_all = outgoing.write(|piece| {
-                bytes += piece.len();
+                bytes += piece.len() as u64;
                 runtime
                     .block_on(pieces.send_timeout(piece, PIECE_TIMEOUT))
                     .is_ok()
@@ -114,8 +106,8 @@ async fn deliver_chunked(
             (wrote_all, bytes)
         }
     });
-    let chunks = chunks(piece_rx, message.clone(), metadata, complete);
-    let mut client = RaftClient::new(channel.clone());
+    let chunks = chunks(piece_rx, message, metadata, complete);
+    let mut client = RaftClient::new(channel);
     let mut sent = std::pin::pin!(client.stream_raft_message(shared.directory.request(chunks)));
     tokio::pin!(reading);
     let (early_response, (wrote_all, bytes)) = tokio::select! {
@@ -128,57 +120,10 @@ async fn deliver_chunked(
             .await
             .map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))?,
     };
-    if let Err(status) = &response
-        && status.code() == Code::Unimplemented
-    {
-        return deliver_unary(shared, channel, message).await;
-    }
     match wrote_all {
         Ok(true) => response.map(|_| bytes),
-        Ok(false) => match response {
-            Err(status) => Err(status),
-            Ok(_) => Err(Status::cancelled("snapshot stream stalled")),
-        },
+        Ok(false) => response.and(Err(Status::cancelled("snapshot stream stalled"))),
         Err(error) => Err(Status::internal(error.to_string())),
-    }
-}
-
-/// Sends the snapshot as one message, to a peer without `StreamRaftMessage`.
-async fn deliver_unary(
-    shared: &Shared,
-    channel: Channel,
-    message: raftpb::Message,
-) -> Result<usize, Status> {
-    let store = shared.store.clone();
-    let message = blocking(move || read_into_message(&store, message)).await?;
-    let bytes = message.encoded_len();
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, unary::deliver(channel, message)).await;
-    response.map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))??;
-    Ok(bytes)
-}
-
-/// Reads the snapshot into one message. Blocks.
-fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::Message, Status> {
-    let failed = |error: StoreError| Status::internal(error.to_string());
-    let outgoing = OutgoingSnapshot::from_store(store).map_err(failed)?;
-    let mut data = Vec::new();
-    let wrote_all = outgoing.write(|piece| {
-        data.extend_from_slice(&piece);
-        data.len() <= MESSAGE_BYTES_MAX
-    });
-    let message = raftpb::Message {
-        snapshot: Some(raftpb::Snapshot {
-            data: Some(data),
-            metadata: Some(outgoing.metadata()),
-        }),
-        ..message
-    };
-    if wrote_all.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX {
-        Ok(message)
-    } else {
-        Err(Status::failed_precondition(
-            "cannot send a snapshot above 4 MiB: the peer lacks StreamRaftMessage; upgrade it",
-        ))
     }
 }
 
@@ -219,9 +164,6 @@ fn abort_chunk(message: &raftpb::Message) -> StreamRaftMessageRequest {
     }
 }
 
-/// The most snapshot bytes that are assembled in memory.
-pub(crate) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
-
 /// An invalid chunk. The first two texts are SwarmKit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ChunkError {
@@ -236,40 +178,11 @@ pub(crate) enum ChunkError {
     NoMessage,
     #[error("Raft message chunk without a snapshot")]
     NoSnapshot,
-    #[error("Raft message is larger than {ASSEMBLED_BYTES_MAX} bytes")]
-    TooLarge,
-    #[error("stream without a Raft message")]
-    Empty,
-}
-
-/// A message that is being assembled from chunks.
-#[derive(Default)]
-pub(crate) struct ChunkAssembler {
-    message: Option<Message>,
-}
-
-impl ChunkAssembler {
-    /// Appends the next chunk.
-    pub(crate) fn push(&mut self, chunk: Option<Message>) -> Result<(), ChunkError> {
-        let Some(message) = &mut self.message else {
-            self.message = Some(chunk.ok_or(ChunkError::NoMessage)?);
-            return Ok(());
-        };
-        let chunk = validate_next_chunk(message.index(), chunk)?;
-        let snapshot = message.snapshot.as_mut().ok_or(ChunkError::NoSnapshot)?;
-        let more = chunk.snapshot.ok_or(ChunkError::NoSnapshot)?;
-        let data = snapshot.data.get_or_insert_default();
-        let more = more.data.unwrap_or_default();
-        if data.len() + more.len() > ASSEMBLED_BYTES_MAX {
-            return Err(ChunkError::TooLarge);
-        }
-        data.extend(more);
-        Ok(())
     }
 
-    /// Returns the message after the stream has ended.
-    pub(crate) fn finish(self) -> Result<Message, ChunkError> {
-        self.message.ok_or(ChunkError::Empty)
+impl From<ChunkError> for Status {
+    fn from(error: ChunkError) -> Status {
+        Status::invalid_argument(error.to_string())
     }
 }
 
@@ -292,16 +205,17 @@ pub(crate) fn validate_next_chunk(
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::api::raftpb::Snapshot;
     use crate::api::roles::Role;
     use crate::api::types::{Annotations, Config, ConfigSpec};
     use crate::identity::testutil::TestCluster;
+    use crate::raft::transport::server::MESSAGE_BYTES_MAX;
     use crate::raft::transport::testutil::FakePeer;
     use crate::raft::transport::{Outbox as _, Transport};
-    use crate::storage::Tx;
+    use crate::storage::{StoreError, Tx};
     use crate::storage::testutil::TestStore;
 
     /// Returns the stream for a snapshot of one piece.
@@ -410,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn peer_without_streams_gets_one_message() {
+    async fn engine_gets_one_call_per_message() {
         let cluster = TestCluster::new();
         let node = |id: &str| cluster.node(id, Role::Manager).security;
         let (messages, mut received) = mpsc::unbounded_channel();
@@ -420,17 +334,8 @@ mod tests {
         };
         let stop = CancellationToken::new();
         let (addr, serving) = unary_peer.serve(node("two"), &stop).await;
-        let small = store_with_configs(2).await;
-        let (transport, _attach) = Transport::new(Arc::default(), node("one"), small.store());
-        let bytes = deliver_chunked(&transport.shared, &addr, snapshot())
-            .await
-            .unwrap();
-        let message = received.recv().await.unwrap();
-        assert_eq!(message.encoded_len(), bytes);
-        assert!(message.snapshot.unwrap().data.unwrap() == snapshot_data(&small));
-
-        // Other messages also use one call each.
-        let mut transport = transport;
+        let store = TestStore::new();
+        let (mut transport, _attach) = Transport::new(Arc::default(), node("one"), store.store());
         transport.connect(2, &addr);
         let heartbeat = |commit| raftpb::Message {
             r#type: Some(raftpb::MessageType::MsgHeartbeat as i32),
@@ -443,77 +348,7 @@ mod tests {
             assert_eq!(received.recv().await.unwrap(), heartbeat(commit));
         }
 
-        // 4.5 MB do not fit into one message.
-        let large = store_with_configs(10).await;
-        let (transport, _attach) = Transport::new(Arc::default(), node("three"), large.store());
-        let refused = deliver_chunked(&transport.shared, &addr, snapshot())
-            .await
-            .unwrap_err();
-        assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
         stop.cancel();
         serving.await.unwrap();
-    }
-
-    fn chunk(kind: MessageType, index: u64, data: &[u8]) -> Option<Message> {
-        Some(Message {
-            r#type: Some(kind as i32),
-            index: Some(index),
-            snapshot: Some(Snapshot {
-                data: Some(data.to_vec()),
-                metadata: None,
-            }),
-            ..Default::default()
-        })
-    }
-
-    #[test]
-    fn chunks_are_joined() {
-        let mut assembly = ChunkAssembler::default();
-        for data in [b"ab", b"cd", b"ef"] {
-            assembly.push(chunk(MessageType::MsgSnap, 3, data)).unwrap();
-        }
-        let message = assembly.finish().unwrap();
-        assert_eq!(message, chunk(MessageType::MsgSnap, 3, b"abcdef").unwrap());
-    }
-
-    #[test]
-    fn invalid_chunks_are_rejected() {
-        let snap = |index| chunk(MessageType::MsgSnap, index, b"x");
-        let mut assembly = ChunkAssembler::default();
-        assembly.push(snap(0)).unwrap();
-        assert_eq!(
-            assembly.push(snap(1)).unwrap_err().to_string(),
-            "Raft message chunk with index 1 is different from the previously received raft message \
-             index 0"
-        );
-        let app = || chunk(MessageType::MsgApp, 0, b"x");
-        let mut assembly = ChunkAssembler::default();
-        assembly.push(app()).unwrap();
-        assert_eq!(
-            assembly.push(app()).unwrap_err().to_string(),
-            "Raft message chunk is not of type 7"
-        );
-        let mut without_snapshot = snap(0);
-        if let Some(message) = &mut without_snapshot {
-            message.snapshot = None;
-        }
-        let mut assembly = ChunkAssembler::default();
-        assembly.push(without_snapshot).unwrap();
-        assert_eq!(assembly.push(snap(0)), Err(ChunkError::NoSnapshot));
-        assert_eq!(assembly.push(None), Err(ChunkError::NoMessage));
-        assert_eq!(ChunkAssembler::default().finish(), Err(ChunkError::Empty));
-    }
-
-    #[test]
-    fn assembly_is_bounded() {
-        let piece = vec![0; ASSEMBLED_BYTES_MAX / 4];
-        let mut assembly = ChunkAssembler::default();
-        for _ in 0..4 {
-            assembly
-                .push(chunk(MessageType::MsgSnap, 0, &piece))
-                .unwrap();
-        }
-        let more = assembly.push(chunk(MessageType::MsgSnap, 0, b"x"));
-        assert_eq!(more, Err(ChunkError::TooLarge));
     }
 }

@@ -9,7 +9,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handshake::PeerDirectory;
-use super::unary::MESSAGE_BYTES_MAX;
+use super::server::MESSAGE_BYTES_MAX;
 use crate::api::raftpb;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{

@@ -48,11 +48,6 @@ pub enum DbError {
         found: u32,
         supported: u32,
     },
-    #[error(
-        "the database {0} has layout 2, from a development build of version 0.1, which no release \
-         can open; move the state directory away, then create or join a cluster"
-    )]
-    UnreleasedVersion(String),
     /// A failed file operation outside RocksDB, such as creating a directory.
     #[error("{0}")]
     Files(String),
@@ -68,7 +63,6 @@ impl DbError {
             | DbError::LostWrites(_)
             | DbError::CorruptTable { .. } => FailureKind::Corruption,
             DbError::UnsupportedVersion { .. }
-            | DbError::UnreleasedVersion(_)
             | DbError::Files(_) => FailureKind::Inaccessible,
         }
     }

@@ -76,9 +76,6 @@ pub mod meta {
 /// change.
 const SCHEMA_VERSION: u32 = 3;
 
-/// The layout of the development builds that preceded the first release.
-const UNRELEASED_SCHEMA_VERSION: u32 = 2;
-
 /// The associated data of the sealed [`meta::INDEX_KEY`].
 const INDEX_KEY_CONTEXT: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
 
@@ -176,9 +173,6 @@ impl Settings {
     fn read(db: &DB, path: &Path, ring: &DekRing) -> Result<Settings, DbError> {
         let read = |key| required_meta(db, path, key);
         let schema: Schema = decode_record(path, meta::SCHEMA, &read(meta::SCHEMA)?)?;
-        if schema.version == UNRELEASED_SCHEMA_VERSION {
-            return Err(DbError::UnreleasedVersion(path.display().to_string()));
-        }
         if schema.version != SCHEMA_VERSION {
             return Err(DbError::UnsupportedVersion {
                 path: path.display().to_string(),

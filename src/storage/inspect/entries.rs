@@ -3,7 +3,7 @@
 //! Entries are read in bounded batches. An unreadable entry is reported in place and does not stop
 //! the listing. Serialized output includes an object's table and ID but never its content.
 
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::{RangeInclusive};
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};
@@ -14,9 +14,6 @@ use crate::api::types::RaftMember;
 use crate::storage::log::{LogError, Overlay, RaftLog};
 use crate::storage::store::proposal::{self, RawAction};
 use crate::storage::tables::{Action, AnyObject};
-
-/// Bytes read per batch. A larger entry is read alone.
-const READ_BATCH_BYTES: u64 = 1 << 20;
 
 /// An entry in a listing.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -86,60 +83,17 @@ pub struct MemberChange {
     pub address: String,
 }
 
-/// Calls `f` with each retained entry in `range`, in order. `applied` is the database's applied
-/// index.
-pub(crate) fn each_line(
+/// Iterates over the retained entries in `range`. `applied` is the database's applied index.
+pub(crate) fn lines(
     log: &RaftLog<Overlay>,
     range: RangeInclusive<u64>,
     applied: u64,
-    mut f: impl FnMut(EntryLine) -> ControlFlow<()>,
-) {
+) -> impl Iterator<Item = EntryLine> {
     let commit = log.hard_state().commit.max(applied);
     let first = log.first_index().max(*range.start());
     let last = log.last_index().min(*range.end());
-    let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
-    read_in_batches(first, last, read, |index, entry| {
-        f(entry_line(index, entry, commit, applied))
-    });
-}
-
-/// Calls `f` with each decrypted entry or its read error, in order.
-pub(crate) fn each_raw(
-    log: &RaftLog<Overlay>,
-    mut f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
-) {
-    let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
-    let (first, last) = (log.first_index(), log.last_index());
-    read_in_batches(first, last, read, |_, entry| f(entry));
-}
-
-/// Calls `f` with entries `first..=last`. `read` returns a non-empty prefix of `[low, high)`.
-fn read_in_batches(
-    first: u64,
-    last: u64,
-    read: impl Fn(u64, u64) -> Result<Vec<Entry>, LogError>,
-    mut f: impl FnMut(u64, Result<Entry, LogError>) -> ControlFlow<()>,
-) {
-    let (mut next, mut one_by_one) = (first, false);
-    while next <= last {
-        let high = if one_by_one { next + 1 } else { last + 1 };
-        let entries = match read(next, high) {
-            Ok(entries) => entries.into_iter().map(Ok).collect(),
-            // Read the rest one by one. Later batches could fail too, and each failure is slow,
-            // because it searches all log files for the entry's location.
-            Err(_) if !one_by_one => {
-                one_by_one = true;
-                continue;
-            }
-            Err(error) => vec![Err(error)],
-        };
-        for entry in entries {
-            if f(next, entry).is_break() {
-                return;
-            }
-            next += 1;
-        }
-    }
+    let entries = log.read_each(first..=last);
+    entries.map(move |(index, entry)| entry_line(index, entry, commit, applied))
 }
 
 fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: u64) -> EntryLine {
@@ -215,39 +169,5 @@ fn member_change(change: &raftpb::ConfChange) -> MemberChange {
         raft_id: change.node_id.unwrap_or_default(),
         node_id: member.node_id,
         address: member.addr,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use super::*;
-
-    #[test]
-    fn corrupt_entry_causes_only_two_failed_reads() {
-        let failures = Cell::new(0);
-        let read = |low: u64, high: u64| {
-            if (low..high).contains(&700) {
-                failures.set(failures.get() + 1);
-                Err(LogError::Unavailable {
-                    index: 700,
-                    last: 699,
-                })
-            } else {
-                Ok((low..high).map(|_| Entry::default()).collect())
-            }
-        };
-        let (mut intact, mut corrupt) = (0, Vec::new());
-        read_in_batches(1, 1000, read, |index, entry| {
-            match entry {
-                Ok(_) => intact += 1,
-                Err(_) => corrupt.push(index),
-            }
-            ControlFlow::Continue(())
-        });
-        assert_eq!((intact, corrupt), (999, vec![700]));
-        // The batch that contains the entry, then the entry alone.
-        assert_eq!(failures.get(), 2);
     }
 }

@@ -120,15 +120,14 @@ impl Inspection {
         Ok(log.first_index()..=log.last_index())
     }
 
-    /// Calls `f` with each retained entry in `range`, in order.
-    pub fn each_entry(
+    /// Iterates over the retained entries in `range`, in order.
+    pub fn entries(
         &self,
         range: RangeInclusive<u64>,
-        f: impl FnMut(EntryLine) -> ControlFlow<()>,
-    ) -> Result<(), OpenError> {
+    ) -> Result<impl Iterator<Item = EntryLine>, OpenError> {
         let applied = recovery::applied_position(self.stores.db.as_ref().ok());
-        entries::each_line(self.log()?, range, applied.unwrap_or_default().index, f);
-        Ok(())
+        let applied = applied.unwrap_or_default().index;
+        Ok(entries::lines(self.log()?, range, applied))
     }
 
     /// Describes the first corruption in the raft log's files, if any.

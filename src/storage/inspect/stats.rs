@@ -1,11 +1,9 @@
 //! Disk usage by table, column family and file kind.
 
 use std::fs;
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
 
 use super::entries;
@@ -14,7 +12,6 @@ use crate::storage::db::{ColumnFamily, Db};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::{Overlay, RaftLog};
 use crate::storage::recovery::{self, ReadOnlyStores};
-use crate::storage::store::proposal;
 use crate::storage::tables::{Table, rows};
 
 /// Disk usage of a state directory.
@@ -141,14 +138,17 @@ fn log_stats(log: &RaftLog<Overlay>) -> LogStats {
             bytes: 0,
         })),
     };
-    entries::each_raw(log, |entry| {
+    for line in entries::lines(log, stats.first..=stats.last, 0) {
         stats.entries += 1;
-        if let Ok(entry) = entry {
-            stats.entry_bytes += entry.data.len() as u64;
-            count_changes(entry, &mut stats.changes);
+        stats.entry_bytes += line.bytes as u64;
+        for action in line.actions {
+            let mut tables = stats.changes.iter_mut();
+            if let Some(totals) = tables.find(|totals| totals.table == action.table) {
+                totals.changes += 1;
+                totals.bytes += action.bytes as u64;
+            }
         }
-        ControlFlow::Continue(())
-    });
+    }
     stats.changes.retain(|table| table.changes > 0);
     stats
 }
@@ -165,21 +165,6 @@ fn reclaimable(dir: &StateDir, stats: &Stats) -> Reclaimable {
         table_file_bytes: stats.families.iter().map(obsolete_bytes).sum(),
         log_file_bytes: stats.log.as_ref().map_or(0, compacted_bytes),
         leftover_bytes: unused.iter().map(|path| directory_bytes(path)).sum(),
-    }
-}
-
-/// Adds an entry's changes to `changes`, which has one element per table, in table order.
-fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
-    if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
-        return;
-    }
-    let Ok(request) = proposal::decode(entry.data) else {
-        return;
-    };
-    for (table, payload) in request.actions.iter().filter_map(|a| a.target.as_ref()) {
-        let totals = &mut changes[*table as usize - 1];
-        totals.changes += 1;
-        totals.bytes += payload.len() as u64;
     }
 }
 

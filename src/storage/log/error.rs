@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 
 use super::scan::Corruption;
-use super::watermark::WatermarkError;
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
 use crate::storage::failure::FailureKind;
+use crate::storage::dir::state_dir::StateDirError;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
@@ -106,8 +106,9 @@ impl LogError {
     }
 }
 
-impl From<WatermarkError> for LogError {
-    fn from(error: WatermarkError) -> LogError {
+/// Wraps an error of the watermark, the only file that the log does not leave to raft-engine.
+impl From<StateDirError> for LogError {
+    fn from(error: StateDirError) -> LogError {
         LogError::Watermark {
             reason: error.to_string(),
             kind: error.kind(),

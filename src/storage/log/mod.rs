@@ -29,6 +29,7 @@ mod tests;
 mod watermark;
 
 use std::path::{Path, PathBuf};
+use std::ops::RangeInclusive;
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
@@ -60,8 +61,8 @@ const RESEAL_BYTES_MAX: u64 = 16 << 20;
 /// The most entry data that [`RaftLog::rewrite_files`] copies at startup. A larger log keeps its
 /// old files until they are purged, or until a later start finds the log small enough.
 pub(super) const STARTUP_REWRITE_BYTES_MAX: u64 = 64 << 20;
-/// The amount of entry data that [`RaftLog::verify`] reads at a time.
-const VERIFY_BATCH_BYTES: u64 = 4 << 20;
+/// The amount of entry data that [`RaftLog::read_each`] reads at a time.
+const READ_BATCH_BYTES: u64 = 1 << 20;
 
 /// Options that start a new file on every write.
 const FILE_PER_WRITE: LogOptions = LogOptions {
@@ -370,20 +371,37 @@ impl<F: FileSystem> RaftLog<F> {
         Some(Sealer::peek(0, &entry.data).ok()?.key_id)
     }
 
+    /// Iterates over the indexes in `range`, each with its entry or the error from reading it.
+    pub(crate) fn read_each(
+        &self,
+        range: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (u64, Result<Entry, LogError>)> {
+        let high = range.end().saturating_add(1);
+        let (mut batch, mut has_failed) = (Vec::<Entry>::new().into_iter(), false);
+        range.map(move |index| {
+            // After a failure, read the rest one by one. Later batches could fail too, and each
+            // failure is slow, because it searches all log files for the entry's location.
+            if batch.as_slice().is_empty() && !has_failed {
+                let entries = self.entries(index, high, READ_BATCH_BYTES);
+                has_failed = entries.is_err();
+                batch = entries.unwrap_or_default().into_iter();
+            }
+            (index, batch.next().map_or_else(|| self.entry(index), Ok))
+        })
+    }
+
+    fn entry(&self, index: u64) -> Result<Entry, LogError> {
+        self.check_range(index, index + 1)?;
+        let mut entry = self.read_entry(index)?;
+        self.unseal(&mut entry)?;
+        Ok(entry)
+    }
+
     /// Verifies the checksum and seal of every entry from index `from` on. On failure, returns the
     /// index of the first unreadable entry with the error.
     pub(super) fn verify(&self, from: u64) -> Result<(), (u64, LogError)> {
-        let mut next = from.max(self.first_index());
-        while next <= self.last_index() {
-            let batch = self.entries(next, self.last_index() + 1, VERIFY_BATCH_BYTES);
-            let entries = batch.map_err(|error| {
-                let is_unreadable = |index: &u64| self.entries(*index, index + 1, 1).is_err();
-                let index = (next..=self.last_index()).find(is_unreadable);
-                (index.unwrap_or(next), error)
-            })?;
-            next += entries.len() as u64;
-        }
-        Ok(())
+        self.read_each(from.max(self.first_index())..=self.last_index())
+            .try_for_each(|(index, entry)| entry.map(drop).map_err(|error| (index, error)))
     }
 
     /// Returns the recovery epoch, which is 0 if none has been stored.

@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 
 use super::records::LogPosition;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
-use crate::storage::failure::FailureKind;
 
 /// Bytes of one slot. A slot never crosses a disk sector.
 const SLOT_BYTES: usize = 64;
@@ -27,25 +26,6 @@ pub(crate) struct Watermark {
     pub last: LogPosition,
     /// The term of the durable hard state.
     pub hard_state_term: u64,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum WatermarkError {
-    #[error("{0} is missing")]
-    Missing(String),
-    #[error("both slots of {0} are corrupt")]
-    Corrupt(String),
-    #[error(transparent)]
-    Files(#[from] StateDirError),
-}
-
-impl WatermarkError {
-    pub(crate) fn kind(&self) -> FailureKind {
-        match self {
-            WatermarkError::Missing(_) | WatermarkError::Corrupt(_) => FailureKind::Corruption,
-            WatermarkError::Files(error) => error.kind(),
-        }
-    }
 }
 
 #[derive(Debug)]
@@ -62,32 +42,30 @@ impl WatermarkFile {
     pub(crate) fn create(
         path: &Path,
         watermark: Watermark,
-    ) -> Result<WatermarkFile, WatermarkError> {
+    ) -> Result<WatermarkFile, StateDirError> {
         let content = [encode(0, watermark), encode(1, watermark)].concat();
         state_dir::write_atomic(path, &content, FILE_MODE)?;
         WatermarkFile::open_writable(path)
     }
 
     /// Opens an existing file for reading and writing.
-    pub(crate) fn open_writable(path: &Path) -> Result<WatermarkFile, WatermarkError> {
+    pub(crate) fn open_writable(path: &Path) -> Result<WatermarkFile, StateDirError> {
         WatermarkFile::open(path, OpenOptions::new().read(true).write(true))
     }
 
     /// Reads the watermark from an existing file, which may be read-only.
-    pub(crate) fn read(path: &Path) -> Result<Watermark, WatermarkError> {
+    pub(crate) fn read(path: &Path) -> Result<Watermark, StateDirError> {
         Ok(WatermarkFile::open(path, OpenOptions::new().read(true))?.watermark)
     }
 
     /// Opens the file and reads the newest valid slot.
-    fn open(path: &Path, options: &OpenOptions) -> Result<WatermarkFile, WatermarkError> {
-        let name = || path.display().to_string();
-        let file = options.open(path).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => WatermarkError::Missing(name()),
-            _ => StateDirError::io("open", path, error).into(),
-        })?;
-        let slots = read_intact_slots(&file).map_err(|error| StateDirError::read(path, error))?;
+    fn open(path: &Path, options: &OpenOptions) -> Result<WatermarkFile, StateDirError> {
+        let read_error = |error| StateDirError::read(path, error);
+        let file = options.open(path).map_err(read_error)?;
+        let slots = read_intact_slots(&file).map_err(read_error)?;
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
-        let (sequence, watermark) = newest.ok_or_else(|| WatermarkError::Corrupt(name()))?;
+        let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "both slots are corrupt");
+        let (sequence, watermark) = newest.ok_or_else(corrupt).map_err(read_error)?;
         Ok(WatermarkFile {
             path: path.to_owned(),
             file,
@@ -106,7 +84,7 @@ impl WatermarkFile {
     }
 
     /// Durably writes a new watermark.
-    pub(crate) fn write(&mut self, watermark: Watermark) -> Result<(), WatermarkError> {
+    pub(crate) fn write(&mut self, watermark: Watermark) -> Result<(), StateDirError> {
         let sequence = self.sequence + 1;
         let offset = (sequence % 2) * SLOT_BYTES as u64;
         self.file
@@ -156,6 +134,7 @@ fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Watermark)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::failure::FailureKind;
 
     fn watermark(index: u64) -> Watermark {
         Watermark {
@@ -185,19 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn missing_and_corrupt_files_are_distinguished() {
+    fn missing_and_invalid_files_count_as_corruption() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("MARK");
-        assert!(matches!(
-            WatermarkFile::read(&path),
-            Err(WatermarkError::Missing(_))
-        ));
+        let failure = || WatermarkFile::read(&path).unwrap_err().kind();
+        assert_eq!(failure(), FailureKind::Corruption);
         for content in [vec![], vec![0; 128], vec![7; 100]] {
             std::fs::write(&path, content).unwrap();
-            assert!(matches!(
-                WatermarkFile::read(&path),
-                Err(WatermarkError::Corrupt(_))
-            ));
+            assert_eq!(failure(), FailureKind::Corruption);
         }
     }
 }

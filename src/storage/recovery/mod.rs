@@ -101,7 +101,6 @@ impl OpenError {
             OpenError::Db(error) | OpenError::Snapshot(SnapshotError::Db(error)) => error.kind(),
             OpenError::Log(error) => error.kind(),
             OpenError::Snapshot(SnapshotError::Store(StoreError::Disk(kind, _))) => *kind,
-            OpenError::Snapshot(SnapshotError::File { error, .. }) => FailureKind::of_io(error),
             OpenError::NoSpace { .. } | OpenError::Snapshot(SnapshotError::Full) => {
                 FailureKind::NoSpace
             }

@@ -1,7 +1,7 @@
 //! Snapshot errors.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Path};
 
 use crate::storage::StoreError;
 use crate::storage::db::DbError;
@@ -10,12 +10,6 @@ use crate::storage::dir::state_dir::StateDirError;
 /// An error receiving or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("cannot {operation} the incoming snapshot {path}: {error}", path = .path.display())]
-    File {
-        operation: &'static str,
-        path: PathBuf,
-        error: io::Error,
-    },
     #[error("not enough disk space for the incoming snapshot")]
     Full,
     #[error("the incoming snapshot is corrupt: {0}")]
@@ -38,9 +32,5 @@ pub(crate) fn file_error(
     operation: &'static str,
     path: &Path,
 ) -> impl FnOnce(io::Error) -> SnapshotError {
-    move |error| SnapshotError::File {
-        operation,
-        path: path.to_owned(),
-        error,
-    }
+    move |error| StateDirError::io(operation, path, error).into()
 }

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Outcome, continue_if};
+use super::{Outcome};
 use crate::directory::ReadArgs;
 use crate::print::{self, List};
 use crate::redact::object_json;
@@ -37,7 +37,7 @@ pub struct Args {
     to: u64,
     /// Maximum number of entries to print; 0 prints all
     #[arg(long, default_value_t = 0)]
-    limit: u64,
+    limit: usize,
     /// Include the objects in JSON or YAML output, with secrets hidden
     #[arg(long)]
     objects: bool,
@@ -68,19 +68,14 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
             range.start()
         );
     }
-    let (mut all_readable, mut entries_printed) = (true, 0u64);
+    let limit = if args.limit == 0 { usize::MAX } else { args.limit };
+    let mut all_readable = true;
     print::to_stdout(|out| {
         let mut list = List::new(out, args.read.format, &COLUMNS)?;
-        let mut result: anyhow::Result<()> = Ok(());
-        inspection.each_entry(args.from..=args.to, |line| {
+        for line in inspection.entries(args.from..=args.to)?.take(limit) {
             all_readable &= line.unreadable.is_none();
-            result = entry_output(&line, args).and_then(|entry_output| {
-                Ok(list.add(&entry_output, |entry_output| cells(entry_output.line))?)
-            });
-            entries_printed += 1;
-            continue_if(result.is_ok() && entries_printed != args.limit)
-        })?;
-        result?;
+            list.add(&entry_output(&line, args)?, |output| cells(output.line))?;
+        }
         Ok(list.end()?)
     })?;
     // raft-engine silently truncates a log at corruption, so check for that separately.

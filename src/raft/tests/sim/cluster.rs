@@ -19,7 +19,6 @@ use crate::api::types::RaftMember;
 use crate::raft::apply::{Applier, ApplyStep};
 use crate::raft::convert::{self, ChangeKind};
 use crate::raft::error::Fatal;
-use crate::raft::inbox;
 use crate::raft::membership::bootstrap::initial_log;
 use crate::raft::membership::conf_change::{Change, ChangeResult};
 use crate::raft::membership::fence::{Fence, find_successor};
@@ -35,6 +34,7 @@ use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
 use crate::storage::dir::quarantine::COPIES_MAX;
 use crate::storage::{Proposal, Proposer as _};
+use crate::raft::inbox::Request;
 
 /// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.
 pub(crate) const HOSTS: usize = 5;
@@ -410,7 +410,7 @@ impl Cluster {
         data.crash(kind);
         if kind == Crash::ProcessExit {
             for peer in self.reachable(host).filter_map(|peer| self.handle(peer)) {
-                peer.report_peer_exited(data.raft_id);
+                peer.report(Request::PeerExited { raft_id: data.raft_id });
             }
         }
         *disk = DiskState {
@@ -450,7 +450,7 @@ impl Cluster {
         };
         if leader == host {
             let (reply, _) = tokio::sync::oneshot::channel();
-            return self.request(leader, inbox::Request::Transfer { reply });
+            return self.request(leader, Request::Transfer { reply });
         }
         self.hosts[host].demoted = true;
         let raft_id = self.hosts[host].disk.lock().data.raft_id;
@@ -481,7 +481,7 @@ impl Cluster {
         Some(write)
     }
 
-    fn request(&self, host: usize, request: inbox::Request) {
+    fn request(&self, host: usize, request: Request) {
         self.handle(host)
             .unwrap()
             .shared
@@ -495,7 +495,7 @@ impl Cluster {
         }
         let (change, result) = Change::new(kind, member);
         self.change_results.push(result);
-        self.request(leader, inbox::Request::Change(change));
+        self.request(leader, Request::Change(change));
     }
 
     // The I/O around the startup decisions, as in `manager::startup`
@@ -603,9 +603,8 @@ impl Cluster {
                 }
                 let data = &mut disk.lock().data;
                 let former_members: Vec<_> = data.members_at_log_end().members().cloned().collect();
-                let ids: Vec<_> = former_members.iter().map(|member| member.raft_id).collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
-                let entries = fork_entries(&own_record, &ids, fork.index, hard_state.term);
+                let entries = fork_entries(&own_record, &former_members, fork.index, hard_state.term);
                 hard_state.commit = fork.index + entries.len() as u64;
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;
@@ -879,7 +878,7 @@ impl Cluster {
         let sender = self.member(from).unwrap();
         let Some(to) = self.route(from, message.to()).filter(arrives) else {
             if message.snapshot.is_some() {
-                sender.handle.report_snapshot(message.to(), false);
+                sender.handle.report(snapshot_sent(message.to(), false));
             }
             return;
         };
@@ -918,7 +917,7 @@ impl Cluster {
         if snapshot.is_some()
             && let Some(sender) = self.handle(from)
         {
-            sender.report_snapshot(message.to(), is_accepted);
+            sender.report(snapshot_sent(message.to(), is_accepted));
         }
         if !is_accepted {
             return;
@@ -1224,4 +1223,13 @@ impl Cluster {
         }
         text
     }
+}
+
+fn snapshot_sent(raft_id: u64, is_delivered: bool) -> Request {
+    let status = if is_delivered {
+        raft::SnapshotStatus::Finish
+    } else {
+        raft::SnapshotStatus::Failure
+    };
+    Request::SnapshotSent { raft_id, status }
 }

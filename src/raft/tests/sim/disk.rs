@@ -334,10 +334,6 @@ impl StateMachine for Disk {
         RETENTION
     }
 
-    fn accepts_snapshots(&self) -> bool {
-        true
-    }
-
     fn install(
         &mut self,
         index: u64,

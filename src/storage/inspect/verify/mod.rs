@@ -8,14 +8,12 @@
 mod record_file;
 
 use std::collections::HashSet;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
 use serde::Serialize;
 
-use super::entries;
 use crate::storage::db::table_file::{self, CorruptRegion};
 use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::dir::files::total_file_bytes;
@@ -234,17 +232,18 @@ fn verify_log(
     verify_watermark(&state_dir.raft_watermark(), report);
     let (mut entry_count, mut bytes) = (0, 0);
     match &stores.log {
-        Ok(log) => entries::each_raw(log, |entry| {
-            match entry {
-                Ok(entry) => {
-                    entry_count += 1;
-                    bytes += entry.data.len() as u64;
-                    progress(Part::LogEntries, bytes);
+        Ok(log) => {
+            for (_, entry) in log.read_each(log.first_index()..=log.last_index()) {
+                match entry {
+                    Ok(entry) => {
+                        entry_count += 1;
+                        bytes += entry.data.len() as u64;
+                        progress(Part::LogEntries, bytes);
+                    }
+                    Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
                 }
-                Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
             }
-            ControlFlow::Continue(())
-        }),
+        }
         Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
     }
     report.add_part(Part::LogEntries, entry_count, bytes);

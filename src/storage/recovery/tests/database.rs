@@ -147,7 +147,7 @@ fn unsupported_schema_is_rejected() {
     drop(create_member(temp.path(), 5));
     // The errors call schema versions layouts.
     for (version, expected) in [
-        (2, "has layout 2, from a development build of version 0.1"),
+        (2, "has layout 2, this release knows layout 3"),
         (
             4,
             "has layout 4, this release knows layout 3; start the release that wrote it",
