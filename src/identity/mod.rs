@@ -39,6 +39,7 @@ pub use enroll::token::JoinToken;
 pub use keys::ca_key::CaPassphrases;
 pub use keys::dek::{Dek, DekHeaders};
 pub use keys::key_file::{CertAndKey, Kek, KeyFile, ParsedKeyFile};
+pub use keys::node_key::NodeKey;
 pub use keys::unlock_key::UnlockKey;
 pub use pki::private_key::PrivateKey;
 pub use pki::root_ca::RootCa;

@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::mpsc;
 
 use crate::api::admin::HostFacts;
 use crate::identity::UnlockKey;
@@ -37,8 +37,9 @@ use crate::services::server::health::{self, HealthService};
 use crate::services::server::proxy::Proxy;
 use crate::services::server::{self, Listener};
 use crate::storage::Store;
+use crate::services::bootstrap::BootstrapConfig;
 use join::progress::JoinProgress;
-use recovery::monitor::{MembershipLoss, PeerMonitor};
+use recovery::monitor::{PeerMonitor};
 use startup::{StartedMember, start_member};
 use wiring::{LocalServices, Services};
 
@@ -48,14 +49,6 @@ pub(crate) use join::JoinGroupError;
 
 /// The longest that a leadership transfer delays shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The reason why a running manager must stop.
-#[derive(Debug, Clone)]
-enum Failure {
-    Membership(MembershipLoss),
-    RestartRequired,
-    Other(String),
-}
 
 /// A running manager.
 pub struct Manager {
@@ -69,8 +62,8 @@ pub struct Manager {
     tasks: TaskSet,
     /// The tasks that may be slow to end, and must not delay the member's last sync.
     slow_tasks: TaskSet,
-    /// Set when a component fails.
-    failure_rx: watch::Receiver<Option<Failure>>,
+    /// Gets the error of the first component that fails.
+    failure_rx: tokio::sync::Mutex<mpsc::Receiver<ManagerError>>,
 }
 
 impl Manager {
@@ -152,14 +145,18 @@ impl Manager {
         let term_context = terms::LeaderTermContext {
             member: member.clone(),
             store: store.clone(),
+            bootstrap: BootstrapConfig {
+                credentials: config.security.current(),
+                availability: config.availability,
+                network: config.network,
+                heartbeat_ticks: config.heartbeat_ticks,
+                election_ticks: config.election_ticks,
+                ca_passphrases: config.security.ca_passphrases().clone(),
+                unlock_key,
+            },
             security: config.security,
             root_key: services.root_key(),
-            unlock_key,
             services: services.leader_services(),
-            availability: config.availability,
-            network: config.network,
-            heartbeat_ticks: config.heartbeat_ticks,
-            election_ticks: config.election_ticks,
             state_dir: config.state_dir.path().to_owned(),
             liveness: local.liveness,
         };
@@ -174,7 +171,7 @@ impl Manager {
             host,
             tasks,
             slow_tasks,
-            failure_rx,
+            failure_rx: failure_rx.into(),
         })
     }
 
@@ -196,22 +193,10 @@ impl Manager {
         &self.member
     }
 
-    /// Waits until a component fails, and returns the reason.
+    /// Waits until a component fails, and returns the reason, once. Cancel-safe.
     pub async fn ended(&self) -> ManagerError {
-        let mut failure_rx = self.failure_rx.clone();
-        let failure = match failure_rx.wait_for(Option::is_some).await {
-            Ok(failure) => failure.clone(),
-            Err(_) => None,
-        };
-        match failure {
-            Some(Failure::Membership(MembershipLoss::NodeRemoved(addr))) => {
-                StartError::NodeRemoved(addr).into()
-            }
-            Some(Failure::Membership(MembershipLoss::MemberRemoved)) => ManagerError::Removed,
-            Some(Failure::RestartRequired) => ManagerError::RestartRequired,
-            Some(Failure::Other(reason)) => ManagerError::Ended("the manager", reason),
-            None => ManagerError::Ended("the manager", "all tasks exited".to_owned()),
-        }
+        let failure = self.failure_rx.lock().await.recv().await;
+        failure.unwrap_or_else(|| ended("all tasks exited"))
     }
 
     /// Transfers leadership, if there is another voter, to spare the group an election timeout.
@@ -276,7 +261,7 @@ fn watch_failures(
     member: &Handle,
     directory: Arc<PeerDirectory>,
     tasks: &mut TaskSet,
-) -> watch::Receiver<Option<Failure>> {
+) -> mpsc::Receiver<ManagerError> {
     let update_address = join::update_address(
         member.clone(),
         config.security.clone(),
@@ -290,21 +275,25 @@ fn watch_failures(
         managers: config.managers.clone(),
         state_dir: config.state_dir.path().to_owned(),
     };
-    let (sender, receiver) = watch::channel(None);
+    let (sender, receiver) = mpsc::channel(1);
     let member = member.clone();
     tasks.spawn_abortable("failure watch", async move {
         let failure = tokio::select! {
             biased;
             exit_status = member.ended() => match exit_status {
-                Err(RaftError::MemberRemoved) => Failure::Membership(MembershipLoss::MemberRemoved),
-                Err(RaftError::RestartRequired) => Failure::RestartRequired,
-                Ok(()) => Failure::Other("the raft member ended".to_owned()),
-                Err(error) => Failure::Other(format!("the raft member: {error}")),
+                Err(RaftError::MemberRemoved) => ManagerError::Removed,
+                Err(RaftError::RestartRequired) => ManagerError::RestartRequired,
+                Ok(()) => ended("the raft member ended"),
+                Err(error) => ended(format!("the raft member: {error}")),
             },
-            Err(error) = update_address => Failure::Other(error.to_string()),
-            loss = peer_monitor.run() => Failure::Membership(loss),
+            Err(error) = update_address => ended(error),
+            addr = peer_monitor.run() => StartError::NodeRemoved(addr).into(),
         };
-        sender.send_replace(Some(failure));
+        let _ = sender.try_send(failure);
     });
     receiver
+}
+
+fn ended(reason: impl ToString) -> ManagerError {
+    ManagerError::Ended("the manager", reason.to_string())
 }

@@ -12,10 +12,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::UnhealthyPart;
-use crate::api::network::NetworkConfig;
-use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::start::remove_pending_ca_key;
-use crate::identity::{SecurityConfig, UnlockKey};
+use crate::identity::{SecurityConfig};
 use crate::raft::{Handle, Leadership};
 use crate::runtime::Backoff;
 use crate::services::bootstrap::{self, BootstrapConfig};
@@ -39,14 +37,10 @@ pub(crate) struct LeaderTermContext {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
     pub root_key: RootKeyService,
-    /// The unlock key for a new cluster with autolock.
-    pub unlock_key: Option<UnlockKey>,
+    /// The settings of a new cluster. Each term replaces the credentials with the current ones.
+    pub bootstrap: BootstrapConfig,
     /// The leader services, in start order.
     pub services: Vec<Arc<dyn LeaderService>>,
-    pub availability: Availability,
-    pub network: NetworkConfig,
-    pub heartbeat_ticks: u32,
-    pub election_ticks: u32,
     pub state_dir: PathBuf,
     pub liveness: Liveness,
 }
@@ -100,12 +94,7 @@ impl LeaderTermContext {
         let credentials = self.security.current();
         let bootstrap_config = BootstrapConfig {
             credentials: credentials.clone(),
-            availability: self.availability,
-            network: self.network.clone(),
-            heartbeat_ticks: self.heartbeat_ticks,
-            election_ticks: self.election_ticks,
-            ca_passphrases: self.security.ca_passphrases().clone(),
-            unlock_key: self.unlock_key.clone(),
+            ..self.bootstrap.clone()
         };
         let result = tokio::select! {
             biased;

@@ -13,9 +13,9 @@ use super::{addresses, locked, preflight};
 use crate::agent::remotes;
 use crate::api::roles::Role;
 use crate::identity::pki::cert::Subject;
-use crate::identity::{CaPassphrases, Clock, UnlockKey};
+use crate::identity::{CaPassphrases, Clock, NodeKey, UnlockKey};
 use crate::manager::offline_renewal::renew_certificate;
-use crate::manager::recovery::{Preview, data_keys, last_write};
+use crate::manager::recovery::{Preview, last_write};
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::{is_incomplete, replay_until};
 use crate::storage::dir::files::remove_directory;
@@ -27,6 +27,7 @@ use crate::storage::inspect::Inspection;
 use crate::storage::log::Identity;
 use crate::storage::recovery::salvage::{self, Report};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
+use crate::storage::crypto::seal::DekRing;
 
 /// The directory in `quarantine/` in which salvaged data is built.
 const STAGING_DIR: &str = ".salvaging";
@@ -34,7 +35,7 @@ const STAGING_DIR: &str = ".salvaging";
 /// Describes the data that a forced recovery would keep, or fails if there is none.
 pub fn preview(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<Preview> {
     preflight::check_recoverable(dir)?;
-    Ok(Preview::read(dir, keys)?)
+    Ok(Preview::read(dir, &data_keys(dir, keys)?)?)
 }
 
 /// The outcome of [`rejoin`].
@@ -115,7 +116,7 @@ pub fn salvage(
     if !has_whole_history(&dir, keys)? {
         copy = Some(newest_copy(&dir, own.as_ref(), keys)?);
     } else if own.is_some_and(|own| own.role == Some(Role::Manager))
-        && Preview::read(&dir, keys).is_ok()
+        && preview(&dir, keys).is_ok()
     {
         bail!("the raft data is intact, so there is nothing to salvage; start swarmd");
     }
@@ -125,7 +126,7 @@ pub fn salvage(
     let result =
         rebuild(copy.as_ref().unwrap_or(&dir), &staging, keys, passphrases).and_then(|report| {
             let salvaged = StateDir::open(&staging)?;
-            let preview = Preview::read(&salvaged, keys)?;
+            let preview = preview(&salvaged, keys)?;
             Marker::ForceFlagUsed.clear(&dir)?;
             let replaced = quarantine::replace(&dir, &salvaged)?;
             let original = copy
@@ -140,6 +141,10 @@ pub fn salvage(
         });
     remove_staging()?;
     result
+}
+
+fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<DekRing> {
+    NodeKey::read(dir, keys)?.ring()
 }
 
 /// Locks a node's state directory, and returns it with the subject of its certificate.

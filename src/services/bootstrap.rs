@@ -33,6 +33,7 @@ const SNAPSHOT_INTERVAL: u64 = 10_000;
 const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
 
 /// The settings of a new cluster.
+#[derive(Clone)]
 pub(crate) struct BootstrapConfig {
     /// This node's credentials, which include the CA key on the first manager.
     pub credentials: Arc<Credentials>,

@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 
 use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
-use crate::keys::node_keys;
 use crate::print::Format;
 use swarm_manager::cli::unlock::UnlockArgs;
-use swarm_manager::identity::UnlockKey;
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
+use swarm_manager::identity::{NodeKey, UnlockKey};
 
 /// The arguments that the read-only commands share.
 #[derive(clap::Args)]
@@ -56,7 +55,7 @@ impl Directory {
             });
         }
         let dir = StateDir::open_shared(path)?;
-        let ring = node_keys(&dir, keys)?.ring;
+        let ring = NodeKey::read(&dir, keys)?.ring()?;
         let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
         Ok(Directory {
             inspection,

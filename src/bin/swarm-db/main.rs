@@ -4,13 +4,14 @@
 //! of Docker Engines. Only `rejoin`, `salvage` and `renew-certs` modify a state directory.
 
 mod commands;
+#[cfg(feature = "failpoints")]
+#[path = "../swarmd/crash.rs"]
+mod crash;
 mod directory;
 mod docker;
-mod keys;
 mod node_files;
 mod print;
 mod redact;
-mod staging;
 
 use std::process::ExitCode;
 
@@ -100,6 +101,10 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    // RocksDB and raft-engine create files with the default mode; keep them private.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    #[cfg(feature = "failpoints")]
+    crash::arm_failpoints();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         // clap would exit with 2, which a script would take for corruption.

@@ -3,28 +3,20 @@
 use std::fs;
 
 use anyhow::{Context as _, ensure};
-use zeroize::Zeroizing;
 
 use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Expiry;
-use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, RootCa, UnlockKey, tls};
+use swarm_manager::identity::{KeyFile, NodeKey, RootCa, UnlockKey, tls};
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 
-/// Checks the certificate chain, the keys, the history of forced recoveries and the manager list,
+/// Checks the certificate chain, the keys and the manager list,
 /// and that the raft data belongs to the node in the certificate.
 pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Result<()> {
     let dir = inspection.dir();
     dir.check_links()?;
     let certificates = dir.certificates();
-    let key_pem = Zeroizing::new(fs::read(
-        KeyFile::new(&certificates, Kek::default()).key_path(),
-    )?);
-    let kek = ParsedKeyFile::parse(&key_pem)
-        .context("invalid node key")?
-        .find_kek(unlock_keys)?;
-    let key_file = KeyFile::new(&certificates, kek);
-
+    let key_file = KeyFile::new(&certificates, NodeKey::read(dir, unlock_keys)?.kek);
     let error_context = |path: &std::path::Path| {
         format!(
             "cannot use {} (`swarm-db renew-certs` replaces it)",

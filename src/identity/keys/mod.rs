@@ -4,5 +4,6 @@ pub(crate) mod ca_key;
 pub mod dek;
 pub(crate) mod key_cipher;
 pub(crate) mod key_file;
+pub(crate) mod node_key;
 pub(crate) mod quarantined;
 pub(crate) mod unlock_key;

@@ -6,11 +6,9 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use raft_engine::env::FileSystem;
-use zeroize::Zeroizing;
 
 use super::error::ManagerError;
 use crate::api::types::{Node, RaftMember};
-use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::remedy::Remedy;
@@ -33,12 +31,11 @@ pub struct Preview {
 }
 
 impl Preview {
-    /// Plans a forced recovery without changing the directory. A locked manager needs one of
-    /// `keys`. Does blocking I/O, and may fail spuriously while a manager writes.
-    pub fn read(dir: &StateDir, keys: &[UnlockKey]) -> Result<Preview, ManagerError> {
-        let ring = data_keys(dir, keys)?;
+    /// Plans a forced recovery without changing the directory. Does blocking I/O, and may fail
+    /// spuriously while a manager writes.
+    pub(crate) fn read(dir: &StateDir, ring: &DekRing) -> Result<Preview, ManagerError> {
         let read = || -> Result<_, ManagerError> {
-            let stores = ReadOnlyStores::open(dir, &ring, &RaftStoreOptions::default())?;
+            let stores = ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default())?;
             stores.status?;
             Preview::new(dir, &stores.log?, &Store::open(stores.db?)?)
         };
@@ -122,27 +119,4 @@ fn advise_salvage(error: ManagerError, dir: &StateDir) -> ManagerError {
 /// Returns the modification time of the watermark, which follows the end of the raft log.
 pub(crate) fn last_write(dir: &StateDir) -> Option<SystemTime> {
     dir.raft_watermark().metadata().ok()?.modified().ok()
-}
-
-/// Reads the data keys from the node key file without modifying it.
-pub(crate) fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> Result<DekRing, ManagerError> {
-    let (key_file, kek) = read_node_key(dir, keys)?;
-    let deks = key_file.deks(&kek).map_err(ManagerError::key)?;
-    deks.ring().map_err(ManagerError::key)
-}
-
-/// Returns the node key of a stopped manager and the KEK that opens it.
-pub(super) fn read_node_key(
-    dir: &StateDir,
-    keys: &[UnlockKey],
-) -> Result<(ParsedKeyFile, Kek), ManagerError> {
-    let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
-    let key_error = |reason: String| ManagerError::Key(format!("{}: {reason}", path.display()));
-    let content = std::fs::read(&path).map(Zeroizing::new);
-    let content = content.map_err(|error| key_error(error.to_string()))?;
-    let key_file = ParsedKeyFile::parse(&content);
-    let key_file = key_file.ok_or_else(|| key_error("invalid node key".to_owned()))?;
-    let kek = key_file.find_kek(keys);
-    let kek = kek.map_err(|error| key_error(format!("{error}; give it with --unlock-key-file")))?;
-    Ok((key_file, kek))
 }

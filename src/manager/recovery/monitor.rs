@@ -27,15 +27,6 @@ const FORMER_MEMBER_ROUNDS: u64 = 5;
 /// Rounds between repeated error messages while a split brain lasts.
 const ALARM_LOG_ROUNDS: u64 = 60;
 
-/// The way in which a manager has ceased to belong to its group. The manager then stops.
-#[derive(Debug, Clone)]
-pub(crate) enum MembershipLoss {
-    /// The group removed this raft ID.
-    MemberRemoved,
-    /// The manager at this address reports that the cluster removed this node.
-    NodeRemoved(String),
-}
-
 /// The peer monitor of a running manager.
 pub(crate) struct PeerMonitor {
     pub security: Arc<SecurityConfig>,
@@ -47,8 +38,9 @@ pub(crate) struct PeerMonitor {
 }
 
 impl PeerMonitor {
-    /// Updates peer addresses, the fence and the split-brain alarm until the manager must stop.
-    pub(crate) async fn run(self) -> MembershipLoss {
+    /// Updates peer addresses, the fence and the split-brain alarm until a manager reports that the
+    /// cluster has removed this node. Returns that manager's address.
+    pub(crate) async fn run(self) -> String {
         let (mut round, mut fence) = (0, Fence::new(self.member.is_fenced()));
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
         let mut reported_addrs = Vec::new();
@@ -78,7 +70,7 @@ impl PeerMonitor {
             if fence.is_leaderless()
                 && let Some(peer) = find_node_removal(Some(epoch), &peers)
             {
-                return MembershipLoss::NodeRemoved(peer.addr.clone());
+                return peer.addr.clone();
             }
             self.member.set_fenced(fence.is_raised());
             // The alarm names the successor for as long as the fence stands.

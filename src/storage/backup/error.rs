@@ -7,16 +7,11 @@ use crate::storage::db::DbError;
 use crate::storage::dir::state_dir::StateDirError;
 use crate::storage::log::LogError;
 use crate::storage::{OpenError, StoreError};
+use crate::storage::failure::FailureKind;
 
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("cannot {operation} {path}: {error}")]
-    Io {
-        operation: &'static str,
-        path: PathBuf,
-        error: io::Error,
-    },
     #[error(
         "not enough space for a backup in {dir}: {free_mib} MiB are free and {needed_mib} \
          MiB are needed; free some space or choose another directory"
@@ -63,8 +58,6 @@ pub enum BackupError {
     WrongPassphrase { path: PathBuf },
     #[error("cannot {0}: the cryptographic library failed")]
     Crypto(&'static str),
-    #[error("{path} {reason}; the restore target must be empty or absent")]
-    InvalidRestoreTarget { path: PathBuf, reason: String },
     #[error("the backup directory {path} {reason}; choose another one")]
     InvalidBackupDir { path: PathBuf, reason: &'static str },
     #[error("the backup was interrupted; its files were removed")]
@@ -89,11 +82,7 @@ impl BackupError {
         path: &Path,
     ) -> impl FnOnce(io::Error) -> BackupError {
         let path = path.to_owned();
-        move |error| BackupError::Io {
-            operation,
-            path,
-            error,
-        }
+        move |error| StateDirError::io(operation, &path, error).into()
     }
 
     pub(super) fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
@@ -107,7 +96,7 @@ impl BackupError {
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
             BackupError::NoSpace { .. } => true,
-            BackupError::Io { error, .. } => error.kind() == io::ErrorKind::StorageFull,
+            BackupError::StateDir(error) => error.kind() == FailureKind::NoSpace,
             _ => false,
         }
     }

@@ -105,7 +105,7 @@ fn restore_to(
     target: &Path,
 ) -> Result<u64, BackupError> {
     let backup = Backup::open(path, passphrase)?;
-    restore(&backup, target, &ring(), &mut ignore_progress())?;
+    restore(&backup, target, &ring(), &mut ignore_progress())?.commit()?;
     Ok(backup.header().applied)
 }
 
@@ -324,17 +324,14 @@ async fn restore_requires_empty_directory_and_matching_data_key() {
     assert!(error.contains("precious"), "{error}");
     fs::remove_file(target.join("precious")).unwrap();
     fs::create_dir(target.join(".restoring")).unwrap();
-    let error = restore_to(&completed.path, None, &target)
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("interrupted"), "{error}");
-    // A node refuses to start there too.
+    fs::write(target.join("node.json"), "moved before the interruption").unwrap();
+    // A node refuses to start after an interrupted restore, and the next one starts over.
     let error = StateDir::open(&target).unwrap_err().to_string();
     assert!(error.contains(".restoring"), "{error}");
-    fs::remove_dir(target.join(".restoring")).unwrap();
     // A directory with only `lost+found` counts as empty.
     fs::create_dir(target.join("lost+found")).unwrap();
     restore_to(&completed.path, None, &target).unwrap();
+    assert!(!target.join("node.json").exists() && !target.join(".restoring").exists());
     // A restore fails with a data key other than the one that encrypts the backup.
     let other = DekRing::single(crate::storage::crypto::seal::Dek::generate().unwrap());
     let backup = Backup::open(&completed.path, None).unwrap();

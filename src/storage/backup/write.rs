@@ -95,11 +95,8 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
             small_files.extend(read_small_file(state_dir, format!("certificates/{name}"))?);
         }
         if small_files.len() > SMALL_FILES_MAX {
-            return Err(BackupError::Io {
-                operation: "back up all files of",
-                path: certificates,
-                error: io::Error::other("too many files"),
-            });
+            let error = io::Error::other("too many files");
+            return Err(BackupError::io("back up", &certificates)(error));
         }
     }
     for name in ["node.json", "state.json", "raft/FORMAT"] {

@@ -48,6 +48,7 @@ pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result
 
 /// Makes renames and new names in a directory durable.
 pub fn sync_directory(directory: &Path) -> io::Result<()> {
+    fail::fail_point!("dir::sync");
     File::open(directory)?.sync_all()
 }
 

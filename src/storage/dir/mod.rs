@@ -5,4 +5,5 @@ pub mod files;
 pub(crate) mod quarantine;
 pub mod remedy;
 pub(crate) mod safety;
+pub mod staging;
 pub mod state_dir;

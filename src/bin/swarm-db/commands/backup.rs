@@ -4,12 +4,12 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use super::Outcome;
-use crate::keys::node_keys;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::services::admin::backups::{OfflineBackupOptions, back_up_stopped};
 use swarm_manager::storage::dir::state_dir::StateDir;
+use swarm_manager::identity::NodeKey;
 
 #[derive(clap::Args)]
 #[command(
@@ -30,11 +30,10 @@ pub struct Args {
 /// Writes the backup and prints its path.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&args.dir)?;
-    // Make backup files accessible to the owner only.
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let dir = StateDir::open_shared(&args.dir)?;
     let unlock_keys = args.unlock.read()?;
-    let keys = node_keys(&dir, &unlock_keys)?;
+    let key = NodeKey::read(&dir, &unlock_keys)?;
+    let ring = key.ring()?;
     if let Ok(source) = crate::directory::Directory::open(&args.dir, &unlock_keys) {
         source.warn_if_incomplete();
     }
@@ -42,10 +41,10 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let options = OfflineBackupOptions {
         directory: &args.to,
         passphrase: passphrase.as_ref(),
-        locked: keys.locked,
+        locked: key.kek.key().is_some(),
     };
     let result =
-        ByteProgress::track(|observer| back_up_stopped(&dir, &keys.ring, &options, observer))?;
+        ByteProgress::track(|observer| back_up_stopped(&dir, &ring, &options, observer))?;
     if result.replayed_entries > 0 {
         eprintln!(
             "applied {} log entries to the backup, {} of them not known to be committed",

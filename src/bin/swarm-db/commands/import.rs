@@ -12,7 +12,6 @@ use serde::Deserialize;
 use super::Outcome;
 use crate::docker::{self, Mode, OnCorruption, Source, Summary, TempConversion};
 use crate::print::{self, Format};
-use crate::staging::Staging;
 use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::cells;
@@ -22,7 +21,9 @@ use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{KeyFile, RootCa, tls};
 use swarm_manager::raft::quorum;
 use swarm_manager::storage::dir::state_dir::{FILE_MODE, write_atomic};
+use swarm_manager::storage::dir::staging::Staging;
 
+const STAGING_DIR: &str = ".importing";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
@@ -111,7 +112,6 @@ impl EngineState {
 
 /// Imports the directory and prints the next steps.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let summary = import(args)?;
     print::result(args.format, &summary, |out| print_text(out, args, &summary))?;
     Ok(Outcome::Success)
@@ -147,14 +147,14 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         }
         summary
     } else {
-        let staging = Staging::begin(&args.state_dir)?;
+        let staging = Staging::begin(&args.state_dir, STAGING_DIR)?;
         let (dir, certificates) = (staging.path(), staging.path().join("certificates"));
         // Keep the node's TLS key and unlock key. The raft data gets a new encryption key.
         let key_file = KeyFile::new(&certificates, source.kek.clone());
         let node = &source.cert_and_key;
         key_file.write(&node.certificate_pem, &node.key, None)?;
         write_atomic(&tls::root_path(&certificates), &root_pem, FILE_MODE)?;
-        let summary = docker::convert(&mut source, &dir, &key_file.data_keys()?, mode)?.1;
+        let summary = docker::convert(&mut source, dir, &key_file.data_keys()?, mode)?.1;
         check_running_managers(&summary, mode)?;
 
         let settings = engine.node_settings(&source.identity.address, args.advertise_addr);
@@ -164,9 +164,7 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         if args.in_place && manager_list.exists() && remotes::load(&manager_list).is_ok() {
             write_atomic(&dir.join("state.json"), &fs::read(manager_list)?, FILE_MODE)?;
         }
-        staging
-            .commit()
-            .with_context(|| format!("cannot write {}", args.state_dir.display()))?;
+        staging.commit()?;
         summary
     };
     if let Err(error) = check_certificate(&root_pem, &source.cert_and_key.certificate_pem) {
@@ -224,7 +222,7 @@ fn check_arguments(args: &Args) -> anyhow::Result<()> {
             .is_none_or(|addr| !addr.ip().is_unspecified() && addr.port() > 0),
         "--advertise-addr needs a non-zero IP address and port"
     );
-    Staging::check(target)
+    Ok(Staging::check(target, STAGING_DIR)?)
 }
 
 /// Rejects an import that would duplicate a running member or split a working cluster. Probes the

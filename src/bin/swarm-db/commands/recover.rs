@@ -51,7 +51,6 @@ pub fn rejoin(args: &RejoinArgs) -> anyhow::Result<Outcome> {
 
 pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
     reject_docker(&args.dir)?;
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let (keys, passphrases) = (args.unlock.read()?, CaPassphrases::from_env()?);
     let salvage = offline::salvage(&args.dir, &keys, &passphrases).context("cannot salvage")?;
     print_line(format!(

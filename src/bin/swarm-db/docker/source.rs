@@ -8,10 +8,9 @@ use zeroize::Zeroizing;
 use super::files::{self, Corruption, RaftFiles};
 use super::snapshot::{self, Snapshot};
 use super::wal::{Scan, Wal};
-use crate::keys::find_kek;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Certificate;
-use swarm_manager::identity::{CertAndKey, Kek, KeyFile, UnlockKey};
+use swarm_manager::identity::{CertAndKey, Kek, KeyFile, NodeKey, UnlockKey};
 use swarm_manager::storage::log::{Identity, LogPosition};
 
 /// The action to take if the raft log is corrupt.
@@ -46,7 +45,7 @@ impl Source {
         let key_path = KeyFile::new(&certificates, Kek::default()).key_path();
         let content = Zeroizing::new(files::read(&key_path)?);
         let name = key_path.display().to_string();
-        let (kek, deks) = find_kek(&content, &name, "when the Engine stopped", keys)?;
+        let NodeKey { kek, deks } = NodeKey::parse(&content, &name, "when the Engine stopped", keys)?;
         let cert_and_key = KeyFile::new(&certificates, kek.clone()).peek()?;
         let chain = Certificate::parse_bundle(&cert_and_key.certificate_pem)?;
         let subject = chain

@@ -1,0 +1,68 @@
+//! Read-only access to the key file of a stopped node or of a backup.
+//!
+//! The data keys (DEKs), which encrypt the raft log and the store, are kept in the file's PEM
+//! headers. With autolock, the unlock key encrypts them in turn; it is then the key encryption key
+//! (KEK).
+
+use anyhow::{Context as _, bail, ensure};
+use zeroize::Zeroizing;
+
+use super::dek::DekHeaders;
+use super::key_file::{Kek, KeyFile, ParsedKeyFile};
+use super::unlock_key::UnlockKey;
+use crate::storage::crypto::seal::DekRing;
+use crate::storage::dir::state_dir::StateDir;
+
+/// An unlocked node key file.
+pub struct NodeKey {
+    /// Empty unless the file is locked.
+    pub kek: Kek,
+    pub deks: DekHeaders,
+}
+
+impl NodeKey {
+    /// Reads the key file of a state directory, trying each of the unlock `keys`.
+    pub fn read(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKey> {
+        let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
+        let name = path.display().to_string();
+        ensure!(
+            dir.certificates().try_exists().unwrap_or(true),
+            "{} is not a state or swarm directory: there is no node key {name}",
+            dir.path().display()
+        );
+        let content = std::fs::read(&path).map(Zeroizing::new);
+        let content = content.with_context(|| format!("cannot read the node key {name}"))?;
+        NodeKey::parse(&content, &name, "when the node stopped", keys)
+    }
+
+    /// Unlocks a key file's contents. Errors mention the file's `name`, and `valid_when`, a phrase
+    /// that says when the required unlock key was valid.
+    pub fn parse(
+        content: &[u8],
+        name: &str,
+        valid_when: &str,
+        keys: &[UnlockKey],
+    ) -> anyhow::Result<NodeKey> {
+        let Some(key_file) = ParsedKeyFile::parse(content) else {
+            bail!("{name} is not a node key; if this is a sealed backup, restore it first");
+        };
+        let kek = key_file.find_kek(keys).ok().with_context(|| {
+            let hint = match keys {
+                [] => "the node is locked, and --unlock-key-file is missing",
+                _ => "the unlock key is wrong",
+            };
+            format!(
+                "cannot open the data keys in {name}: {hint}; use the key that was valid {valid_when}"
+            )
+        })?;
+        let deks = key_file.deks(&kek);
+        let deks = deks.with_context(|| format!("invalid node key {name}"))?;
+        Ok(NodeKey { kek, deks })
+    }
+
+    /// Returns the keys of the raft data. Fails for a worker, which has none.
+    pub fn ring(&self) -> anyhow::Result<DekRing> {
+        ensure!(self.deks.current.is_some(), "the node key holds no data key: this node is not a manager");
+        Ok(self.deks.ring()?)
+    }
+}
