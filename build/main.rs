@@ -193,6 +193,9 @@ const FORWARDED_LOCAL: [&str; 7] = [
 /// The same for services of our extension package, on either listener.
 const FORWARDED_EXTENSIONS: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
 
+/// The methods of our extension package that workers may call too.
+const WORKER_EXTENSIONS: [&str; 1] = ["WithdrawNode"];
+
 /// One row of the authorization table. `api::roles::MethodAuth` describes the fields.
 #[derive(Default)]
 struct Method {
@@ -235,8 +238,12 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
         for rpc in &service.method {
             let path = format!("/{EXTENSION_PACKAGE}.{}/{}", service.name(), rpc.name());
             let is_forwarded = FORWARDED_EXTENSIONS.contains(&service.name());
+            let mut roles = vec!["Role::Manager"];
+            if WORKER_EXTENSIONS.contains(&rpc.name()) {
+                roles.push("Role::Worker");
+            }
             let method = Method {
-                roles: vec!["Role::Manager"],
+                roles,
                 forward_remote: is_forwarded,
                 forward_local: is_forwarded,
                 client_stream: rpc.client_streaming(),

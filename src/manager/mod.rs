@@ -30,6 +30,7 @@ use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, QuorumStatus, RaftError};
 use crate::runtime::TaskSet;
 use crate::services::admin::reclaim;
+use crate::services::bootstrap::BootstrapConfig;
 use crate::services::control::{DirectReader, removed_node_predicate};
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
@@ -37,9 +38,8 @@ use crate::services::server::health::{self, HealthService};
 use crate::services::server::proxy::Proxy;
 use crate::services::server::{self, Listener};
 use crate::storage::Store;
-use crate::services::bootstrap::BootstrapConfig;
 use join::progress::JoinProgress;
-use recovery::monitor::{PeerMonitor};
+use recovery::monitor::PeerMonitor;
 use startup::{StartedMember, start_member};
 use wiring::{LocalServices, Services};
 

@@ -64,7 +64,8 @@ pub fn renew_certificate(
     };
     let store = Store::open(stores.db?)?;
     let cluster = store.view(|view| view.get::<Cluster>(&cluster_id))?;
-    let cluster = cluster.with_context(|| format!("cluster {cluster_id} not found in the store"))?;
+    let cluster =
+        cluster.with_context(|| format!("cluster {cluster_id} not found in the store"))?;
     let node = store.view(|view| view.get::<Node>(&node_id))?;
     ensure!(
         node.is_some_and(|node| node.role == NodeRole::Manager as i32),
@@ -75,8 +76,8 @@ pub fn renew_certificate(
     let config = cluster.spec.and_then(|spec| spec.ca_config);
     let lifetime = config.and_then(|config| config.node_cert_expiry);
     let lifetime = to_std_or_zero(lifetime.as_ref());
-    let signer =
-        load_local_signer(&root, passphrases, lifetime, clock.now()).context("cannot use the stored root CA")?;
+    let signer = load_local_signer(&root, passphrases, lifetime, clock.now())
+        .context("cannot use the stored root CA")?;
     let key = PrivateKey::generate()?;
     let names = NodeNames {
         node_id: &node_id,
@@ -85,7 +86,9 @@ pub fn renew_certificate(
     };
     let issued = signer.issue_for_key(&key.public_key_info()?, names, clock.now());
     let issued = issued.map_err(|error| match error {
-        RootCaError::NoSigner => anyhow!("the cluster uses an external CA, which must issue the certificate"),
+        RootCaError::NoSigner => {
+            anyhow!("the cluster uses an external CA, which must issue the certificate")
+        }
         error => anyhow!("cannot use the stored root CA: {error}"),
     })?;
     let verified = signer.verify(&issued, clock.now())?;

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::admin::UnhealthyPart;
+use crate::identity::SecurityConfig;
 use crate::identity::enroll::start::remove_pending_ca_key;
-use crate::identity::{SecurityConfig};
 use crate::raft::{Handle, Leadership};
 use crate::runtime::Backoff;
 use crate::services::bootstrap::{self, BootstrapConfig};

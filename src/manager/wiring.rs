@@ -281,7 +281,10 @@ impl Services {
             .add_service(peer.server())
             .add_service(self.consistency.server())
             .add_service(self.raft.raft_server())
-            .add_service(self.raft.membership_server(Arc::new(node_exists(&self.store))))
+            .add_service(
+                self.raft
+                    .membership_server(Arc::new(node_exists(&self.store))),
+            )
     }
 
     pub(crate) fn control(&self) -> ControlService {

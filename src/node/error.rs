@@ -27,7 +27,7 @@ pub enum NodeError {
     Interfaces(std::io::Error),
     #[error(transparent)]
     Listen(#[from] ServeError),
-    #[error("manager stopped: {0}")]
+    #[error(transparent)]
     Manager(#[from] ManagerError),
     #[error("cannot connect to the local control socket: {0}")]
     Control(#[from] ConnectError),

@@ -18,6 +18,7 @@ use crate::manager::offline_renewal::renew_certificate;
 use crate::manager::recovery::{Preview, last_write};
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::{is_incomplete, replay_until};
+use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::files::remove_directory;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::remedy::Remedy;
@@ -27,7 +28,6 @@ use crate::storage::inspect::Inspection;
 use crate::storage::log::Identity;
 use crate::storage::recovery::salvage::{self, Report};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
-use crate::storage::crypto::seal::DekRing;
 
 /// The directory in `quarantine/` in which salvaged data is built.
 const STAGING_DIR: &str = ".salvaging";
@@ -115,8 +115,7 @@ pub fn salvage(
     let mut copy = None;
     if !has_whole_history(&dir, keys)? {
         copy = Some(newest_copy(&dir, own.as_ref(), keys)?);
-    } else if own.is_some_and(|own| own.role == Some(Role::Manager))
-        && preview(&dir, keys).is_ok()
+    } else if own.is_some_and(|own| own.role == Some(Role::Manager)) && preview(&dir, keys).is_ok()
     {
         bail!("the raft data is intact, so there is nothing to salvage; start swarmd");
     }

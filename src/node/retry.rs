@@ -40,25 +40,27 @@ impl StartFailure {
         }
     }
 
-    /// Waits for `delay`, or returns the output of `interrupt` if it comes first. Meanwhile, a
-    /// manager whose disk is full says so on its control socket and on the port `remote`.
+    /// Waits for `delay`, or returns the output of `interrupt` if it comes first. Meanwhile, calls
+    /// to the control socket get the failure, and peers learn of a full disk on the port `remote`.
     pub(crate) async fn wait_to_retry<T>(
         &self,
         config: &NodeConfig,
         remote: SocketAddr,
-        delay: Duration,
+        mut delay: Duration,
         interrupt: impl Future<Output = T>,
     ) -> Option<T> {
-        let wait = tokio::time::timeout(delay, interrupt);
-        if self.is_disk_full {
+        if self.awaits_recovery {
+            // A retry cannot help, and would reject the command while it runs.
+            delay = Duration::MAX;
+        } else if self.is_disk_full {
             tracing::warn!(retry_in = ?delay, "waiting for disk space");
         }
-        if !(self.is_disk_full && self.has_raft_data) {
-            return wait.await.ok();
-        }
+        let wait = tokio::time::timeout(delay, interrupt);
         let control = self.refuse_control_calls(config);
         let refusing = async {
-            refuse_peers(remote, NotServing::DiskFull).await;
+            if self.is_disk_full && self.has_raft_data {
+                refuse_peers(remote, NotServing::DiskFull).await;
+            }
             std::future::pending().await
         };
         let output = tokio::select! {
@@ -75,8 +77,11 @@ impl StartFailure {
     fn refuse_control_calls(&self, config: &NodeConfig) -> Option<LocalServer> {
         let security = ephemeral_credentials().ok()?;
         let socket = ControlSocket::bind(&config.control_socket, config.control_group).ok()?;
-        let status =
-            Status::resource_exhausted(format!("{}: {}", NotServing::DiskFull, self.message));
+        let status = if self.is_disk_full {
+            Status::resource_exhausted(format!("{}: {}", NotServing::DiskFull, self.message))
+        } else {
+            Status::failed_precondition(format!("the manager is not running: {}", self.message))
+        };
         Some(LocalServer::start(socket, security, refuse_calls(status)))
     }
 }

@@ -48,21 +48,19 @@ impl Node {
     /// Locks the state directory, obtains an identity and starts the components for its role.
     pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
         let state_dir = Arc::new(preflight::open_state_dir(&config.state_dir)?);
-        Node::start_in(config, state_dir, None, CancellationToken::new()).await
+        let identity = checked_identity(&config, &state_dir, None).await?;
+        Node::start_in(config, state_dir, identity, None, CancellationToken::new()).await
     }
 
-    /// Starts a node in a state directory whose lock is held. `cancel` aborts a join that is in
-    /// progress.
+    /// Starts a node in a state directory whose lock is held, with the result of
+    /// [`checked_identity`]. `cancel` aborts a join that is in progress.
     pub(super) async fn start_in(
         config: NodeConfig,
         state_dir: Arc<StateDir>,
+        (security, is_new_identity): (Arc<SecurityConfig>, bool),
         request: Option<RecoveryRequest>,
         cancel: CancellationToken,
     ) -> Result<Node, NodeError> {
-        let (security, is_new_identity) = cancel
-            .run_until_cancelled(checked_identity(&config, &state_dir, request))
-            .await
-            .ok_or(NodeError::Interrupted)??;
         if is_new_identity {
             Marker::JoinPending.clear(&state_dir)?;
         }
@@ -227,7 +225,7 @@ fn map_watch<T: Send + Sync + 'static, U: Send + Sync + 'static>(
 
 /// Loads or obtains the node's identity and checks the flags against it. Also returns whether the
 /// identity is new.
-async fn checked_identity(
+pub(super) async fn checked_identity(
     config: &NodeConfig,
     state_dir: &StateDir,
     request: Option<RecoveryRequest>,

@@ -20,7 +20,7 @@ use crate::storage::{
 };
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::{Condvar, Mutex};
-use raft::eraftpb::{Entry};
+use raft::eraftpb::Entry;
 use raft_engine::env::FileSystem;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -258,7 +258,10 @@ pub(crate) fn conf_change_entry(change: &raftpb::ConfChange) -> eraftpb::Entry {
 }
 
 /// Converts a change of member `node_id` for raft-rs. Returns `None` for an address update.
-pub(crate) fn conf_change_to_raft_rs(kind: ChangeKind, node_id: u64) -> Option<eraftpb::ConfChange> {
+pub(crate) fn conf_change_to_raft_rs(
+    kind: ChangeKind,
+    node_id: u64,
+) -> Option<eraftpb::ConfChange> {
     let change_type = match kind {
         ChangeKind::Add => eraftpb::ConfChangeType::AddNode,
         ChangeKind::Remove => eraftpb::ConfChangeType::RemoveNode,

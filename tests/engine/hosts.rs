@@ -266,3 +266,42 @@ fn swarmctl_treats_a_host_as_one_node() {
         "host1 host2"
     );
 }
+
+#[test]
+#[ignore = "make test-compat"]
+fn join_that_cannot_pair_leaves_no_node_behind() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let [first, mut second] = [1, 2].map(|_| Machine::start(&lan, Setup::Pair));
+    first.sh("docker swarm init");
+    second.engine.reconfigure(r#"{"live-restore": true}"#);
+    for role in ["worker", "manager"] {
+        let join = first.sh(&format!("docker swarm join-token {role} | grep -e --token"));
+        assert!(second.try_sh(&join).is_err());
+        second.wait_output(NODE_STATE, "inactive");
+        assert_eq!(first.sh("docker node ls -q | wc -l"), "1", "{role}");
+    }
+}
+
+#[test]
+#[ignore = "make test-compat"]
+fn doctor_names_a_removal_that_works_for_a_fenced_pair() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let [first, mut second] = [1, 2].map(|_| Machine::start(&lan, Setup::Pair));
+    first.sh("docker swarm init");
+    second.join(&first, "manager");
+    second.power_off();
+    first.sh("swarmctl cluster recover");
+    second.reboot_at([192, 0, 2, 2].into());
+    second.wait_output("swarmctl doctor | grep -o -m1 'is fenced'", "is fenced");
+    assert!(second.try_sh("swarmctl doctor | grep 'node rm'").is_err());
+    let advice = "swarmctl doctor | grep -o 'swarmctl node rm [^`]*'";
+    first.wait_output(&format!("{advice} | wc -l"), "1");
+    first.sh(&first.sh(advice));
+    assert_eq!(first.sh("docker node ls -q | wc -l"), "1");
+}

@@ -140,7 +140,11 @@ fn force_new_cluster_is_checked_and_repeatable() {
     join(&third, &first, "manager");
     wait_output(&first, COUNT_MANAGERS, "3");
     // Forced recovery is refused while the group still has a leader.
-    assert_fails(&third, FORCE, "leader");
+    assert_fails(
+        &third,
+        FORCE,
+        "daemon: cannot force a new cluster: the manager at",
+    );
     wait_output(&third, COUNT_MANAGERS, "3");
     sh(&third, "docker swarm leave --force");
     for _ in 0..2 {
@@ -153,4 +157,38 @@ fn force_new_cluster_is_checked_and_repeatable() {
         join(&second, &first, "manager");
         wait_output(&second, "docker secret ls --format {{.Name}}", "kept");
     }
+}
+
+#[test]
+fn failed_join_leaves_no_node_behind() {
+    if !engine_available() {
+        return;
+    }
+    let (manager, node) = (Swarmd::start(&[]), inactive_node());
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let join = format!(
+        "docker swarm join --token {} --listen-addr {} {}",
+        manager.token("manager"),
+        occupied.local_addr().unwrap(),
+        manager.remote()
+    );
+    assert_fails(&node, &join, "in use");
+    assert_eq!(sh(&node, PRINT_STATE), "inactive");
+    assert_eq!(manager.ctl(&["node", "ls", "--quiet"]).lines().count(), 1);
+}
+
+#[test]
+fn join_that_the_leader_refuses_leaves_no_node_behind() {
+    if !engine_available() {
+        return;
+    }
+    let (manager, node) = (Swarmd::start(&["--raft-tick=50ms"]), inactive_node());
+    let join = format!(
+        "docker swarm join --token {} {}",
+        manager.token("manager"),
+        manager.remote()
+    );
+    assert_fails(&node, &join, "--raft-tick 50ms");
+    assert_eq!(sh(&node, PRINT_STATE), "inactive");
+    assert_eq!(manager.ctl(&["node", "ls", "--quiet"]).lines().count(), 1);
 }

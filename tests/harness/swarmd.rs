@@ -347,6 +347,7 @@ impl Swarmd {
             match output.status.code() {
                 Some(EXIT_NO_LEADER) => Err(error),
                 Some(1..) if error.contains("cannot reach the manager") => Err(error),
+                Some(1..) if error.contains("the manager is not running") => Err(error),
                 _ => Ok(output),
             }
         });

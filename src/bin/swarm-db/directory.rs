@@ -8,11 +8,11 @@ use anyhow::ensure;
 use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
 use crate::print::Format;
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
-use swarm_manager::identity::{NodeKey, UnlockKey};
 
 /// The arguments that the read-only commands share.
 #[derive(clap::Args)]

@@ -62,7 +62,10 @@ impl NodeKey {
 
     /// Returns the keys of the raft data. Fails for a worker, which has none.
     pub fn ring(&self) -> anyhow::Result<DekRing> {
-        ensure!(self.deks.current.is_some(), "the node key holds no data key: this node is not a manager");
+        ensure!(
+            self.deks.current.is_some(),
+            "the node key holds no data key: this node is not a manager"
+        );
         Ok(self.deks.ring()?)
     }
 }

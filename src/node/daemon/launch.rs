@@ -7,11 +7,13 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 
 use super::settings::Settings;
+use crate::api::admin::WithdrawNodeRequest;
+use crate::api::admin::nodes_client::NodesClient;
 use crate::api::network::DEFAULT_SUBNET_SIZE;
 use crate::docker_api::lifecycle::{ClusterOptions, NodeOptions};
 use crate::docker_api::{Error, Result};
-use crate::identity::JoinToken;
-use crate::identity::tls::connect::{NotServing, claimed_subject};
+use crate::identity::tls::connect::{NotServing, claimed_subject, connect_manager};
+use crate::identity::{JoinToken, SecurityConfig};
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_socket_addr};
 
@@ -20,6 +22,7 @@ const CLIENT_DEFAULT_LISTEN_ADDR: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), DEFAULT_REMOTE_PORT);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_JOIN_ADDRS: usize = 5;
 
 /// The parameters of one start of the node. `settings`, which were given through the Docker API,
@@ -139,6 +142,23 @@ impl Launch {
         self.settings.join_addr = Some(manager);
         self.silent_managers.clear();
         self.check_advertise_addr().map(drop)
+    }
+
+    /// Has the cluster forget the node that `docker swarm join` created, and returns whether it did.
+    /// The leader refuses that for a raft member.
+    pub(crate) async fn withdraw(&self, security: &SecurityConfig) -> bool {
+        let Some(addr) = &self.settings.join_addr else {
+            return false;
+        };
+        let call = async {
+            let mut nodes = NodesClient::new(connect_manager(security, addr).await?);
+            anyhow::Ok(nodes.withdraw_node(WithdrawNodeRequest {}).await?)
+        };
+        let result = tokio::time::timeout(WITHDRAW_TIMEOUT, call).await;
+        let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        result
+            .inspect_err(|error| tracing::warn!(%error, "cannot withdraw from the cluster"))
+            .is_ok()
     }
 
     /// Fails if a port is taken. The manager would notice only after the cluster has admitted it.

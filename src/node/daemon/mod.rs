@@ -34,6 +34,7 @@ use super::leave;
 use super::local_server::ephemeral_credentials;
 use super::locked::{self, LockedServer};
 use super::retry::StartFailure;
+use super::running::checked_identity;
 use super::{Node, NodeConfig, offline};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
@@ -450,7 +451,19 @@ impl Daemon {
             config.availability = Availability::Drain;
         }
         launch.settings.save(&dir)?;
-        Ok(Node::start_in(config, dir, recovery, cancel.clone()).await?)
+        let identity = cancel.run_until_cancelled(checked_identity(&config, &dir, recovery));
+        let identity = identity.await.ok_or(NodeError::Interrupted)??;
+        let started = Node::start_in(config, dir, identity.clone(), recovery, cancel.clone()).await;
+        let (security, is_new) = identity;
+        // After a shutdown, the next start continues the join.
+        if started.is_err()
+            && is_new
+            && !self.shutdown.is_cancelled()
+            && launch.withdraw(&security).await
+        {
+            quarantine::erase_node(&self.state_dir)?;
+        }
+        Ok(started?)
     }
 
     /// Reports a failed start and returns the next phase, or the error if the process must exit.
@@ -468,13 +481,14 @@ impl Daemon {
         if let Some(reply) = reply.take_if(|_| is_unlocked) {
             let _ = reply.send(Ok(Outcome::default()));
         }
+        let is_recovery = matches!(on_failure, OnFailure::Resume(_));
         let next = match on_failure {
             OnFailure::Keep if reply.is_none() && !can_wait => {
                 return Err(error);
             }
             OnFailure::Keep => Phase::Failed(launch.into(), failure),
             OnFailure::Resume(previous) => Phase::start(*previous, None, OnFailure::Keep),
-            // Keep the state: the group may already count this manager as a voter.
+            // The node could not withdraw, so the group may already count it as a voter.
             OnFailure::Erase
                 if launch.config.join_token.is_some() && self.state_dir.has_raft_data() =>
             {
@@ -488,7 +502,7 @@ impl Daemon {
         };
         tracing::error!(%error, "cannot start node");
         if let Some(reply) = reply {
-            send_error(reply, start_error(&error));
+            send_error(reply, start_error(&error, is_recovery));
         }
         Ok(next)
     }
@@ -541,17 +555,9 @@ impl Daemon {
             }
             Phase::Exit
         };
-        // A retry cannot help, and would reject the command while it runs.
-        if failure.awaits_recovery {
-            return commands.await;
-        }
+        let (config, remote) = (&launch.config, launch.listen_addr());
         let next = failure
-            .wait_to_retry(
-                &launch.config,
-                launch.listen_addr(),
-                START_RETRY_DELAY,
-                commands,
-            )
+            .wait_to_retry(config, remote, START_RETRY_DELAY, commands)
             .await;
         next.unwrap_or_else(|| Phase::start(launch, None, OnFailure::Keep))
     }
@@ -613,7 +619,17 @@ impl Daemon {
             StopReason::Restart(next) => stop(node).await.map(|()| next),
             StopReason::Leave { force, reply } => {
                 self.make_engine_leave().await;
-                self.finish_leave(reply, node.leave(force).await.map_err(Into::into))
+                // A leave undoes a join that the Engine could not follow. The host then still has
+                // this node's ID, not the Engine's.
+                let is_failed_join = is_new_node
+                    && self.pairing.is_some()
+                    && self.status.borrow().id == credentials.node_id();
+                let security = node.security().clone();
+                let left = node.leave(force).await;
+                if is_failed_join {
+                    launch.withdraw(&security).await;
+                }
+                self.finish_leave(reply, left.map_err(Into::into))
             }
         }
     }
@@ -809,10 +825,13 @@ async fn stop(node: Node) -> anyhow::Result<()> {
     Ok(stopped.with_context(|| format!("the node did not stop within {STOP_TIMEOUT:?}"))??)
 }
 
-/// Returns the error of a failed start with the status and the first words that Docker has.
-fn start_error(error: &anyhow::Error) -> Error {
+/// Returns the error of a failed start with the status and the first words that Docker has. After a
+/// refused recovery, the manager runs on.
+fn start_error(error: &anyhow::Error, is_recovery: bool) -> Error {
     match error.downcast_ref() {
-        Some(NodeError::Listen(cause)) => Error::internal(format!("manager stopped: {cause}")),
+        Some(NodeError::Listen(_) | NodeError::Manager(_)) if !is_recovery => {
+            Error::internal(format!("manager stopped: {error}"))
+        }
         Some(NodeError::Identity(StartError::Join { source, .. })) => match source {
             JoinError::Call { status, .. } => tonic::Status::clone(status).into(),
             _ => Error::internal(source.to_string()),

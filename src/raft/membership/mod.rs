@@ -20,8 +20,8 @@ use super::error::RaftError;
 use crate::api::admin::StatusResponse;
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
-use crate::storage::Membership;
 use crate::raft::convert::{ChangeKind, ConvertError, decode_conf_change};
+use crate::storage::Membership;
 
 /// The voters, learners and removed raft IDs at one log index.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -157,7 +157,10 @@ impl Members {
     }
 
     /// Applies `entry` if it is a configuration change, and then returns the new membership.
-    pub(crate) fn apply_entry(&mut self, entry: &Entry) -> Result<Option<Membership>, ConvertError> {
+    pub(crate) fn apply_entry(
+        &mut self,
+        entry: &Entry,
+    ) -> Result<Option<Membership>, ConvertError> {
         if entry.entry_type == EntryType::EntryNormal || entry.data.is_empty() {
             return Ok(None);
         }

@@ -5,18 +5,17 @@
 //! beyond the known commit index are kept, because they may have been acknowledged. All of this is
 //! one atomic write.
 
-
-use raft::eraftpb::{Entry};
+use raft::eraftpb::Entry;
 use raft_engine::env::FileSystem;
 
+use super::Members;
 use super::bootstrap::new_raft_id;
 use super::epoch::new_epoch_id;
 use crate::api::types::RaftMember;
+use crate::raft::convert::{self, ChangeKind, ConvertError};
 use crate::storage::Membership;
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, LogError, LogPosition, RESTORED_MARKER, RaftLog};
-use super::Members;
-use crate::raft::convert::{self, ChangeKind, ConvertError};
 
 /// A failed forced recovery. The log is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -128,11 +127,13 @@ pub(crate) fn fork_entries(
 ) -> Vec<Entry> {
     let removals = old.iter().map(|member| (ChangeKind::Remove, member));
     let changes = std::iter::once((ChangeKind::Add, own)).chain(removals);
-    let entries = changes.zip(after + 1..).map(|((kind, member), index)| Entry {
-        term,
-        index,
-        ..convert::conf_change_entry(&convert::conf_change(0, kind, member))
-    });
+    let entries = changes
+        .zip(after + 1..)
+        .map(|((kind, member), index)| Entry {
+            term,
+            index,
+            ..convert::conf_change_entry(&convert::conf_change(0, kind, member))
+        });
     entries.collect()
 }
 

@@ -405,9 +405,7 @@ impl<L: LogStore> Node<L> {
         }
         // A sole voter is the only possible leader; an unknown peer must not depose it.
         let is_unknown_peer = self.is_sole_voter() && self.members.member(from).is_none();
-        if is_unknown_peer
-            || (self.is_fenced() && is_election_message(&message))
-        {
+        if is_unknown_peer || (self.is_fenced() && is_election_message(&message)) {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
         }
         let last_index = self.raw.raft.raft_log.last_index();

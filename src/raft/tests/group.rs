@@ -9,8 +9,8 @@ use crate::api::raftpb;
 use crate::raft::config::Retention;
 use crate::raft::convert;
 use crate::raft::error::RaftError;
-use crate::raft::transport::handshake::Capabilities;
 use crate::raft::inbox::Request;
+use crate::raft::transport::handshake::Capabilities;
 
 /// Carries messages between members, as bytes, and can cut members off.
 #[derive(Clone, Default)]
@@ -559,8 +559,12 @@ fn exited_leader_is_replaced_without_a_timeout() {
     // It receives no heartbeat until the test has seen it forget the leader.
     let leaderless = |role| (role == Leadership::Follower { leader: None }).then_some(());
     group.network.cut_links.lock().insert((1, 2));
-    followers[0].member.report(Request::PeerExited { raft_id: 3 });
-    followers[0].member.report(Request::PeerExited { raft_id: 1 });
+    followers[0]
+        .member
+        .report(Request::PeerExited { raft_id: 3 });
+    followers[0]
+        .member
+        .report(Request::PeerExited { raft_id: 1 });
     followers[0].wait_for_role(leaderless);
     group.network.cut_links.lock().clear();
     followers[0]
@@ -572,9 +576,13 @@ fn exited_leader_is_replaced_without_a_timeout() {
     assert_eq!(group.wait_for_leader(None).1, term);
 
     group.network.isolated.lock().insert(1);
-    followers[1].member.report(Request::PeerExited { raft_id: 1 });
+    followers[1]
+        .member
+        .report(Request::PeerExited { raft_id: 1 });
     followers[1].wait_for_role(leaderless);
-    followers[0].member.report(Request::PeerExited { raft_id: 1 });
+    followers[0]
+        .member
+        .report(Request::PeerExited { raft_id: 1 });
     let (new_leader, new_term) = group.wait_for_leader(Some(1));
     assert!(new_term > term);
     new_leader.write(new_term, b"third");

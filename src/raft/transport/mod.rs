@@ -31,8 +31,8 @@ use super::handle::Handle;
 use super::membership::Members;
 use crate::api::raftpb;
 use crate::identity::SecurityConfig;
-use crate::storage::Store;
 use crate::raft::inbox::Request;
+use crate::storage::Store;
 use handshake::{Capabilities, PeerDirectory};
 use peer::Peer;
 
@@ -105,7 +105,6 @@ impl Shared {
             member.report(event);
         }
     }
-
 }
 
 /// A handle for giving a transport its raft member, which is started after the transport.

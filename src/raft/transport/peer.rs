@@ -11,21 +11,21 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::send_queue::Queue;
 use super::{Shared, handshake, snapshot};
 use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
-use crate::identity::tls::connect::{ConnectError, OnClose, connect_with_on_close};
-use crate::raft::error::RaftError;
-use crate::runtime::Backoff;
 use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
+use crate::identity::tls::connect::{ConnectError, OnClose, connect_with_on_close};
+use crate::raft::error::RaftError;
 use crate::raft::inbox::Request;
+use crate::runtime::Backoff;
 
 /// The timeout for sending a message, including connecting.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);

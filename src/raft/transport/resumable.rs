@@ -19,10 +19,10 @@ use crate::api::admin::SnapshotChunk;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::identity::tls::connect::connect_manager;
+use crate::raft::inbox::Request;
 use crate::runtime::blocking;
 use crate::storage::StoreError;
 use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Spool};
-use crate::raft::inbox::Request;
 
 /// A chunk is sent once it has this size. It may overshoot by one object of up to 1.5 MiB, and
 /// still fits into a gRPC message.

@@ -111,7 +111,10 @@ impl RaftRpc {
 
     /// Returns the `RaftMembership` server, which belongs behind the leader proxy. It admits only
     /// nodes that exist: a removed node's certificate is normally denied, but that entry expires.
-    pub(crate) fn membership_server(&self, node_exists: Arc<NodeExists>) -> RaftMembershipServer<MembershipService> {
+    pub(crate) fn membership_server(
+        &self,
+        node_exists: Arc<NodeExists>,
+    ) -> RaftMembershipServer<MembershipService> {
         RaftMembershipServer::new(MembershipService::new(
             self.member.clone(),
             self.directory.epoch().id,

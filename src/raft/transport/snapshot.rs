@@ -10,22 +10,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use raft::SnapshotStatus;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Status};
-use raft::SnapshotStatus;
 
 use super::{Shared, resumable};
 use crate::api::raftpb::{self, Message, MessageType};
 use crate::api::types::StreamRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::connect_manager;
+use crate::raft::inbox::Request;
 use crate::raft::metrics::{SNAPSHOT_BYTES, SNAPSHOT_SEND_LATENCY};
 use crate::runtime::blocking;
 use crate::storage::metrics::observe;
 use crate::storage::snapshot::OutgoingSnapshot;
-use crate::raft::inbox::Request;
 
 /// Pieces of snapshot data that are read ahead of the network. Each becomes one chunk.
 const PIECES_AHEAD: usize = 4;
@@ -178,7 +178,7 @@ pub(crate) enum ChunkError {
     NoMessage,
     #[error("Raft message chunk without a snapshot")]
     NoSnapshot,
-    }
+}
 
 impl From<ChunkError> for Status {
     fn from(error: ChunkError) -> Status {
@@ -215,8 +215,8 @@ mod tests {
     use crate::raft::transport::server::MESSAGE_BYTES_MAX;
     use crate::raft::transport::testutil::FakePeer;
     use crate::raft::transport::{Outbox as _, Transport};
-    use crate::storage::{StoreError, Tx};
     use crate::storage::testutil::TestStore;
+    use crate::storage::{StoreError, Tx};
 
     /// Returns the stream for a snapshot of one piece.
     async fn chunks_for_one_piece(is_complete: bool) -> Vec<raftpb::Message> {

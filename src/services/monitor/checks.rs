@@ -504,6 +504,10 @@ impl Checks<'_> {
 
     /// Reports down nodes. Skips drained ones, and unreachable managers, which `member` reports.
     fn nodes(&mut self) {
+        // Without a leader, the nodes' states are out of date and none can be removed.
+        if self.facts.raft_status().leader_raft_id == 0 {
+            return;
+        }
         let members = &self.facts.raft_status().members;
         for (id, node) in &self.facts.workload.nodes {
             let member_id = node.swarmd_id.as_ref().unwrap_or(id);
@@ -519,6 +523,13 @@ impl Checks<'_> {
                         node.name
                     ),
                     "run `systemctl start docker` there, or read `journalctl -u docker`".to_owned(),
+                ),
+                None if node.is_manager => (
+                    format!("former manager {} is down or fenced", node.name),
+                    format!(
+                        "`swarmctl cluster status` there shows how to rejoin; if it is lost for \
+                         good, `swarmctl node rm --force {id}`"
+                    ),
                 ),
                 _ => (
                     format!("node {} is down", node.name),

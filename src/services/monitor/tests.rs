@@ -489,3 +489,26 @@ fn manager_whose_engine_is_down_is_not_to_be_removed() {
     facts.local.status.members[1].reachable = false;
     assert_eq!(checks::evaluate(&facts).len(), 1);
 }
+
+#[test]
+fn former_manager_is_told_to_rejoin() {
+    let mut facts = healthy();
+    let engine = NodeFacts {
+        state: node_status::State::Down,
+        swarmd_id: Some("m4".into()),
+        is_manager: true,
+        ..Default::default()
+    };
+    facts.workload = Arc::new(Workload {
+        nodes: [("e4".to_owned(), engine)].into(),
+        ..Default::default()
+    });
+    let fix = checks::evaluate(&facts).remove(0).fix;
+    assert!(
+        fix.contains("rejoin") && fix.contains("node rm --force e4"),
+        "{fix}"
+    );
+    // A manager without a leader, such as a fenced one, can remove no node.
+    facts.local.status.leader_raft_id = 0;
+    assert_eq!(checks::evaluate(&facts), []);
+}

@@ -15,7 +15,7 @@ use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Network, Node, Service, Task};
+use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
@@ -61,6 +61,8 @@ pub(super) struct NodeFacts {
     pub availability: Availability,
     /// The node ID of the host's `swarmd`, if this is a paired Engine.
     pub swarmd_id: Option<String>,
+    /// Whether the host has the manager role, as a raft member or not.
+    pub is_manager: bool,
 }
 
 #[derive(Default)]
@@ -161,6 +163,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         state: node.status().state(),
         availability: node.spec().availability(),
         swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
+        is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
     }
 }
 

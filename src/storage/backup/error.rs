@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use crate::storage::db::DbError;
 use crate::storage::dir::state_dir::StateDirError;
+use crate::storage::failure::FailureKind;
 use crate::storage::log::LogError;
 use crate::storage::{OpenError, StoreError};
-use crate::storage::failure::FailureKind;
 
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! Restoring a backup into an empty directory.
 
-use std::io::{Write};
+use std::io::Write;
 use std::path::Path;
 
 use super::error::BackupError;
@@ -12,9 +12,9 @@ use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
 use crate::storage::dir::files;
+use crate::storage::dir::staging::Staging;
 use crate::storage::dir::state_dir::{self, StateDir};
 use crate::storage::log::{Identity, LogOptions, RaftLog};
-use crate::storage::dir::staging::Staging;
 
 const STAGING: &str = ".restoring";
 /// Space for an empty raft log and the working files of RocksDB and raft-engine.

@@ -62,8 +62,7 @@ impl DbError {
             | DbError::MissingRecord { .. }
             | DbError::LostWrites(_)
             | DbError::CorruptTable { .. } => FailureKind::Corruption,
-            DbError::UnsupportedVersion { .. }
-            | DbError::Files(_) => FailureKind::Inaccessible,
+            DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Entries are read in bounded batches. An unreadable entry is reported in place and does not stop
 //! the listing. Serialized output includes an object's table and ID but never its content.
 
-use std::ops::{RangeInclusive};
+use std::ops::RangeInclusive;
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};

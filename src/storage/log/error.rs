@@ -6,8 +6,8 @@ use std::path::Path;
 use super::scan::Corruption;
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
-use crate::storage::failure::FailureKind;
 use crate::storage::dir::state_dir::StateDirError;
+use crate::storage::failure::FailureKind;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {

@@ -28,8 +28,8 @@ pub(crate) mod scan;
 mod tests;
 mod watermark;
 
-use std::path::{Path, PathBuf};
 use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};

@@ -1,7 +1,7 @@
 //! Snapshot errors.
 
 use std::io;
-use std::path::{Path};
+use std::path::Path;
 
 use crate::storage::StoreError;
 use crate::storage::db::DbError;

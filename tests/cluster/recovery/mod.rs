@@ -12,6 +12,8 @@ pub mod fixture;
 pub mod forced;
 #[cfg(feature = "failpoints")]
 pub mod forced_failpoints;
+#[cfg(feature = "failpoints")]
+pub mod interrupted;
 pub mod mistakes;
 pub mod offline;
 pub mod operators;

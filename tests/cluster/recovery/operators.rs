@@ -8,7 +8,9 @@ use crate::harness::members::{
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{assert_contains, failure_stderr, output_text, recipe, stdout};
+use crate::harness::{
+    TIMEOUT, assert_contains, failure_stderr, output_text, recipe, stdout, wait_for,
+};
 use crate::recovery::corruption::{corrupt_sst_file, overwrite};
 use crate::recovery::mistakes::{
     FORCE, back_up, create_large_config, join, quarantined_copies, set_flags, swarm_db,
@@ -358,6 +360,43 @@ async fn restored_manager_under_systemd_waits_for_the_recover_command() {
     node.env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
     node.spawn();
     node.wait_line("`systemctl start swarmd && swarmctl cluster recover`");
+    for command in [&["cluster", "status"][..], &["doctor"]] {
+        wait_for("the next command is named", TIMEOUT, || {
+            let error = failure_stderr(&node.ctl_output(command));
+            error.find("swarmctl cluster recover`").ok_or(error)
+        });
+    }
     node.ctl(&["cluster", "recover"]);
     wait_config(&node, "acknowledged");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_restored_on_the_host_of_another_manager_uses_its_address() {
+    let mut nodes = start_managers(2);
+    let id = id_of(&nodes[0]);
+    // No interface has this address, so it stands for another host.
+    let origin = format!("127.0.0.2:{}", nodes[0].port);
+    nodes[0].stop();
+    let settings = serde_json::json!({"listen_addr": origin, "advertise_addr": origin});
+    std::fs::write(nodes[0].state_dir().join("node.json"), settings.to_string()).unwrap();
+    nodes[0].start_and_wait_for_socket();
+    create_config(&nodes[0], "acknowledged").await;
+    let backup = back_up(&nodes[0]);
+    kill_together(&mut nodes);
+
+    let node = &mut nodes[1];
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    let report = stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
+    assert_contains(
+        &report,
+        &format!("becomes node {id}, but stays at {}", node.remote()),
+    );
+    set_flags(node, &[FORCE]);
+    node.start_and_wait_ready();
+    wait_config(node, "acknowledged");
+    let text = node.ctl(&["cluster", "status"]);
+    assert!(
+        text.contains(&node.remote()) && !text.contains(&origin),
+        "{text}"
+    );
 }

@@ -7,9 +7,9 @@ use super::Outcome;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::identity::NodeKey;
 use swarm_manager::services::admin::backups::{OfflineBackupOptions, back_up_stopped};
 use swarm_manager::storage::dir::state_dir::StateDir;
-use swarm_manager::identity::NodeKey;
 
 #[derive(clap::Args)]
 #[command(
@@ -43,8 +43,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         passphrase: passphrase.as_ref(),
         locked: key.kek.key().is_some(),
     };
-    let result =
-        ByteProgress::track(|observer| back_up_stopped(&dir, &ring, &options, observer))?;
+    let result = ByteProgress::track(|observer| back_up_stopped(&dir, &ring, &options, observer))?;
     if result.replayed_entries > 0 {
         eprintln!(
             "applied {} log entries to the backup, {} of them not known to be committed",

@@ -20,8 +20,8 @@ use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{KeyFile, RootCa, tls};
 use swarm_manager::raft::quorum;
-use swarm_manager::storage::dir::state_dir::{FILE_MODE, write_atomic};
 use swarm_manager::storage::dir::staging::Staging;
+use swarm_manager::storage::dir::state_dir::{FILE_MODE, write_atomic};
 
 const STAGING_DIR: &str = ".importing";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Outcome};
+use super::Outcome;
 use crate::directory::ReadArgs;
 use crate::print::{self, List};
 use crate::redact::object_json;
@@ -68,7 +68,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
             range.start()
         );
     }
-    let limit = if args.limit == 0 { usize::MAX } else { args.limit };
+    let limit = if args.limit == 0 {
+        usize::MAX
+    } else {
+        args.limit
+    };
     let mut all_readable = true;
     print::to_stdout(|out| {
         let mut list = List::new(out, args.read.format, &COLUMNS)?;

@@ -2,14 +2,15 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::Outcome;
-use crate::keys::parse_node_keys;
 use swarm_manager::api::time;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::identity::NodeKey;
 use swarm_manager::node::daemon::adopt_address;
 use swarm_manager::storage::backup::{self, Backup};
 use swarm_manager::storage::dir::remedy::Remedy;
@@ -39,7 +40,6 @@ pub struct Args {
 
 /// Restores the backup and prints the command that starts the manager.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let backup = Backup::open(&args.backup, args.passphrase.read()?.as_ref())?;
     let key_file = backup.read_small_file(KEY_FILE)?;
     let name = args.backup.join(KEY_FILE).display().to_string();
@@ -51,9 +51,10 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
             " (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)"
         );
     }
-    let ring = parse_node_keys(&key_file, &name, &key_valid_when, &args.unlock.read()?)?.ring;
+    let ring = NodeKey::parse(&key_file, &name, &key_valid_when, &args.unlock.read()?)?.ring()?;
     warn_if_ca_passphrase_missing(backup.manifest());
-    ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
+    let staging =
+        ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
     let members = backup
         .manifest()
         .members
@@ -61,23 +62,35 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         .map(|member| &member.address);
     let addresses = [&backup.manifest().address].into_iter().chain(members);
     let addresses = Vec::from_iter(addresses.filter_map(|address| address.parse().ok()));
-    if adopt_address(&args.dir, &addresses)?.is_none() {
+    let adopted = adopt_address(staging.path(), &addresses)?;
+    staging.commit()?;
+    if adopted.is_none() {
         eprintln!(
             "warning: this host has no address that the workers know; if one is forwarded to it, \
              give that as --advertise-addr"
         );
     }
-    let _ = io::stdout().write_all(report(&backup, &args.dir.display().to_string()).as_bytes());
+    let _ = io::stdout().write_all(report(&backup, adopted, &args.dir).as_bytes());
     Ok(Outcome::Success)
 }
 
-fn report(backup: &Backup, dir: &str) -> String {
+fn report(backup: &Backup, adopted: Option<SocketAddr>, dir: &Path) -> String {
     let (header, manifest) = (backup.header(), backup.manifest());
     let objects: u64 = manifest.objects.values().sum();
     let mut text = format!(
-        "restored {objects} objects of cluster {} as of entry {} into {dir}\n",
-        header.cluster_id, header.applied
+        "restored {objects} objects of cluster {} as of entry {} into {}\n",
+        header.cluster_id,
+        header.applied,
+        dir.display()
     );
+    let (node, origin) = (&header.node_id, &manifest.address);
+    if let Some(own) = adopted.filter(|own| own.to_string() != *origin) {
+        let _ = writeln!(
+            text,
+            "this host becomes node {node}, but stays at {own}; the manager at {origin} can return \
+             only as a new node"
+        );
+    }
     let addresses = Vec::from_iter(
         manifest
             .members
@@ -98,10 +111,6 @@ fn report(backup: &Backup, dir: &str) -> String {
              backup\n",
         );
     }
-    let _ = writeln!(
-        text,
-        "next, {}",
-        Remedy::StartRestored.advice(Path::new(dir))
-    );
+    let _ = writeln!(text, "next, {}", Remedy::StartRestored.advice(dir));
     text
 }

@@ -45,7 +45,8 @@ impl Source {
         let key_path = KeyFile::new(&certificates, Kek::default()).key_path();
         let content = Zeroizing::new(files::read(&key_path)?);
         let name = key_path.display().to_string();
-        let NodeKey { kek, deks } = NodeKey::parse(&content, &name, "when the Engine stopped", keys)?;
+        let NodeKey { kek, deks } =
+            NodeKey::parse(&content, &name, "when the Engine stopped", keys)?;
         let cert_and_key = KeyFile::new(&certificates, kek.clone()).peek()?;
         let chain = Certificate::parse_bundle(&cert_and_key.certificate_pem)?;
         let subject = chain

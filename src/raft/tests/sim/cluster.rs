@@ -19,6 +19,7 @@ use crate::api::types::RaftMember;
 use crate::raft::apply::{Applier, ApplyStep};
 use crate::raft::convert::{self, ChangeKind};
 use crate::raft::error::Fatal;
+use crate::raft::inbox::Request;
 use crate::raft::membership::bootstrap::initial_log;
 use crate::raft::membership::conf_change::{Change, ChangeResult};
 use crate::raft::membership::fence::{Fence, find_successor};
@@ -34,7 +35,6 @@ use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
 use crate::storage::dir::quarantine::COPIES_MAX;
 use crate::storage::{Proposal, Proposer as _};
-use crate::raft::inbox::Request;
 
 /// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.
 pub(crate) const HOSTS: usize = 5;
@@ -410,7 +410,9 @@ impl Cluster {
         data.crash(kind);
         if kind == Crash::ProcessExit {
             for peer in self.reachable(host).filter_map(|peer| self.handle(peer)) {
-                peer.report(Request::PeerExited { raft_id: data.raft_id });
+                peer.report(Request::PeerExited {
+                    raft_id: data.raft_id,
+                });
             }
         }
         *disk = DiskState {
@@ -604,7 +606,8 @@ impl Cluster {
                 let data = &mut disk.lock().data;
                 let former_members: Vec<_> = data.members_at_log_end().members().cloned().collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
-                let entries = fork_entries(&own_record, &former_members, fork.index, hard_state.term);
+                let entries =
+                    fork_entries(&own_record, &former_members, fork.index, hard_state.term);
                 hard_state.commit = fork.index + entries.len() as u64;
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;

@@ -20,7 +20,7 @@ use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
 use crate::api::types::{
     BlacklistedCertificate, Certificate, Cluster, IssuanceStatus, Node, NodeDescription, NodeRole,
-    NodeSpec, NodeStatus, Resource,
+    NodeSpec, NodeStatus, RemoveNodeRequest, Resource,
 };
 use crate::api::{pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
@@ -225,6 +225,22 @@ impl Nodes for ControlService {
         let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &request);
         control.update(create).await?;
         Ok(Response::new(PairEngineResponse {}))
+    }
+
+    async fn withdraw_node(
+        &self,
+        request: Request<WithdrawNodeRequest>,
+    ) -> Result<Response<WithdrawNodeResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let node_id = Caller::of(&request)?.node_id;
+        let mut removal = Request::new(RemoveNodeRequest {
+            node_id,
+            force: true,
+        });
+        // The metadata is left behind, because it could extend the removal to a paired node.
+        *removal.extensions_mut() = request.into_parts().1;
+        control.finish("withdraw_node", control.remove_node(removal).await)?;
+        Ok(Response::new(WithdrawNodeResponse {}))
     }
 
     async fn renew_node_certificate(

@@ -1,8 +1,8 @@
 //! Pairing of a `swarmd` with an Engine, and the node RPCs that show the two as one merged node.
 
 use super::*;
-use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_server::Nodes;
+use crate::api::admin::{PairEngineRequest, WithdrawNodeRequest};
 use crate::api::pair;
 use crate::identity::Caller;
 use NodeRole::{Manager, Worker};
@@ -224,4 +224,25 @@ async fn either_id_names_the_host() {
         assert_eq!((node.id.as_str(), node.role()), ("e1", Manager));
         assert!(node.manager_status.is_some());
     }
+}
+
+#[tokio::test]
+async fn node_withdraws_only_itself_and_never_as_a_member() {
+    let env = paired_cluster().await;
+    let withdraw = async |caller: &str| {
+        let mut request = merged_request(WithdrawNodeRequest {});
+        request.extensions_mut().insert(Caller {
+            node_id: caller.into(),
+            organization: "cluster".into(),
+            role: Some(Worker),
+            remote_addr: None,
+            forwarded_by: None,
+            local: false,
+        });
+        status_text(&Nodes::withdraw_node(&env.control, request).await)
+    };
+    assert!(withdraw("m2").await.starts_with("FailedPrecondition"));
+    assert_eq!(withdraw("e1").await, "OK");
+    assert_eq!(merged_node_ids(&env, Manager).await, ["m1", "m2"]);
+    assert_eq!(merged_node_ids(&env, Worker).await, ["e2"]);
 }

@@ -26,6 +26,7 @@ fn access_of(path: &str) -> Access {
         Some("NodeCA") => Access::Anyone,
         Some("CA") if path.ends_with("/GetRootCACertificate") => Access::Anyone,
         Some("Dispatcher" | "ResourceAllocator" | "LogBroker") => Access::Nodes,
+        _ if path.ends_with(".Nodes/WithdrawNode") => Access::Nodes,
         _ => Access::Managers,
     }
 }
