@@ -94,6 +94,10 @@ groups:
         for: 15s
         annotations:
           summary: Tasks of {{ $labels.subject }} cannot be scheduled
+      - alert: SwarmVolumeLeftBehind
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_left_behind"})
+        annotations:
+          summary: A task left the data of volume {{ $labels.subject }} on another node
       - alert: SwarmCrashLoop
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="crash_loop"})
         for: 1m

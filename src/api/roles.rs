@@ -106,12 +106,12 @@ mod tests {
             all().iter().filter(|method| predicate(method)).count()
         };
         // Both listeners forward 14 SwarmKit methods (CA 2, NodeCA 2, Dispatcher 6,
-        // ResourceAllocator 2, LogBroker 2) and 15 of ours (RootKey 1, Orchestration 6, JoinTokens
-        // 3, Nodes 5). The remote port adds RaftMembership (2); the control socket adds Logs (1)
+        // ResourceAllocator 2, LogBroker 2) and 18 of ours (RootKey 1, Orchestration 6, JoinTokens
+        // 3, Nodes 8). The remote port adds RaftMembership (2); the control socket adds Logs (1)
         // and all of Control.
-        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 15);
+        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 18);
         let control = count(|method| method.path.contains(".Control/"));
-        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 15);
+        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 18);
         for path in [
             "/docker.swarmkit.v1.Control/ListNodes",
             "/docker.swarmkit.v1.Logs/SubscribeLogs",

@@ -140,6 +140,10 @@ pub(crate) fn record_run(task: &mut Task, run: Duration) {
     }
 }
 
+/// The label that holds a warning from the scheduler. While the task runs, it is shown as the
+/// error, which is the only text of a status that `docker service ps` prints.
+pub(crate) const NOTE_LABEL: &str = "swarmmanager.note";
+
 /// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
 /// first. An exit records the length of the run by the agent's clock, since the report may be late.
 pub(crate) fn with_status(task: &Task, mut status: TaskStatus) -> Task {
@@ -152,6 +156,11 @@ pub(crate) fn with_status(task: &Task, mut status: TaskStatus) -> Task {
     {
         let run = time::between(&start, &end);
         record_run(&mut task, time::to_std_or_zero(Some(&run)));
+    }
+    if let Some(note) = task.annotations().labels.get(NOTE_LABEL)
+        && status.state == RUNNING
+    {
+        status.err.clone_from(note);
     }
     task.status = Some(status);
     task

@@ -24,4 +24,5 @@ mod rollouts;
 mod rotation;
 mod stacks;
 mod updates;
+mod volumes;
 mod worker;

@@ -18,6 +18,7 @@ mod resolve;
 mod service;
 mod task;
 mod view;
+mod volume;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -96,6 +97,9 @@ enum Command {
     /// Networks: create, list, inspect, remove
     #[command(subcommand)]
     Network(network::Command),
+    /// Local volumes: list and release the nodes that hold them
+    #[command(subcommand)]
+    Volume(volume::Command),
     /// Secrets: create, rotate, list, remove
     #[command(subcommand)]
     Secret(data::Command),
@@ -232,6 +236,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Service(command) => service::run(context, command).await,
         Command::Task(command) => task::run(context, command).await,
         Command::Network(command) => network::run(context, command).await,
+        Command::Volume(command) => volume::run(context, command).await,
         Command::Secret(command) => data::run(context, data::Kind::Secret, command).await,
         Command::Config(command) => data::run(context, data::Kind::Config, command).await,
         Command::Events(args) => events::run(context, args).await,

@@ -26,7 +26,6 @@ use super::orchestrator::lifecycle::{IdSource, TaskFactory};
 use super::orchestrator::updater::records;
 use super::progress::{Nodes, Progress, TaskScan};
 use super::scheduler::SchedulerView;
-use super::scheduler::requirements::Requirements;
 use super::scheduler::survey::Survey;
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
 use crate::api::admin::{
@@ -76,7 +75,7 @@ impl ExplainContext<'_> {
 
     /// Checks which nodes could take `task`, or only whether `preassigned_node` could.
     fn survey(&self, task: &Task, preassigned_node: Option<&str>) -> ControlResult<Survey> {
-        let (service_id, requirements) = (&task.service_id, Requirements::of(task));
+        let (service_id, requirements) = (&task.service_id, self.scheduler.requirements(task));
         let survey = self
             .scheduler
             .survey(service_id, &requirements, preassigned_node);

@@ -2,7 +2,8 @@
 //!
 //! A *move* replaces a running task with a new one on another node. Each call plans from the store
 //! and starts as many moves as the parallelism allows. There is no state between calls, so a client
-//! can continue with any leader. Services with an unfinished update are skipped.
+//! can continue with any leader. Services with an unfinished update are skipped, and only a drain
+//! moves tasks that have an affinity for their volumes.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::slots::moved_task_id;
 use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::services::scheduler::rebalance::MovableTasks;
+use crate::services::scheduler::volumes::spec::has_affinity;
 use crate::storage::{By, Store};
 
 const MOVES_PER_PLAN_MAX: usize = 1_000;
@@ -108,8 +110,11 @@ fn plan_spread(
     let mut response = RebalanceResponse::default();
     let mut candidates: BTreeMap<String, CandidateService> = BTreeMap::new();
     let mut movable = Vec::new();
+    let cluster = context.factory()?.cluster.unwrap_or_default();
     for service in requested_services(context, &request.service_ids)? {
-        if let Some(reason) = skip_reason(&service) {
+        let has_data = has_affinity(&service, &cluster);
+        let has_data = has_data.then_some("the data in its local volumes would stay behind");
+        if let Some(reason) = skip_reason(&service).or(has_data) {
             let name = &service.spec().annotations().name;
             response.notes.push(format!("skipping {name}: {reason}"));
             continue;

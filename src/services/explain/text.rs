@@ -86,6 +86,7 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
 /// Describes rejected nodes, in a phrase that follows their count: `drained` in `3 drained`.
 pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     match &group.reason {
+        Reason::Volume(name) => format!("without the data of volume {name}"),
         Reason::Down => "down".to_owned(),
         Reason::Unreachable => "unreachable".to_owned(),
         Reason::Drained => "drained".to_owned(),
@@ -111,6 +112,9 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
         .collect();
     let first = names.first().map_or("NODE", String::as_str);
     match &group.reason {
+        Reason::Volume(name) => {
+            format!("to start elsewhere without that data: swarmctl volume release {name}")
+        }
         Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::NoProcessExecutor => {

@@ -69,6 +69,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.certificates();
     checks.nodes();
     checks.addresses();
+    checks.volumes();
     for service in facts.workload.services.values() {
         checks.failures(service);
         checks.pending(service);
@@ -565,6 +566,22 @@ impl Checks<'_> {
             let fix = "remove unused networks with `swarmctl network rm`, or give new ones a \
                        `--subnet` outside the pool";
             self.add("addresses_low", WARNING, CLUSTER, message, fix);
+        }
+    }
+
+    fn volumes(&mut self) {
+        let workload = &self.facts.workload;
+        for volume in &workload.left_volumes {
+            for copy in volume.copies.iter().filter(|copy| copy.left_behind) {
+                let node = workload.nodes.get(&copy.node_id);
+                let (name, node) = (&volume.name, node.map_or(&copy.node_id, |node| &node.name));
+                let task = format!("{}.{}", copy.service, volume.slot);
+                let message = format!("task {task} left the data of volume {name} on node {node}");
+                let fix = format!(
+                    "move the task back or copy the data, then `swarmctl volume release {name}`"
+                );
+                self.add("volume_left_behind", WARNING, name, message, fix);
+            }
         }
     }
 

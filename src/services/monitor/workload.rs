@@ -10,6 +10,7 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use prost_types::Timestamp;
 
+use crate::api::admin::LocalVolume;
 use crate::api::network::DEFAULT_ADDRESS_POOL;
 use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
@@ -21,6 +22,7 @@ use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
 use crate::services::progress::{Nodes, Progress, TaskScan};
 use crate::services::scheduler::requirements::{self, PENDING_REASONS};
+use crate::services::scheduler::volumes::stored;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -52,6 +54,8 @@ pub(super) struct Workload {
     pub pool_size: u64,
     /// The number of addresses in the subnets taken from those pools.
     pub pool_used: u64,
+    /// The volumes whose data a task has left behind on a node.
+    pub left_volumes: Vec<LocalVolume>,
 }
 
 #[derive(Default)]
@@ -115,6 +119,8 @@ impl Workload {
         }
         workload.read_pending(view, now)?;
         workload.read_cluster(view)?;
+        let is_left = |volume: &LocalVolume| volume.copies.iter().any(|copy| copy.left_behind);
+        workload.left_volumes = stored::list(view, is_left)?;
         Ok(workload)
     }
 

@@ -52,6 +52,8 @@ pub struct Placement {
     pub requirements: Arc<Requirements>,
     /// The generic resources, such as GPUs, that were chosen for the task.
     pub generic: Vec<GenericResource>,
+    /// The text that reports a volume whose data stays on another node.
+    pub volume_note: Option<String>,
 }
 
 /// The result of committing a decision.
@@ -135,6 +137,10 @@ fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp)
     task.node_id = placement.node_id.to_string();
     task.assigned_generic_resources
         .clone_from(&placement.generic);
+    if let Some(note) = &placement.volume_note {
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        labels.insert(task::NOTE_LABEL.to_owned(), note.clone());
+    }
     task.status = Some(TaskStatus {
         state: ASSIGNED,
         timestamp: Some(now),

@@ -12,6 +12,7 @@
 //! - [`queue`]: pending tasks, in groups of interchangeable ones.
 //! - [`requirements`]: the node filters and their explanations.
 //! - [`placement`], [`failures`]: node ranking.
+//! - [`volumes`]: the affinity of tasks for the nodes that hold their local volumes.
 //! - [`debounce`], [`pass`], [`commit`]: timing, making and committing decisions.
 //! - [`survey`], [`rebalance`]: read-only queries for explanations and rebalancing.
 //!
@@ -31,20 +32,29 @@ pub mod state;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
+pub mod volumes;
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
+use super::bootstrap::default_cluster;
 use super::leader::reconcile::{Now, Reconciler};
+use super::records::Record as _;
+use crate::api::admin::LocalVolume;
 use crate::api::task::{PENDING, RUNNING};
-use crate::api::types::{Node, Service};
+use crate::api::types::{Node, Resource, Service};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
 use nodes::Nodes;
 use state::State;
+use volumes::stored;
+
+/// Time for which edits of volume records accumulate before a pass stores them.
+const RECORD_DELAY: Duration = Duration::from_millis(50);
 
 /// A read-only handle to the scheduler's model. It outlives leadership terms and refers to the
 /// model of the current one. Its queries return `None` while no model is loaded.
@@ -95,6 +105,7 @@ impl SchedulerLoop {
 /// The decisions of one pass.
 pub struct Pass {
     decisions: Vec<Decision>,
+    volume_writes: Vec<stored::Write>,
     now: Timestamp,
 }
 
@@ -104,15 +115,23 @@ impl Reconciler for SchedulerLoop {
     const NAME: &'static str = "scheduler";
 
     fn interests(&self) -> Vec<Interest> {
-        [Table::Task, Table::Node, Table::Service]
-            .map(Interest::Table)
-            .to_vec()
+        use Table::{Cluster, Node, Resource, Service, Task};
+        Vec::from([Task, Node, Service, Cluster, Resource].map(Interest::Table))
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         // Keep the record of recent task failures, which cannot be rebuilt from the store.
         *state = State::new(Nodes::default(), std::mem::take(&mut state.failures));
+        if let Some(cluster) = default_cluster(view)? {
+            state.observe_cluster(&cluster);
+        }
+        view.each::<Resource>(By::Kind(LocalVolume::KIND.to_owned()), |resource| {
+            state
+                .volumes
+                .observe_record(resource, /* is_removed */ false);
+        })?;
+        state.volumes.needs_sweep = true;
         view.each::<Service>(By::All, |service| {
             state.observe_service(service);
         })?;
@@ -133,6 +152,11 @@ impl Reconciler for SchedulerLoop {
         for change in &batch.changes {
             state.observe(change, now.instant);
         }
+        // Not through the debounce, which would hold placements back while tasks start.
+        if state.volumes.has_writes() {
+            let due = now.instant + RECORD_DELAY;
+            self.next_pass_at = Some(self.next_pass_at.map_or(due, |at| at.min(due)));
+        }
     }
 
     fn next_due(&self) -> Option<Instant> {
@@ -149,14 +173,19 @@ impl Reconciler for SchedulerLoop {
         );
         let (decisions, next_pass_at) = state.pass(now.instant);
         self.next_pass_at = next_pass_at;
-        (!decisions.is_empty()).then_some(Pass {
+        let State { volumes, nodes, .. } = &mut *state;
+        let volume_writes = volumes.take_writes(nodes);
+        (!decisions.is_empty() || !volume_writes.is_empty()).then_some(Pass {
             decisions,
+            volume_writes,
             now: now.wall,
         })
     }
 
     async fn perform(store: Store, work: Pass) -> Result<Self::Outcome, StoreError> {
-        commit::write(store, work.decisions, work.now).await
+        let results = commit::write(store.clone(), work.decisions, work.now).await?;
+        stored::write(&store, work.volume_writes).await?;
+        Ok(results)
     }
 
     fn settle(&mut self, results: Vec<(Arc<str>, CommitResult)>, now: Now) {

@@ -117,6 +117,11 @@ impl NodeInfo {
         self.active
     }
 
+    /// Returns whether a task that was told to stop still holds its resources.
+    pub(crate) fn has_stopping_task(&self) -> bool {
+        self.tasks > self.active
+    }
+
     /// Returns whether the node's reserved CPU, memory and task counts are the sums over `usages`.
     pub(crate) fn is_sum_of(&self, usages: &[&TaskUsage]) -> bool {
         let sum = |of: fn(&TaskUsage) -> i64| -> i128 {

@@ -1,20 +1,22 @@
 //! One scheduling pass over the [`State`], without I/O.
 //!
 //! Tasks that were created with a node (*preassigned*) are checked against that node first. Then
-//! the queued tasks are placed, one group of interchangeable tasks at a time. Each decision sees
-//! the node usage of earlier ones. A pass makes a bounded number of decisions.
+//! the queued tasks are placed, one group of interchangeable tasks at a time, beginning with those
+//! that return to their volumes. Each decision sees the node usage of earlier ones. A pass makes a
+//! bounded number of decisions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use super::commit::{Decision, DecisionKind, Placement};
-use super::nodes::NodeIndex;
+use super::nodes::{NodeIndex, Nodes};
 use super::placement::{Candidates, SortKeyInputs};
-use super::queue::{Blocked, Group};
+use super::queue::{ArrivalNumber, Blocked, Group};
 use super::requirements::{Filter, Requirements};
 use super::state::State;
+use crate::api::naming::node_display_name;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A
 /// cluster with more nodes uses its node count instead, to amortize sorting the nodes.
@@ -57,7 +59,9 @@ impl State {
         self.confirm_preassigned(&mut pass);
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
+                let waiting = self.return_to_volumes(&mut group, &mut pass);
                 self.schedule_group(&mut group, &changed_nodes, &mut pass);
+                group.tasks.extend(waiting);
                 self.queue.put_back(id, group);
             }
         }
@@ -99,22 +103,16 @@ impl State {
     fn confirm_one(&mut self, task_id: &Arc<str>) -> Option<DecisionKind> {
         let preassigned = self.unconfirmed.get_mut(task_id)?;
         let index = self.nodes.find(&preassigned.node_id)?;
-        let requirements = &preassigned.requirements;
-        let (info, rejecting_filter) =
-            requirements.run_filters(&self.nodes, index, &preassigned.service)?;
-        if let Some(filter) = rejecting_filter {
-            if preassigned.reported_rejection.replace(filter) == Some(filter) {
-                return None;
+        let (service, requirements) = (&preassigned.service, &preassigned.requirements);
+        let usage = requirements.usage(service);
+        let placement = match try_node(&self.nodes, index, service, requirements) {
+            Ok(placement) => placement,
+            Err(filter) => {
+                let (node_id, reason) = (preassigned.node_id.clone(), filter?.describe(1));
+                let is_new =
+                    std::mem::replace(&mut preassigned.reported_rejection, filter) != filter;
+                return is_new.then_some(DecisionKind::KeepPending { node_id, reason });
             }
-            let node_id = preassigned.node_id.clone();
-            let reason = filter.describe(/* count */ 1);
-            return Some(DecisionKind::KeepPending { node_id, reason });
-        }
-        let usage = requirements.usage(&preassigned.service);
-        let placement = Placement {
-            node_id: Arc::clone(&info.id),
-            requirements: Arc::clone(requirements),
-            generic: self.nodes.select_generic(index, &requirements.generic)?,
         };
         self.place_tentatively(task_id, index, usage, &placement.generic);
         Some(DecisionKind::Confirm(placement))
@@ -181,12 +179,75 @@ impl State {
             let Some((_, task_id)) = group.tasks.pop_first() else {
                 return;
             };
-            pass.placements_left -= 1;
-            let usage = group.requirements.usage(service);
-            self.place_tentatively(&task_id, index, usage, &placement.generic);
+            self.assign(task_id, service, index, placement, pass);
             candidates.requeue(&self.nodes, index);
-            pass.decide(task_id, DecisionKind::Assign(placement));
         }
+    }
+
+    /// Takes the tasks that are bound to the node of a volume out of the group. Places those that
+    /// fit there, and returns those that must wait.
+    fn return_to_volumes(
+        &mut self,
+        group: &mut Group,
+        pass: &mut PassState,
+    ) -> BTreeMap<ArrivalNumber, Arc<str>> {
+        let mut waiting = BTreeMap::new();
+        // The tasks of a group have the same mounts.
+        let first = group.tasks.values().next();
+        if !first.is_some_and(|task_id| self.volumes.tracks(task_id)) {
+            return waiting;
+        }
+        let (service, requirements) = (group.key.0.clone(), group.requirements.clone());
+        for (arrival, task_id) in group.tasks.clone() {
+            if pass.placements_left == 0 {
+                pass.request_pass_at(pass.now);
+                break;
+            }
+            let Some(home) = self.volumes.home(&task_id, &requirements, &self.nodes) else {
+                if self.volumes.report(&task_id, None) {
+                    group.explain_again(arrival);
+                }
+                continue;
+            };
+            group.tasks.remove(&arrival);
+            let index = home.index;
+            let cause = match try_node(&self.nodes, index, &service, &requirements) {
+                Ok(placement) => {
+                    self.assign(task_id, &service, index, placement, pass);
+                    continue;
+                }
+                Err(filter) => filter.unwrap_or(Filter::Ready).describe(/* count */ 1),
+            };
+            let (volume, node) = (home.volume, node_display_name(home.node));
+            let reason = format!(
+                "{} {volume} on node {node} ({cause})",
+                Filter::Volume.text()
+            );
+            if self.volumes.report(&task_id, Some(reason.clone())) {
+                pass.placements_left -= 1;
+                let node_id = String::new();
+                let kind = DecisionKind::KeepPending { node_id, reason };
+                pass.decide(Arc::clone(&task_id), kind);
+            }
+            waiting.insert(arrival, task_id);
+        }
+        waiting
+    }
+
+    fn assign(
+        &mut self,
+        task_id: Arc<str>,
+        service: &Arc<str>,
+        index: NodeIndex,
+        mut placement: Placement,
+        pass: &mut PassState,
+    ) {
+        pass.placements_left -= 1;
+        let usage = placement.requirements.usage(service);
+        self.place_tentatively(&task_id, index, usage, &placement.generic);
+        let node_id = &placement.node_id;
+        placement.volume_note = self.volumes.place(&task_id, node_id, &self.nodes);
+        pass.decide(task_id, DecisionKind::Assign(placement));
     }
 
     /// Returns the inputs for ranking nodes for one version of a service.
@@ -218,26 +279,32 @@ impl State {
         rejections: &mut [Option<Filter>],
     ) -> Option<(NodeIndex, Placement)> {
         while let Some(index) = candidates.next(&self.nodes) {
-            let Some((info, rejecting_filter)) =
-                requirements.run_filters(&self.nodes, index, service)
-            else {
-                continue;
-            };
-            if rejecting_filter.is_some() {
-                rejections[index.position()] = rejecting_filter;
-                continue;
+            match try_node(&self.nodes, index, service, requirements) {
+                Ok(placement) => return Some((index, placement)),
+                Err(filter) => rejections[index.position()] = filter,
             }
-            let Some(generic) = self.nodes.select_generic(index, &requirements.generic) else {
-                rejections[index.position()] = Some(Filter::Resource);
-                continue;
-            };
-            let placement = Placement {
-                node_id: Arc::clone(&info.id),
-                requirements: Arc::clone(requirements),
-                generic,
-            };
-            return Some((index, placement));
         }
         None
     }
+}
+
+/// Returns the placement of a task of the service on one node. Fails with the filter that rejects
+/// the node, or with `None` if the node was removed or has not been seen yet.
+fn try_node(
+    nodes: &Nodes,
+    index: NodeIndex,
+    service: &str,
+    requirements: &Arc<Requirements>,
+) -> Result<Placement, Option<Filter>> {
+    let info = match requirements.run_filters(nodes, index, service) {
+        Some((info, None)) => info,
+        rejected => return Err(rejected.and_then(|(_, filter)| filter)),
+    };
+    let generic = nodes.select_generic(index, &requirements.generic);
+    Ok(Placement {
+        node_id: Arc::clone(&info.id),
+        requirements: Arc::clone(requirements),
+        generic: generic.ok_or(Some(Filter::Resource))?,
+        volume_note: None,
+    })
 }

@@ -122,6 +122,11 @@ pub(crate) struct Explanations {
 }
 
 impl Group {
+    /// Marks a task as lacking the group's explanation, because it was given one of its own.
+    pub(crate) fn explain_again(&mut self, arrival: ArrivalNumber) {
+        self.explanation.unwritten.insert(arrival);
+    }
+
     /// Returns up to `limit` explanations and marks them as written. New tasks get theirs
     /// immediately, whereas rewrites are rate-limited.
     pub(crate) fn take_explanations(&mut self, now: Instant, limit: usize) -> Explanations {

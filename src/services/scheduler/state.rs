@@ -17,8 +17,9 @@ use super::failures::RecentFailures;
 use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
+use super::volumes::{CLUSTER, Volumes};
 use crate::api::task::{self, PENDING, RUNNING};
-use crate::api::types::{GenericResource, Node, Service, Task};
+use crate::api::types::{Cluster, GenericResource, Node, Service, Task};
 use crate::storage::{Action, AnyObject, Change};
 
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
@@ -33,6 +34,7 @@ pub struct State {
     pub queue: Queue,
     pub failures: RecentFailures,
     pub debounce: Debounce,
+    pub(super) volumes: Volumes,
     tasks: HashMap<Arc<str>, TrackedTask>,
     /// The current spec version by service ID. Every service has an entry.
     pub spec_versions: HashMap<Arc<str>, Option<u64>>,
@@ -133,17 +135,29 @@ impl State {
     pub fn observe(&mut self, change: &Change, now: Instant) {
         let removed = change.action == Action::Remove;
         let needs_pass = match &change.object {
-            AnyObject::Task(task) if removed => self.forget(&task.id),
+            AnyObject::Task(task) if removed => {
+                self.volumes.forget(&task.id);
+                self.forget(&task.id)
+            }
             AnyObject::Task(task) => self.observe_task(task, now),
             AnyObject::Node(node) if removed => self.remove_node(&node.id),
             AnyObject::Node(node) => self.observe_node(node),
             AnyObject::Service(service) if removed => self.remove_service(&service.id),
             AnyObject::Service(service) => self.observe_service(service),
+            AnyObject::Cluster(cluster) => self.observe_cluster(cluster),
+            AnyObject::Resource(resource) => {
+                self.volumes.observe_record(resource, removed) && !self.queue.is_empty()
+            }
             _ => false,
         };
         if needs_pass {
             self.debounce.record_change(now);
         }
+    }
+
+    pub(super) fn observe_cluster(&mut self, cluster: &Cluster) -> bool {
+        let annotations = cluster.spec().annotations();
+        self.volumes.observe_labels(CLUSTER, annotations)
     }
 
     pub fn observe_node(&mut self, node: &Arc<Node>) -> bool {
@@ -158,6 +172,7 @@ impl State {
 
     fn remove_node(&mut self, id: &str) -> bool {
         self.nodes.remove_node(id);
+        self.volumes.needs_sweep = true;
         // The "no suitable node" errors of pending tasks include node counts.
         !self.queue.is_empty()
     }
@@ -166,12 +181,14 @@ impl State {
         let id = service.id.as_str();
         let version = service.spec_version.map(|version| version.index);
         self.spec_versions.insert(id.into(), version);
-        self.withdrawn.contains_key(id)
+        let annotations = service.spec().annotations();
+        self.volumes.observe_labels(id, annotations) || self.withdrawn.contains_key(id)
     }
 
     pub(super) fn remove_service(&mut self, id: &str) -> bool {
         self.spec_versions.remove(id);
         self.withdrawn.remove(id);
+        self.volumes.remove_service(id);
         !self.queue.is_empty()
     }
 
@@ -180,6 +197,7 @@ impl State {
         if state < PENDING {
             return false;
         }
+        self.volumes.observe_task(task);
         if state > RUNNING {
             if task::has_failed(task) {
                 self.record_failure(task, now);
@@ -270,6 +288,7 @@ impl State {
             return;
         }
         self.forget(task_id);
+        self.volumes.forget(task_id);
         if let Some(task) = task {
             self.observe_task(task, now);
         }

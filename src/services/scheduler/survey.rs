@@ -61,6 +61,15 @@ impl ExampleNode {
 }
 
 impl SchedulerView {
+    /// Returns a task's requirements, including the node to which a volume binds it now.
+    pub(crate) fn requirements(&self, task: &Task) -> Requirements {
+        let (state, mut requirements) = (self.state(), Requirements::of(task));
+        let state = state.lock();
+        let home = state.volumes.home(&task.id, &requirements, &state.nodes);
+        requirements.volume = home.map(|home| (home.volume.to_owned(), home.node.id.clone()));
+        requirements
+    }
+
     /// Evaluates all nodes, or only `preassigned_node` if it is given. Returns `None` if no model
     /// is loaded.
     pub(crate) fn survey(

@@ -9,3 +9,4 @@ mod rebalance;
 pub(super) mod script;
 mod update_invariants;
 pub(super) mod update_leader_change;
+mod volumes;

@@ -23,6 +23,9 @@
 //! | `report TASK STATE [ERROR]` | reports a task's status as its agent would |
 //! | `status ID` | prints the update status and the explanation of a service |
 //! | `progress ID` | prints the progress that a waiting client sees |
+//! | `default-affinity VALUE` | sets the cluster's volume affinity |
+//! | `volumes` | lists the records of local volumes; `*` marks data that was left behind |
+//! | `release VOLUME SLOT` | drops a record |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
 //!
@@ -48,6 +51,8 @@ use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{replace_spec, roll_back};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
+use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
+use crate::services::scheduler::volumes::stored::{self, Edit};
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,
 };
@@ -138,6 +143,19 @@ impl Runner for World {
                     parse_state(&next_arg()?)?,
                     &next_arg().unwrap_or_default(),
                 );
+            }
+            "default-affinity" => {
+                let mut cluster = self.get::<Cluster>("cluster").ok_or("no cluster")?;
+                let spec = cluster.spec.get_or_insert_default();
+                let labels = &mut spec.annotations.get_or_insert_default().labels;
+                labels.insert(AFFINITY_LABEL.to_owned(), next_arg()?);
+                self.put(cluster);
+            }
+            "volumes" => return self.volumes(),
+            "release" => {
+                let write = stored::Write((next_arg()?, next_arg()?.parse()?), Edit::Release);
+                let store = self.store.store();
+                self.runtime.block_on(stored::write(&store, vec![write]))?;
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),
             "status" => return self.status(next_arg()?),
@@ -259,6 +277,19 @@ impl World {
         });
         self.put(task);
         Ok(())
+    }
+
+    pub(super) fn volumes(&self) -> ScriptResult<String> {
+        let mut text = String::new();
+        for volume in self.store.view(|view| stored::list(view, |_| true))? {
+            write!(text, "{}/{}:", volume.name, volume.slot)?;
+            for copy in volume.copies {
+                let mark = if copy.left_behind { "*" } else { "" };
+                write!(text, " {}@{}{mark}", copy.service, copy.node_id)?;
+            }
+            text.push('\n');
+        }
+        Ok(text)
     }
 
     fn progress(&self, service_id: String) -> ScriptResult<String> {

@@ -23,6 +23,7 @@ use crate::api::types::{
     SpreadOver, TaskSpec, TaskState, UpdateConfig, Version, node_status, placement_preference,
 };
 use crate::api::{generic, time};
+use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
@@ -232,6 +233,19 @@ fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<(
             if let Some(Runtime::Container(container)) = &mut task.runtime {
                 container.pull_options = Some(PullOptions {
                     registry_auth: value.to_owned(),
+                });
+            }
+        }
+        "affinity" => {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(AFFINITY_LABEL.to_owned(), value.to_owned());
+        }
+        "volume" => {
+            if let Some(Runtime::Container(container)) = &mut task.runtime {
+                container.mounts.push(Mount {
+                    r#type: MountType::Volume as i32,
+                    source: value.to_owned(),
+                    ..Mount::default()
                 });
             }
         }

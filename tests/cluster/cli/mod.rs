@@ -8,3 +8,4 @@ pub mod service_modes;
 pub mod services;
 pub mod systemd;
 pub mod tech_stack;
+pub mod volumes;

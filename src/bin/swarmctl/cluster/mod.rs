@@ -29,6 +29,7 @@ use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
 use swarm_manager::services::control::MAX_REPLICAS_LABEL;
 use swarm_manager::services::monitor::evaluate_status;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
+use swarm_manager::services::scheduler::volumes::spec::AFFINITY_LABEL;
 use token::TokenRole;
 
 #[derive(Subcommand)]
@@ -86,6 +87,9 @@ pub struct UpdateArgs {
     /// Remove workers that have no tasks and have been down this long, such as 720h (0s disables)
     #[arg(long, value_parser = humantime::parse_duration)]
     down_node_retention: Option<Duration>,
+    /// Whether tasks return to their local volumes, unless their service says (default prefer)
+    #[arg(long, value_parser = ["prefer", "require", "none"])]
+    volume_affinity: Option<String>,
     /// Validity period of node certificates, such as 2160h
     #[arg(long, value_parser = parse_duration)]
     cert_expiry: Option<prost_types::Duration>,
@@ -408,6 +412,10 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     if let Some(limit) = args.max_replicas {
         let labels = &mut spec.annotations.get_or_insert_default().labels;
         labels.insert(MAX_REPLICAS_LABEL.to_owned(), limit.to_string());
+    }
+    if let Some(affinity) = &args.volume_affinity {
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(AFFINITY_LABEL.to_owned(), affinity.clone());
     }
     if let Some(limit) = args.task_history_limit {
         spec.orchestration

@@ -13,6 +13,7 @@ use swarm_manager::api::task::is_down;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::{Cluster, Node, Service};
+use swarm_manager::services::scheduler::volumes::spec::has_affinity;
 
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
@@ -277,6 +278,12 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
             .filter(|key| !matches!(key.protection.as_str(), "plain" | "none"))
             .map(|_| inventory.cluster.id.clone()),
         "Engines cannot sign with it. Remove the passphrase.",
+    );
+    findings.add(
+        Severity::Note,
+        "Engines would not return tasks to their local volumes in services",
+        inventory.service_names(|service| has_affinity(service, &inventory.cluster)),
+        "Constrain them to the nodes that `swarmctl volume ls` shows.",
     );
     findings.add(
         Severity::Blocker,

@@ -191,6 +191,32 @@ fn revert_needs_engines_with_a_free_port() {
 }
 
 #[test]
+fn revert_names_services_that_rely_on_volume_affinity() {
+    let mut service = service_on_port_2378();
+    let spec = service.spec.get_or_insert_default();
+    spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService::default()));
+    spec.task.get_or_insert_default().runtime =
+        Some(task_spec::Runtime::Container(ContainerSpec {
+            mounts: vec![Mount {
+                r#type: mount::Type::Volume.into(),
+                source: "data".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }));
+    let inventory = Inventory {
+        services: vec![service],
+        removed_nodes: Some(Vec::new()),
+        ..Default::default()
+    };
+    let report = finding_summaries(ToEngines, &mixed_group(), &inventory).concat();
+    assert!(
+        report.contains("local volumes in services: web"),
+        "{report}"
+    );
+}
+
+#[test]
 fn revert_finds_engines_whose_join_address_would_not_respond() {
     let (e1, e2, s2) = ("10.0.0.1:2377", "10.0.0.2:2377", "10.0.0.2:2378");
     let former_manager = "10.0.0.9:2377";

@@ -24,6 +24,7 @@ use swarm_manager::api::task::{
 };
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
+use swarm_manager::services::scheduler::volumes::spec::local_volumes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -49,11 +50,17 @@ pub struct DrainArgs {
 }
 
 pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
-    if !args.wait && !args.start_first {
-        return set_availability(context, &args.node, Availability::Drain).await;
-    }
     let node = resolve::node(context, &args.node).await?;
     let initial_tasks = tasks_on_node(context, &node.id).await?;
+    for task in initial_tasks.iter().filter(|task| is_runnable(task)) {
+        for volume in local_volumes(task) {
+            let task = short_task_name(task);
+            eprintln!("Warning: {task} uses volume {volume}, whose data stays on this node.");
+        }
+    }
+    if !args.wait && !args.start_first {
+        return set_availability(context, &node.id, Availability::Drain).await;
+    }
     let service_ids: BTreeSet<String> = initial_tasks
         .iter()
         .map(|task| task.service_id.clone())

@@ -87,7 +87,7 @@ pub enum Command {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Remove an old node and give its name, labels and availability to a new one
+    /// Remove an old node and give its name, labels, availability and volume records to a new one
     #[command(after_help = "Example:\n  swarmctl node replace 8hv1pmo k3x9t2a")]
     Replace(removed::ReplaceArgs),
     /// Renew node certificates now, for example before a long shutdown

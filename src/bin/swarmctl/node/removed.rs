@@ -13,10 +13,11 @@ use crate::context::Context;
 use crate::resolve::{self, Names};
 use swarm_manager::api::admin::{
     ListRemovedNodesRequest, RemovedNode, RenewNodeCertificateRequest, RestoreNodeRequest,
+    TransferVolumesRequest,
 };
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
-use swarm_manager::api::types::{NodeRole, RemoveNodeRequest};
+use swarm_manager::api::types::{NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_line, print_rows};
 
@@ -24,7 +25,7 @@ use swarm_manager::cli::output::{Format, Row, print_line, print_rows};
 pub struct ReplaceArgs {
     /// The old node, which is removed
     former: String,
-    /// The new node, which gets the old one's labels, name and availability
+    /// The new node, which gets the old one's labels, name, availability and volume records
     node: String,
 }
 
@@ -154,6 +155,14 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         let id = old_node.id;
         bail!("{id} is a manager; demote it first: swarmctl node demote --wait {id}");
     }
+    if old_node.status().state() == node_status::State::Ready {
+        bail!("node {} is not down and can't be removed", old_node.id);
+    }
+    let request = TransferVolumesRequest {
+        from_node_id: old_node.id.clone(),
+        to_node_id: new_node.id.clone(),
+    };
+    context.nodes.transfer_volumes(request).await?;
     let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
     });

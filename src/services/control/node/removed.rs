@@ -1,4 +1,5 @@
-//! The `swarmmanager.v1.Nodes` service: removed nodes, certificate renewal and Engine pairing.
+//! The `swarmmanager.v1.Nodes` service: removed nodes, certificate renewal, Engine pairing and the
+//! records of local volumes.
 //!
 //! A removed node's certificate is revoked until it expires. The cluster's revocation list holds
 //! only the expiry, so each entry has a [`StoredRemovedNode`] record with the time of the removal,
@@ -33,6 +34,7 @@ use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::lookup::{default_cluster, load_root_ca};
 use crate::services::control::{ControlService, fetch_for_update, required};
 use crate::services::records::{self, Record};
+use crate::services::scheduler::volumes::stored::{self as volumes, Edit};
 use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
@@ -291,6 +293,57 @@ impl Nodes for ControlService {
         tracing::info!(node_id = node.node_id, "restored removed node");
         Ok(Response::new(RestoreNodeResponse { node: Some(node) }))
     }
+
+    async fn list_local_volumes(
+        &self,
+        _request: Request<ListLocalVolumesRequest>,
+    ) -> Result<Response<ListLocalVolumesResponse>, Status> {
+        let volumes = self.list(|tx| Ok(volumes::list(tx, |_| true)?)).await?;
+        Ok(volumes.map(|volumes| ListLocalVolumesResponse { volumes }))
+    }
+
+    async fn release_volume(
+        &self,
+        request: Request<ReleaseVolumeRequest>,
+    ) -> Result<Response<ReleaseVolumeResponse>, Status> {
+        let name = request.into_inner().name;
+        let not_found = ControlError::not_found("record of volume", required(&name)?);
+        let has_name = move |volume: &LocalVolume| volume.name == name;
+        match edit_volumes(self, has_name, Edit::Release).await? {
+            0 => Err(not_found.into()),
+            _ => Ok(Response::new(ReleaseVolumeResponse {})),
+        }
+    }
+
+    async fn transfer_volumes(
+        &self,
+        request: Request<TransferVolumesRequest>,
+    ) -> Result<Response<TransferVolumesResponse>, Status> {
+        let (from, to) = (
+            &request.get_ref().from_node_id,
+            &request.get_ref().to_node_id,
+        );
+        self.read_object(to, |_: Option<Node>| ()).await?;
+        let (edit, from) = (Edit::ReplaceNode(from.clone(), to.clone()), from.clone());
+        let on_node = move |volume: &LocalVolume| volume.copies.iter().any(|c| c.node_id == from);
+        edit_volumes(self, on_node, edit).await?;
+        Ok(Response::new(TransferVolumesResponse {}))
+    }
+}
+
+/// Edits the volume records for which `matches` is true, in batches. Returns their number.
+async fn edit_volumes(
+    control: &ControlService,
+    matches: impl Fn(&LocalVolume) -> bool + Send + 'static,
+    edit: Edit,
+) -> ControlResult<usize> {
+    let found = control.list(move |tx| Ok(volumes::list(tx, matches)?));
+    let found = found.await?.into_inner().into_iter();
+    let writes = found.map(|volume| volumes::Write((volume.name, volume.slot), edit.clone()));
+    let (writes, store) = (Vec::from_iter(writes), control.store.clone());
+    let count = writes.len();
+    let write = async move { Ok(volumes::write(&store, writes).await?) };
+    control.write(write).await.map(|()| count)
 }
 
 /// Combines a revocation with its removal record.

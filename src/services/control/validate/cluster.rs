@@ -4,6 +4,7 @@ use crate::api::types::*;
 use crate::api::validate;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
+use crate::services::scheduler::volumes::spec::{AFFINITY_LABEL, Affinity};
 
 /// Minimum lifetime of node certificates. One hour leaves enough time for renewal.
 const CERT_EXPIRY_NANOS_MIN: i128 = 3_600 * 1_000_000_000;
@@ -28,6 +29,13 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
         )));
     }
     super::limits::max_replicas(spec)?; // Checks that the replica limit label parses.
+    if let Some(value) = spec.annotations().labels.get(AFFINITY_LABEL)
+        && value.parse::<Affinity>().is_err()
+    {
+        return Err(ControlError::InvalidArgument(format!(
+            "label {AFFINITY_LABEL}: {value:?} is not prefer, require or none"
+        )));
+    }
     check_raft_ticks(spec)
 }
 

@@ -35,6 +35,7 @@ const SPREAD_LEVELS_MAX: usize = 16;
 #[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum Filter {
+    Volume,
     Ready,
     Executor,
     Resource,
@@ -49,8 +50,9 @@ pub enum Filter {
 
 impl Filter {
     /// Returns the words that identify the filter in a task's error. Clients depend on them.
-    fn text(self) -> &'static str {
+    pub(super) fn text(self) -> &'static str {
         match self {
+            Filter::Volume => "waiting for volume",
             Filter::Ready => "not available for new tasks",
             Filter::Executor => "needs another executor",
             Filter::Resource => "insufficient resources",
@@ -74,8 +76,10 @@ impl Filter {
 }
 
 /// The filters that can keep a task from a ready node, with their names in metrics. They are listed
-/// last to first, because a node that a later filter rejects came closer to fitting.
-pub(crate) const PENDING_REASONS: [(Filter, &str); 7] = [
+/// last to first, because a node that a later filter rejects came closer to fitting. A volume
+/// comes before all others, since it leaves the task only one node.
+pub(crate) const PENDING_REASONS: [(Filter, &str); 8] = [
+    (Filter::Volume, "volume"),
     (Filter::MaxReplicas, "max_replicas"),
     (Filter::HostPort, "host_port"),
     (Filter::Platform, "platform"),
@@ -132,6 +136,9 @@ pub struct Requirements {
     pub host_ports: Vec<HostPort>,
     /// Labels to spread over, outermost first.
     pub spread: Vec<SpreadLabel>,
+    /// The name of a volume, and the ID of the node to which it binds the task. Only surveys set
+    /// this; a pass tries no other node for such a task.
+    pub volume: Option<(String, String)>,
     /// Whether the task needs the process executor.
     is_process: bool,
     plugins: Vec<Plugin>,
@@ -162,6 +169,7 @@ impl Requirements {
             generic: sum_by_kind(&reserved.generic),
             host_ports: host_ports(task),
             spread: spread_labels(placement),
+            volume: None,
             is_process: is_process(spec),
             plugins: required_plugins(task, spec),
             constraints: parse_all(&placement.constraints).unwrap_or_default(),
@@ -222,6 +230,7 @@ impl Requirements {
     /// Runs a filter if it is static. The other filters pass.
     fn passes_static(&self, filter: Filter, node: &Node) -> bool {
         match filter {
+            Filter::Volume => self.volume.as_ref().is_none_or(|(_, id)| *id == node.id),
             Filter::Ready => is_ready_and_active(node),
             Filter::Executor => has_executor(node, self.is_process),
             Filter::Plugin => self.plugins.iter().all(|plugin| has_plugin(node, plugin)),

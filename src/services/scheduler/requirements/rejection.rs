@@ -29,6 +29,8 @@ pub struct Shortage {
 /// The reason a node was rejected. Nodes with equal reasons are reported together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
+    /// Another node holds the volume with this name.
+    Volume(String),
     Down,
     /// Neither ready nor known to be down.
     Unreachable,
@@ -60,6 +62,7 @@ impl Requirements {
         info: &NodeInfo,
     ) -> (Reason, Vec<Shortage>) {
         let reason = match filter {
+            Filter::Volume => Reason::Volume(self.volume.clone().unwrap_or_default().0),
             Filter::Ready => unready_reason(node),
             Filter::Executor if self.is_process => Reason::NoProcessExecutor,
             Filter::Executor => Reason::NoContainerExecutor,

@@ -1,0 +1,67 @@
+//! The records of local volumes, as `swarmctl` shows and changes them.
+
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, wait_for};
+
+fn ctl(node: &Swarmd, command: &str) -> String {
+    node.ctl(&Vec::from_iter(command.split(' ')))
+}
+
+/// Waits until a command's output, with its whitespace collapsed, ends with `expected`.
+fn wait_output(node: &Swarmd, command: &str, expected: &str) {
+    wait_for(&format!("{command} prints {expected}"), TIMEOUT, || {
+        let output = Vec::from_iter(ctl(node, command).split_whitespace()).join(" ");
+        output.ends_with(expected).then_some(()).ok_or(output)
+    });
+}
+
+#[test]
+fn records_follow_a_replaced_node_and_go_with_a_removed_one() {
+    let manager = Swarmd::start(&[]);
+    let (addr, token) = (manager.remote(), manager.token("worker"));
+    let join = |name: &str| {
+        let flags =
+            format!("--executor sim --hostname {name} --join-addr {addr} --join-token {token}");
+        Swarmd::start(&Vec::from_iter(flags.split(' ')))
+    };
+    let fails =
+        |command: &str| failure_stderr(&manager.ctl_output(&Vec::from_iter(command.split(' '))));
+    ctl(
+        &manager,
+        "cluster update --volume-affinity require --dispatcher-heartbeat 1s",
+    );
+    let mut old = join("old");
+    ctl(
+        &manager,
+        "service create -d --name db --restart-delay 0s --mount source=data,target=/d db:1",
+    );
+    wait_output(&manager, "volume ls", "data db 1 old current");
+
+    let _new = join("new");
+    wait_output(
+        &manager,
+        "node ls --filter name=new --format {{.Status}}",
+        "Ready",
+    );
+    assert_contains(&fails("node replace old new"), "is not down");
+    let drain = manager.ctl_output(&["node", "drain", "old"]);
+    assert_contains(&output_text(&drain), "db.1 uses volume data");
+    let errors = "service ps db --no-trunc --filter desired-state=running --format {{.Error}}";
+    wait_for("the task waits for its volume", TIMEOUT, || {
+        let output = ctl(&manager, errors);
+        let is_waiting = output.contains("waiting for volume data on node old");
+        is_waiting.then_some(()).ok_or(output)
+    });
+
+    old.stop();
+    wait_output(
+        &manager,
+        "node ls --filter name=old --format {{.Status}}",
+        "Down",
+    );
+    ctl(&manager, "node replace old new");
+    wait_output(&manager, "volume ls", "DATA data db 1 new current");
+    assert_contains(&fails("volume release other"), "volume other not found");
+    ctl(&manager, "node rm --force new");
+    wait_output(&manager, "volume ls", "NODE DATA");
+}
