@@ -14,7 +14,7 @@ export SWARMD_CONFIG = /dev/null
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
 	@echo "make test         every test, a tenth of the full counts (without root, lists those that it skips)"
-	@echo "make test-compat  slow Engine tests, newer Engines, third-party clients and QEMU (root; downloads them)"
+	@echo "make test-compat  slow Engine tests, systemd hosts, newer Engines, third-party clients and QEMU (root; downloads them)"
 	@echo "make soak         the same tests with full counts, after make churn"
 	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
@@ -129,5 +129,5 @@ include packaging/package.mk
 
 test-dist: dist
 	@scripts/deps test-dist
-	scripts/test-dist bookworm
-	scripts/test-dist trixie
+	SWARM_DIST=$(CURDIR)/dist SWARM_COMPAT_SUITE=bookworm scripts/compat/systemd
+	SWARM_DIST=$(CURDIR)/dist SWARM_COMPAT_SUITE=trixie scripts/compat/systemd

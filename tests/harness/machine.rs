@@ -2,7 +2,7 @@
 //!
 //! Scenarios use only shell commands, so they run alike on a pair and on a plain Engine, which is
 //! the reference. A power loss kills the processes but keeps their unsynced writes. The systemd
-//! units are tested by `make test-dist`.
+//! units are tested by `scripts/compat/systemd`.
 
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;

@@ -1,5 +1,5 @@
-//! Integration with systemd: readiness notifications, socket activation and exit codes. `make
-//! test-dist` runs the units under systemd itself.
+//! Integration with systemd: readiness notifications, socket activation and exit codes.
+//! `scripts/compat/systemd` runs the units under systemd itself.
 
 use std::io::{Read as _, Write as _};
 use std::os::fd::AsRawFd as _;

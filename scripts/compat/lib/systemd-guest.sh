@@ -1,0 +1,312 @@
+# shellcheck shell=bash
+# The scenarios of scripts/compat/systemd. Each modifies the system, and runs on a new host.
+set -Eeuo pipefail
+[ "$(systemd-detect-virt --container)" = systemd-nspawn ]
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+
+config=/etc/swarmd/swarmd.toml
+typo='backup-dri = "/x"'
+mount_socket=(--mount 'type=bind,src=/run/docker.sock,dst=/run/docker.sock')
+
+# Docker's unit allows only three starts a minute, so each step resets the count.
+step() { echo "== $*" && systemctl reset-failed; }
+property() { systemctl show --value -p "$2" "$1"; }
+fails() { ! "$@"; }
+install() { dpkg -i --force-confold /dist/*.deb >/dev/null; }
+start_plain() {
+    docker run -d --name plain --network none --stop-timeout 0 busybox sleep 9999 >/dev/null
+}
+
+# says TEXT COMMAND...: like prints, but the first attempt must succeed.
+says() {
+    local output
+    output=$("${@:2}" 2>&1) && [[ $output == *"$1"* ]] && return
+    echo "${*:2}: expected '$1', got '$output'" >&2
+    return 1
+}
+
+# create NAME FLAG...: creates a service and waits for its task.
+create() {
+    docker service create -d --no-resolve-image --stop-grace-period 0s --restart-delay 0s \
+        --name "$@" busybox sleep 9999 >/dev/null
+    prints "$1.1" docker ps
+}
+
+# Prints the Docker socket that the task of a service mounts.
+socket_of() {
+    echo "unix:///proc/$(docker inspect -f '{{.State.Pid}}' "$(docker ps -qf "name=$1")")/root/run/docker.sock"
+}
+
+# Restarts the Engine with additional flags.
+engine_flags() {
+    echo "DOCKER_OPTS='$*'" >/etc/default/docker
+    systemctl reset-failed
+    systemctl restart docker
+}
+
+installation() {
+    start_plain
+    step "installation leaves Docker alone"
+    engine=$(property docker MainPID)
+    install
+    [ "$(property docker MainPID)" = "$engine" ]
+    [ "$(property swarmd ActiveState) $(property swarmd UnitFileState)" = "inactive disabled" ]
+    fails systemctl start swarmd.socket 2>/dev/null
+    systemd-analyze verify --man=no swarmd.service swarmd-proxy.service swarmd.socket 2>&1 |
+        fails grep .
+
+    step "an unpaired manager keeps its services across a restart"
+    systemctl start swarmd
+    swarmctl service create -d --name idle --replicas 0 busybox >/dev/null
+    systemctl restart swarmd
+    prints idle swarmctl service ls
+    swarmd leave --force >/dev/null
+    prints inactive property swarmd ActiveState
+
+    step "a failed pairing is undone"
+    echo "$typo" >$config
+    says 'did you mean "backup-dir"' fails swarmd-pair enable
+    : >$config
+    echo SWARM_ROOT_CA_PASSPHRASE_FILE=/missing >/etc/default/swarmd
+    says /missing fails swarmd-pair enable
+    rm /etc/default/swarmd
+    echo 'state-dir = "/proc/swarmd"' >$config
+    says "was undone" fails swarmd-pair enable
+    says "not paired" fails swarmd-pair status
+    says plain docker ps
+
+    step "pairing"
+    printf '%s\n' 'listen-metrics = "127.0.0.1:9325"' 'backup-dir = "/var/backups/swarmd"' >$config
+    says "docker swarm init" swarmd-pair enable
+    says "Already paired" swarmd-pair enable
+    systemd-analyze verify --man=no swarmd.service swarmd.socket docker.socket
+    docker swarm init >/dev/null
+    prints manager property swarmd StatusText
+    prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9325/metrics
+    prints "" swarmctl backup create
+    create web "${mount_socket[@]}"
+
+    step "unpairing is reversible, and neither step restarts the Engine"
+    says web.1 swarmd-pair disable
+    prints false docker info -f '{{.Swarm.ControlAvailable}}'
+    swarmd-pair enable >/dev/null
+    prints web docker service ls
+    [ "$(property docker MainPID)" = "$engine" ]
+
+    step "the moved socket survives a restart of the Engine"
+    systemctl restart docker
+    prints web.1 docker ps
+
+    step "a stopped Engine stays stopped until a client needs it"
+    systemctl --quiet stop docker
+    systemctl restart swarmd
+    prints "it is stopped" fails swarmctl doctor
+    [ "$(property docker ActiveState)" = inactive ]
+    prints web.1 docker ps
+
+    step "removal restores Docker and keeps the state"
+    dpkg --purge swarmd >/dev/null
+    systemctl restart docker
+    says plain docker ps -a
+    [ -z "$(find /etc -name 'swarmd*' ! -path /etc/swarmd)" ]
+    [ -d /var/lib/swarmd/raft ]
+
+    compgen -G '/dist/*.tar.gz' >/dev/null || return 0
+    step "the tarball serves the same state"
+    tar -xzf /dist/*.tar.gz -C /usr/local --strip-components=1 --keep-directory-symlink \
+        --no-overwrite-dir
+    hash -r
+    swarm-db verify /var/lib/swarmd >/dev/null
+    swarmd-pair enable
+    prints web docker service ls
+
+    step "the release is complete and self-contained, and swarmd is smaller than 50 MB"
+    dpkg-deb -x /dist/*.deb /tmp/deb
+    ls /tmp/deb/usr/share/{man/man1/swarm{d,ctl-service-create,-db}.1.gz,swarmd/monitoring/*} \
+        /tmp/deb/usr/share/bash-completion/completions/swarmctl >/dev/null
+    [[ $(ldd /usr/local/bin/swarmd) != *rocksdb* ]]
+    (($(stat -c %s /usr/local/bin/swarmd) < 50000000))
+}
+
+# Starts an exec, a logs -f and a build that each run until finish_streams, and polls docker ps.
+start_streams() {
+    mkdir -p /tmp/www
+    busybox httpd -p 127.0.0.1:8080 -h /tmp/www
+    local script='echo first; until wget -q 127.0.0.1:8080/end 2>/dev/null; do sleep 1; done; echo last'
+    local run=(docker run -d --network host --stop-timeout 0 --name)
+    "${run[@]}" idle busybox sleep 9999 >/dev/null
+    "${run[@]}" logger busybox sh -c "$script" >/dev/null
+    record() { "${@:2}" >"/tmp/$1" 2>&1 && echo "exit 0" >>"/tmp/$1" || echo "exit $?" >>"/tmp/$1"; }
+    record exec docker exec idle sh -c "$script; exit 7" &
+    record logs docker logs -f logger &
+    printf 'FROM busybox\nRUN %s\n' "$script" |
+        record build env DOCKER_BUILDKIT=0 docker build --network host - &
+    until [ -e /tmp/www/end ]; do
+        timeout 20 docker ps | grep idle >/dev/null || echo failed
+        sleep 0.5
+    done >/tmp/ps 2>&1 &
+    for stream in exec logs build; do prints first grep -x first /tmp/$stream; done
+}
+
+finish_streams() {
+    touch /tmp/www/end
+    wait
+    says "first last exit 7" xargs -a /tmp/exec
+    says "first last exit 0" xargs -a /tmp/logs
+    says "first last exit 0" xargs -a <(grep -xE 'first|last|exit.*' /tmp/build)
+    fails grep . /tmp/ps
+}
+
+outages() {
+    install
+    swarmd-pair enable >/dev/null
+    docker swarm init >/dev/null
+    create web "${mount_socket[@]}"
+    mounted=$(socket_of web)
+    start_streams
+
+    # restarts COMMAND...: asserts that a command leads to a new manager, which the task reaches.
+    restarts() {
+        local manager
+        manager=$(property swarmd MainPID)
+        "$@"
+        prints "" fails kill -0 "$manager"
+        prints 1/1 docker -H "$mounted" service ls
+    }
+    # keeps COMMAND...: asserts that a command leaves the manager running.
+    keeps() {
+        local manager
+        manager=$(property swarmd MainPID)
+        "$@"
+        [ "$(property swarmd MainPID)" = "$manager" ]
+        says 1/1 docker service ls
+    }
+    freeze() {
+        systemctl kill --kill-whom=main --signal=STOP swarmd
+        says "did not respond" fails timeout 25 swarmctl doctor
+    }
+
+    step "a restart, a reload, a crash and a freeze of the manager"
+    restarts systemctl restart swarmd
+    restarts systemctl reload swarmd
+    restarts systemctl kill --kill-whom=main --signal=KILL swarmd
+    restarts freeze
+
+    step "bad settings stop a reload and an upgrade"
+    echo SWARM_ROOT_CA_PASSPHRASE_FILE=/missing >/etc/default/swarmd
+    keeps fails systemctl reload swarmd 2>/dev/null
+    rm /etc/default/swarmd
+    echo "$typo" >$config
+    keeps fails systemctl reload swarmd 2>/dev/null
+    prints 'did you mean "backup-dir"' systemctl status --full swarmd
+    keeps says "was not upgraded" dpkg -i --force-confold /dist/*.deb
+
+    step "a restart with bad settings, and an upgrade"
+    fails systemctl restart swarmd 2>/dev/null
+    [ "$(property swarmd ActiveState)" = failed ]
+    says "systemctl status swarmd" fails docker service ls
+    : >$config
+    systemctl start swarmd
+    restarts install
+
+    step "exec, logs -f, build and ps were not affected"
+    finish_streams
+
+    step "a task with a dead socket is replaced if its policy allows, and otherwise reported"
+    create once --restart-condition none "${mount_socket[@]}"
+    web=$(docker ps -qf name=web)
+    systemctl stop swarmd.socket swarmd-proxy.service
+    systemctl restart swarmd.socket swarmd.service
+    prints "container once.1" fails swarmctl doctor
+    prints "" fails docker top "$web"
+    prints web.1 docker ps
+    says once.1 docker ps
+    prints 1/1 docker -H "$(socket_of web)" service ls
+}
+
+advice() {
+    install
+    step "a metrics port that is taken stops init before anything changes"
+    engine_flags --metrics-addr 127.0.0.1:9323 --experimental
+    echo 'listen-metrics = "127.0.0.1:9323"' >$config
+    swarmd-pair enable >/dev/null
+    says "change listen-metrics" fails docker swarm init
+    says "change listen-metrics" fails docker swarm join 192.0.2.9 \
+        --token "SWMTKN-1-$(printf %050d 1)-$(printf %025d 1)"
+    says inactive docker info -f '{{.Swarm.LocalNodeState}}'
+    sed -i s/9323/9325/ $config
+    systemctl reload swarmd
+    prints "now a manager" docker swarm init
+
+    step "doctor does not suggest the logs of a task that never ran"
+    docker service create -d --no-resolve-image --restart-delay 0s --name typo \
+        127.0.0.1:1/missing >/dev/null
+    prints "swarmctl service explain typo" fails swarmctl doctor
+
+    step "a user without access is told how to get it"
+    says "use sudo" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
+
+    step "a corrupt database is named, with the remedy"
+    systemctl stop swarmd
+    find /var/lib/swarmd/raft -name CURRENT -exec sh -c 'echo junk >"$1"' sh {} \;
+    systemctl start swarmd
+    prints "swarm-db" fails swarmctl doctor
+}
+
+migration() {
+    install
+    docker swarm init >/dev/null
+    step "a TCP listener stops the plan and the pairing"
+    engine_flags -H tcp://127.0.0.1:2375 --tls=false
+    prints tcp://127.0.0.1:2375 fails swarmctl migrate plan
+    says "TCP listener" fails swarmd-pair enable
+
+    step "so does an authorization plugin"
+    mkdir -p /run/docker/plugins
+    # shellcheck disable=SC2016
+    systemd-socket-activate --accept --inetd -l /run/docker/plugins/allow.sock bash -c '
+        while read -r name value && [ "$value" ]; do
+            [ "$name" != Content-Length: ] || length=${value%?}
+        done
+        head -c "${length:-0}" >/dev/null
+        printf "HTTP/1.0 200 OK\r\n\r\n{\"Implements\": [\"authz\"], \"Allow\": true}"' 2>/dev/null &
+    engine_flags --authorization-plugin allow
+    prints "authorization plugins" fails swarmctl migrate plan
+    says "authorization plugins (allow)" fails swarmd-pair enable
+    says "not paired" fails swarmd-pair status
+
+    step "during a migration, the advice fits an Engine manager"
+    token=$(docker swarm join-token -q manager)
+    echo 'allow-engine-managers = true' >$config
+    says "The Engine is in a swarm" swarmd-pair enable --force
+    docker swarm join --token "$token" --listen-addr 0.0.0.0:2378 192.0.2.1 >/dev/null
+    prints "2 of 2 reachable" swarmctl cluster status
+    swarmctl doctor 2>&1 | fails grep .
+}
+
+old_pair() {
+    step "an upgrade adds the proxy to a pair whose manager serves the socket itself"
+    install
+    swarmd-pair enable >/dev/null
+    systemctl stop swarmd.socket swarmd-proxy.service swarmd.service
+    rm /usr/lib/systemd/system/swarmd-proxy.service /run/swarmd-docker.sock -f
+    sed -i /^Service=/d /usr/lib/systemd/system/swarmd.socket
+    sed -i /^ExecReload=/d /usr/lib/systemd/system/swarmd.service
+    sed -i 's/^Wants=.*/Requires=swarmd.socket\nAfter=swarmd.socket/; s/swarmd-docker.sock/docker.sock/' \
+        /usr/share/swarmd/pairing/swarmd.service.conf
+    systemctl daemon-reload
+    systemctl start swarmd
+    docker swarm init >/dev/null
+    create web "${mount_socket[@]}"
+    mounted=$(socket_of web)
+
+    install
+    prints 1/1 docker -H "$mounted" service ls
+    says "Already paired" swarmd-pair enable
+    start_streams
+    systemctl restart swarmd
+    finish_streams
+    prints 1/1 docker -H "$mounted" service ls
+}
+
+"$1"
