@@ -4,6 +4,7 @@ pub mod authorization;
 pub mod autolock;
 pub mod data_key_rotation;
 pub mod expired;
+pub mod flood;
 pub mod random_credential_rotations;
 pub mod rejections;
 pub mod root_rotation;
