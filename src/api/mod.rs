@@ -4,7 +4,7 @@
 //! [`raftpb`], [`walpb`] and [`snappb`] (etcd's raft formats) from `proto/`. The hand-written
 //! modules hold rules that managers, agents and tools must agree on:
 //!
-//! * [`roles`]: per-method authorization and leader forwarding.
+//! * [`roles`]: per-method authorization, leader forwarding and limits.
 //! * [`ids`], [`naming`], [`time`]: object IDs, names and timestamps.
 //! * [`constraint`], [`generic`], [`image_ref`], [`template`]: placement constraints, generic
 //!   resources, image references and templates.

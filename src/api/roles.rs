@@ -1,8 +1,10 @@
-//! The authorization and forwarding table for all RPCs.
+//! The roles, forwarding rules and limits of all RPCs.
 //!
 //! The build script generates the table from SwarmKit's schema in `tests/data/swarmkit-wire.json`
 //! and from our extension services. The `identity` module authenticates callers and enforces the
-//! table. Unlisted methods are denied.
+//! table. The gRPC server enforces the limits. A method that lacks either entry is unreachable.
+
+use std::time::Duration;
 
 /// A node's role, carried in the organizational unit (OU) of its certificate subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -56,7 +58,87 @@ impl MethodAuth {
     pub fn allows(&self, caller: Option<Role>) -> bool {
         self.insecure || caller.is_some_and(|role| self.roles.contains(&role))
     }
+
+    /// Returns the method's entry in [`LIMITS`], or else that of its service.
+    pub(crate) fn limits(&self) -> Option<Limits> {
+        let name = self.path.rsplit('.').next()?;
+        let find = |name: &str| LIMITS.iter().find(|entry| entry.0 == name);
+        let entry = find(name).or_else(|| find(name.split('/').next()?))?;
+        Some(entry.1)
+    }
 }
+
+/// The limits of one gRPC method. Managers are subject only to `bytes` and `items`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limits {
+    /// Size of each request message.
+    pub bytes: usize,
+    /// Items in all lists and maps of each request message.
+    pub items: usize,
+    /// Concurrent calls of one node. A call counts until its whole response has been sent.
+    pub calls: usize,
+    /// Requests per second of one node. Each streamed message counts, and a large one repeatedly.
+    pub rate: usize,
+    /// Time until the response must begin. A server stream may then last as long as its session.
+    pub timeout: Duration,
+}
+
+const KIB: usize = 1024;
+/// The size limit of gRPC messages in SwarmKit, which no method exceeds.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 4096 * KIB;
+
+const fn limits(bytes: usize, items: usize, calls: usize, rate: usize, secs: u64) -> Limits {
+    Limits {
+        bytes,
+        items,
+        calls,
+        rate,
+        timeout: Duration::from_secs(secs),
+    }
+}
+
+/// The limits of a service that only managers may call.
+const MANAGERS: Limits = limits(MESSAGE_BYTES_MAX, 262_144, 0, 0, 0);
+
+/// The limits by method, or by service for all its other methods.
+///
+/// Descriptions and statuses may be large, because an Engine resends a refused one forever; the
+/// dispatcher truncates them. A timeout of 60 s exceeds the time that a call waits for a leader.
+#[rustfmt::skip]
+const LIMITS: &[(&str, Limits)] = &[
+    // The columns are bytes, items, calls, rate and timeout.
+    ("CA/GetRootCACertificate",         limits(KIB,        0,      4,    16,      60)),
+    ("NodeCA/IssueNodeCertificate",     limits(16 * KIB,   0,      2,    4,       60)),
+    ("NodeCA/NodeCertificateStatus",    limits(KIB,        0,      4,    16,      60)),
+    ("Dispatcher/Session",              limits(4096 * KIB, 65_536, 8,    16,      60)),
+    ("Dispatcher/Heartbeat",            limits(KIB,        0,      8,    64,      60)),
+    ("Dispatcher/Assignments",          limits(KIB,        0,      4,    4,       60)),
+    ("Dispatcher/Tasks",                limits(KIB,        0,      2,    2,       60)),
+    ("Dispatcher/UpdateTaskStatus",     limits(4096 * KIB, 65_536, 4,    2048,    60)),
+    ("Dispatcher/UpdateVolumeStatus",   limits(16 * KIB,   256,    4,    64,      60)),
+    ("ResourceAllocator/AttachNetwork", limits(16 * KIB,   256,    256,  64,      60)),
+    ("ResourceAllocator/DetachNetwork", limits(KIB,        0,      256,  64,      60)),
+    ("LogBroker/ListenSubscriptions",   limits(KIB,        0,      8,    16,      60)),
+    // One call for each log subscription, which lasts as long as its client reads.
+    ("LogBroker/PublishLogs",           limits(4096 * KIB, 16_384, 1024, 100_000, u64::MAX)),
+    ("Admin", MANAGERS),
+    ("CA", MANAGERS),
+    ("Consistency", MANAGERS),
+    ("Control", MANAGERS),
+    ("Health", MANAGERS),
+    ("JoinTokens", MANAGERS),
+    ("Logs", MANAGERS),
+    ("Migration", MANAGERS),
+    ("Monitoring", MANAGERS),
+    ("Node", MANAGERS),
+    ("Nodes", MANAGERS),
+    ("Orchestration", MANAGERS),
+    ("Peer", MANAGERS),
+    ("Raft", MANAGERS),
+    ("RaftMembership", MANAGERS),
+    ("RootKey", MANAGERS),
+    ("Watch", MANAGERS),
+];
 
 include!(concat!(env!("OUT_DIR"), "/method_auth.rs"));
 
@@ -85,6 +167,35 @@ mod tests {
         }
         assert_eq!(lookup("/docker.swarmkit.v1.Control/NoSuchMethod"), None);
         assert_eq!(lookup(""), None);
+    }
+
+    #[test]
+    fn every_method_has_limits() {
+        for method in all() {
+            let path = method.path;
+            let limits = method.limits();
+            let limits = limits.unwrap_or_else(|| panic!("add {path} or its service to LIMITS"));
+            let is_for_managers = !method.allows(Some(Role::Worker));
+            assert_eq!(limits == MANAGERS, is_for_managers, "{path}");
+            assert!(limits.bytes <= MESSAGE_BYTES_MAX, "{path}");
+        }
+        for (name, _) in LIMITS {
+            let name = format!(".{name}");
+            assert!(all().iter().any(|m| m.path.contains(&name)), "{name}");
+        }
+    }
+
+    #[test]
+    fn security_guide_states_the_limits() {
+        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/design/security.md");
+        let guide = std::fs::read_to_string(guide).unwrap().replace(',', "");
+        for (name, limits) in LIMITS.iter().filter(|entry| entry.1 != MANAGERS) {
+            let name = name.rsplit('/').next().unwrap();
+            let (kib, items) = (limits.bytes / KIB, limits.items);
+            let (calls, rate) = (limits.calls, limits.rate);
+            let row = format!("| `{name}` | {kib} | {items} | {calls} | {rate} |");
+            assert!(guide.contains(&row), "{row}");
+        }
     }
 
     #[test]

@@ -15,7 +15,8 @@ const OBJECTS_MAX: usize = 20;
 /// The number of the `id` field in every stored object.
 const ID_FIELD: u32 = 1;
 
-static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+/// The descriptors of all messages and services.
+pub(crate) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(super::FILE_DESCRIPTOR_SET)
         .expect("the build script wrote valid descriptors")
 });
@@ -118,7 +119,7 @@ impl UnknownFields {
 }
 
 /// Consumes one field and returns its number and encoded value.
-fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+pub(crate) fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     if bytes.is_empty() {
         return None;
     }

@@ -3,7 +3,7 @@
 //! At most one denial a minute is logged per caller and method, with the number suppressed since
 //! the last one. The total rate is also capped, so unauthenticated clients cannot fill the disk.
 
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -38,6 +38,13 @@ impl Default for Audit {
 }
 
 impl Audit {
+    /// Returns `None` if a line about `key` must not be logged now. Otherwise returns the number of
+    /// such lines that were suppressed since the last one.
+    pub(crate) fn admit(&self, key: impl Hash) -> Option<u64> {
+        let key = self.hasher.hash_one(key);
+        self.state.lock().admit(key, Instant::now())
+    }
+
     /// Logs a denied call, subject to the rate limits.
     pub(crate) fn log_denied(
         &self,
@@ -51,10 +58,7 @@ impl Audit {
         let node_id = subject.map_or("", |subject| &subject.node_id);
         let origin = forwarded::read(headers);
         let forwarded_for = origin.as_ref().map_or("", |origin| &origin.node_id);
-        let key = self
-            .hasher
-            .hash_one((path, address, node_id, forwarded_for));
-        let Some(suppressed) = self.state.lock().admit(key, Instant::now()) else {
+        let Some(suppressed) = self.admit((path, address, node_id, forwarded_for)) else {
             return;
         };
         let from = address.map_or("unknown".to_owned(), |address| address.to_string());

@@ -1,7 +1,7 @@
 //! Authentication and authorization of requests.
 
 pub(crate) mod actor;
-pub(super) mod audit;
+pub(crate) mod audit;
 pub(crate) mod authorize;
 pub(crate) mod epoch;
 pub(crate) mod forwarded;

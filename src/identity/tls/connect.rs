@@ -234,7 +234,10 @@ fn endpoint(transport: &TransportSecurity) -> Endpoint {
         TransportSecurity::Tls(_, PeerName::Ca) => "http://swarm-ca",
         _ => "http://swarm-manager",
     };
-    Endpoint::from_static(origin).initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+    Endpoint::from_static(origin)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        // Responses to cancelled calls count as errors, and must not end a shared connection.
+        .http2_max_local_error_reset_streams(None)
 }
 
 /// A byte stream of any kind: TCP or Unix, with or without TLS.

@@ -16,9 +16,7 @@ use crate::api::types::{
 };
 use crate::raft::testutil::Recording;
 use crate::raft::transport::handshake::{self, Capabilities};
-use crate::raft::transport::server::{
-    DialBack, MESSAGE_BYTES_MAX, METADATA_NO_RETRY, PeerService, RaftRpc,
-};
+use crate::raft::transport::server::{DialBack, METADATA_NO_RETRY, PeerService, RaftRpc};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::snapshot::Incoming;
 use crate::storage::testutil::TestStore;
@@ -451,17 +449,6 @@ async fn streams_are_assembled_or_rejected() {
         .stream(vec![chunk(0, 1000), chunk(0, 1000)])
         .await
         .unwrap();
-    let too_large = server
-        .stream(vec![chunk(0, MESSAGE_BYTES_MAX)])
-        .await
-        .unwrap_err();
-    assert_eq!(too_large.code(), Code::ResourceExhausted);
-    let text = too_large.message();
-    assert!(
-        text.starts_with("grpc: received message larger than max ("),
-        "{text}"
-    );
-    assert!(text.ends_with(" vs. 4194304)"), "{text}");
     let mixed_indexes = server
         .stream(vec![chunk(0, 1), chunk(1, 1)])
         .await

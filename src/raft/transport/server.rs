@@ -16,7 +16,7 @@ use raft::eraftpb;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{MembershipService, NodeExists, unknown_status};
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
@@ -145,7 +145,7 @@ impl RaftRpc {
             })
         });
         let mut locked = append_chunk(started.await.map_err(snapshot_status)?, &mut first).await?;
-        while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
+        while let Some(chunk) = chunks.message().await? {
             let mut message = validate_next_chunk(header.index(), chunk.message)?;
             if !is_snapshot(&message) {
                 return Err(ChunkError::NotSnapshot.into());
@@ -265,7 +265,7 @@ impl RaftRpc {
         caller: &Caller,
         mut chunks: Streaming<StreamRaftMessageRequest>,
     ) -> Result<raftpb::Message, Status> {
-        let first = chunks.message().await.map_err(map_size_error)?;
+        let first = chunks.message().await?;
         let first = first.and_then(|chunk| chunk.message);
         let first = first.ok_or(ChunkError::NoMessage)?;
         if is_snapshot(&first) {
@@ -276,7 +276,7 @@ impl RaftRpc {
             return self.receive_snapshot(first, chunks).await;
         }
         // Only a snapshot without metadata, which is dropped, may go on.
-        while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
+        while let Some(chunk) = chunks.message().await? {
             validate_next_chunk(first.index(), chunk.message)?;
         }
         Ok(first)
@@ -331,23 +331,6 @@ fn snapshot_status(error: SnapshotError) -> Status {
         SnapshotError::Corrupt(_) => Status::invalid_argument(error.to_string()),
         _ => Status::internal(error.to_string()),
     }
-}
-
-/// Converts tonic's error for an oversized message to SwarmKit's code and text.
-pub(crate) fn map_size_error(status: Status) -> Status {
-    let found = status.message().split_once("found ").map(|(_, rest)| rest);
-    let bytes = found.and_then(|rest| rest.split_once(" bytes")?.0.parse::<u64>().ok());
-    match bytes {
-        Some(bytes) if status.code() == Code::OutOfRange => too_large(bytes),
-        _ => status,
-    }
-}
-
-/// Returns SwarmKit's error for an oversized message.
-pub(crate) fn too_large(bytes: u64) -> Status {
-    Status::resource_exhausted(format!(
-        "grpc: received message larger than max ({bytes} vs. {MESSAGE_BYTES_MAX})"
-    ))
 }
 
 #[tonic::async_trait]
@@ -531,7 +514,7 @@ impl InboundStream {
                 message = self.incoming.message() => {
                     let message = match message {
                         Ok(message) => message?,
-                        Err(status) => return Some(Err(map_size_error(status))),
+                        Err(status) => return Some(Err(status)),
                     };
                     if let Err(status) = self.service.handle_message(&self.caller, message) {
                         return Some(Err(status));

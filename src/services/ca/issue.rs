@@ -1,6 +1,5 @@
 //! `IssueNodeCertificate`: renewals by existing nodes, and admission of new nodes by join token.
 
-use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::history::History;
@@ -17,6 +16,7 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
+use crate::services::server::quota::Holder;
 use crate::storage::Tx;
 
 impl CaService {
@@ -67,7 +67,8 @@ impl CaService {
             return Err(AdmissionError::InvalidToken.into());
         }
         let address = caller.remote_addr.map(|address| address.ip());
-        if !self.rate_limiter.lock().is_allowed(address, Instant::now()) {
+        let guesser = address.map(Holder::address);
+        if self.guesses.blocked_until(&guesser).is_some() {
             return Err(Status::resource_exhausted(
                 "too many invalid join tokens from this address; retry in a minute",
             ));
@@ -79,19 +80,11 @@ impl CaService {
             .store
             .update(move |tx| admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now))
             .await;
-        let (node_id, scoped_token_id) = admission.inspect_err(|error| match error {
-            AdmissionError::InvalidToken => {
-                self.rate_limiter
-                    .lock()
-                    .record_failure(address, Instant::now());
-                tracing::warn!(from = ?caller.remote_addr, "rejected invalid join token");
-            }
-            // The caller knew a real secret, so this does not count as guessing.
-            AdmissionError::UnusableToken(text) => {
-                tracing::info!(from = ?caller.remote_addr, "rejected join: {text}");
-            }
-            _ => {}
-        })?;
+        // An expired or replaced token is no guess: the caller knew a real secret.
+        if let Err(AdmissionError::InvalidToken) = admission {
+            self.guesses.charge(&guesser, 1);
+        }
+        let (node_id, scoped_token_id) = admission?;
         let token = scoped_token_id.as_deref().unwrap_or("cluster");
         tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
         Ok(IssueNodeCertificateResponse {

@@ -7,20 +7,18 @@
 //! - `issue`, `pairing`: joins and renewals, and pairing a worker with its Docker Engine.
 //! - [`signing`], [`signer`]: the signing loop, and the local or external signer.
 //! - [`change`], [`rotation`], [`progress`]: starting, running and reporting a root rotation.
-//! - [`tokens`], [`rate_limit`]: join tokens with an expiry, and rate limiting of token guesses.
+//! - [`tokens`]: join tokens with an expiry.
 //! - [`history`]: replaced certificates and join tokens.
 //!
 //! A join token is checked in the transaction that creates the node, so a token rotation takes
 //! effect immediately. Only the public key of a CSR is trusted. Tokens and keys are never logged.
-//! The services accept unauthenticated clients, so request size, failures per address and
-//! concurrent status calls are all bounded.
+//! The services accept unauthenticated clients, so an address that guesses tokens is blocked.
 
 pub(crate) mod change;
 pub mod history;
 mod issue;
 mod pairing;
 pub mod progress;
-mod rate_limit;
 pub(crate) mod rotation;
 pub(crate) mod signer;
 mod signing;
@@ -34,13 +32,13 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::keys::kek_rotation;
 use super::leader::reconcile::drive;
 use super::leader::{LeaderService, Ready, Term};
+use super::server::quota::RateLimiter;
 use super::server::{MESSAGE_BYTES_MAX, store_status};
 use crate::api::pair::METADATA_ENGINE_TOKEN;
 use crate::api::types::ca_server::{Ca, CaServer};
@@ -54,12 +52,11 @@ use crate::api::types::{
 use crate::identity::{Caller, SecurityConfig};
 use crate::runtime::sleep_until;
 use crate::storage::{Interest, RecvError, Store, StoreError, StoreObject, Table};
-use rate_limit::TokenRateLimiter;
 
 /// Maximum CSR size. Real ones are under 1 KiB.
 const CSR_BYTES_MAX: usize = 16 * 1024;
-/// Maximum concurrent `NodeCertificateStatus` calls.
-const STATUS_CALLS_MAX: usize = 16_384;
+/// After this many invalid tokens, an address is blocked until a minute has passed since the first.
+const GUESSES_MAX: usize = 10;
 /// `NodeCertificateStatus`, a long poll, returns this long before the client's deadline, so that
 /// the client gets an explanation instead of a bare timeout.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
@@ -71,9 +68,8 @@ pub(crate) struct CaService {
     security: Arc<SecurityConfig>,
     /// Set while this manager runs the signing loop.
     signing_term: Arc<ArcSwapOption<SigningTerm>>,
-    rate_limiter: Arc<Mutex<TokenRateLimiter>>,
+    guesses: Arc<RateLimiter>,
     pairing_tokens: Arc<pairing::PairingTokens>,
-    status_call_permits: Arc<Semaphore>,
 }
 
 /// The state of the signing loop for one leadership term.
@@ -92,9 +88,8 @@ impl CaService {
             store,
             security,
             signing_term: Arc::default(),
-            rate_limiter: Arc::new(Mutex::new(TokenRateLimiter::new())),
+            guesses: Arc::new(RateLimiter::new(GUESSES_MAX, Duration::from_secs(60))),
             pairing_tokens: Arc::default(),
-            status_call_permits: Arc::new(Semaphore::new(STATUS_CALLS_MAX)),
         }
     }
 
@@ -235,9 +230,6 @@ impl NodeCa for CaService {
             return Err(Status::invalid_argument("node ID is missing"));
         }
         let term = self.signing_term()?;
-        let _permit = self.status_call_permits.try_acquire().map_err(|_| {
-            Status::resource_exhausted("too many pending certificate status calls; try again")
-        })?;
         tokio::select! {
             response = self.wait_for_final_status(&node_id) => response.map(Response::new),
             () = term.ended.cancelled() => Err(Status::cancelled("CA signer is stopped")),

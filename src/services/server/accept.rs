@@ -6,15 +6,17 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::control_socket::ControlSocket;
+use super::errors::record_refusal;
 use super::handshake_error;
 use super::quota::{Holder, Permit, Quota};
+use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::origin::Origin;
 use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
@@ -24,11 +26,11 @@ const BACKLOG: u32 = 4096;
 /// Timeout for the TLS handshake, or for the first byte on the control socket.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes. Further connections wait in the listen backlog.
-const HANDSHAKES_MAX: usize = 1024;
-/// Maximum open connections that are authenticated or local.
-const AUTHENTICATED_MAX: usize = 65_536;
-/// Maximum open connections without a certificate. A joining node needs one briefly.
-const ANONYMOUS_MAX: usize = 4096;
+const HANDSHAKES_MAX: usize = 4096;
+/// Maximum concurrent handshakes of one address. Its further connections are closed.
+pub(super) const HANDSHAKES_PER_ADDRESS: usize = 256;
+/// Maximum bytes that a client may send during its handshake. It needs 2 KiB and its certificates.
+pub(super) const HANDSHAKE_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum connections that have completed their handshake and wait to be served.
 const ESTABLISHED_QUEUE_CAPACITY: usize = 64;
 /// Delay after a failed accept, for example when out of file descriptors.
@@ -36,6 +38,59 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The first byte of a TLS connection: a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
+
+/// The limits on the connections of one kind of client.
+pub(crate) struct ConnectionLimits {
+    /// Open connections, in total and of one node or anonymous address.
+    total: usize,
+    pub per_client: usize,
+    /// Concurrent HTTP/2 streams of a connection.
+    pub streams: u32,
+    /// Size of the metadata of a request.
+    pub header_bytes: u32,
+    /// HTTP/2 flow control windows. The log streams of paused clients may fill half of
+    /// `window_bytes`.
+    pub stream_window_bytes: u32,
+    pub window_bytes: u32,
+    /// Streams that may end in a protocol error before the connection is closed.
+    pub stream_errors: Option<usize>,
+    /// Time after which the client is told to reconnect.
+    pub lifetime: Option<Duration>,
+}
+
+/// Managers and the control socket. A follower forwards all its agents over one connection, which
+/// must outlast their errors.
+pub(super) const MANAGER: ConnectionLimits = ConnectionLimits {
+    total: 65_536,
+    per_client: 256,
+    streams: 65_536,
+    header_bytes: 64 * 1024,
+    stream_window_bytes: 256 * 1024,
+    window_bytes: 16 << 20,
+    stream_errors: None,
+    lifetime: None,
+};
+
+/// Workers have more streams than their methods allow calls, so a heartbeat never waits for one.
+pub(super) const WORKER: ConnectionLimits = ConnectionLimits {
+    per_client: 8,
+    streams: 1600,
+    header_bytes: 4096,
+    stream_window_bytes: 64 * 1024,
+    window_bytes: 4 << 20,
+    stream_errors: Some(1024),
+    ..MANAGER
+};
+
+/// A joining node makes one call at a time, and none takes more than five seconds.
+pub(super) const ANONYMOUS: ConnectionLimits = ConnectionLimits {
+    total: 4096,
+    per_client: 64,
+    streams: 4,
+    window_bytes: 64 * 1024,
+    lifetime: Some(Duration::from_secs(10)),
+    ..WORKER
+};
 
 /// An error binding a listener.
 #[derive(Debug, thiserror::Error)]
@@ -101,23 +156,13 @@ impl Listener {
         let fd = listener.as_fd().try_clone_to_owned()?;
         Ok(Listener::Remote(TcpListener::from_std(fd.into())?))
     }
-
-    /// Describes the listener for logging.
-    pub(super) fn name(&self) -> String {
-        match self {
-            Listener::Remote(listener) => match listener.local_addr() {
-                Ok(address) => address.to_string(),
-                Err(_) => "the remote port".to_owned(),
-            },
-            Listener::Control(socket) => socket.path().display().to_string(),
-        }
-    }
 }
 
 /// A connection that has completed its handshake.
 pub(crate) struct Accepted {
     pub transport: Box<dyn Io>,
     pub connection: Connection,
+    pub limits: &'static ConnectionLimits,
     /// The connection's share of the connection quota.
     pub permit: Permit,
 }
@@ -127,11 +172,10 @@ struct Acceptor {
     security: Arc<SecurityConfig>,
     /// Closes every connection when cancelled.
     close_all: CancellationToken,
-    /// Limits one IP address to a share of the concurrent handshakes. Further connections from that
-    /// address are closed.
     handshakes_by_address: Arc<Quota>,
-    /// Limits on open connections, by whether the client is authenticated.
-    authenticated: Arc<Quota>,
+    /// Open connections by kind of client.
+    managers: Arc<Quota>,
+    workers: Arc<Quota>,
     anonymous: Arc<Quota>,
     established: mpsc::Sender<Accepted>,
 }
@@ -148,9 +192,10 @@ pub(crate) fn incoming(
     let acceptor = Arc::new(Acceptor {
         security,
         close_all,
-        handshakes_by_address: Quota::new(HANDSHAKES_MAX),
-        authenticated: Quota::new(AUTHENTICATED_MAX),
-        anonymous: Quota::new(ANONYMOUS_MAX),
+        handshakes_by_address: Quota::new(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS),
+        managers: Quota::new(MANAGER.total, MANAGER.per_client),
+        workers: Quota::new(WORKER.total, WORKER.per_client),
+        anonymous: Quota::new(ANONYMOUS.total, ANONYMOUS.per_client),
         established,
     });
     tokio::spawn(async move {
@@ -213,31 +258,37 @@ impl Acceptor {
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<Accepted> {
-        let holder = Holder::Address(address.ip());
-        let _handshake_permit = acquire(&self.handshakes_by_address, Some(holder))?;
+        let holder = Holder::address(address.ip());
+        let _handshake_permit = acquire(&self.handshakes_by_address, Some(&holder))?;
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         let tls = TlsAcceptor::from(self.security.server_config());
-        let stream = tls.accept(stream).await?;
+        let (reader, writer) = stream.into_split();
+        let stream = tokio::io::join(reader.take(HANDSHAKE_BYTES_MAX), writer);
+        let mut stream = tls.accept(stream).await?;
+        stream.get_mut().0.reader_mut().set_limit(u64::MAX);
         let chain = stream.get_ref().1.peer_certificates().unwrap_or(&[]);
         let connection = Connection::remote(address, chain, self.close_all.child_token())
             .map_err(io::Error::other)?;
-        let quota = if connection.has_certificate() {
-            &self.authenticated
-        } else {
-            &self.anonymous
+        let subject = connection.subject.as_deref();
+        let node = subject.and_then(|node| Some((node.role?, node.node_id.clone())));
+        let (limits, quota, holder) = match node {
+            Some((Role::Manager, id)) => (&MANAGER, &self.managers, Holder::Node(id)),
+            Some((Role::Worker, id)) => (&WORKER, &self.workers, Holder::Node(id)),
+            None => (&ANONYMOUS, &self.anonymous, holder),
         };
-        let permit = acquire(quota, Holder::of(&connection))?;
+        let permit = acquire(quota, Some(&holder))?;
         let transport = Box::new(stream);
         Ok(Accepted {
             transport,
             connection,
+            limits,
             permit,
         })
     }
 
     async fn handshake_control(self: Arc<Self>, stream: UnixStream) -> io::Result<Accepted> {
-        let permit = acquire(&self.authenticated, None)?;
+        let permit = acquire(&self.managers, None)?;
         let origin = Origin::of_peer(&stream, "control").await?;
         // Peek at the first byte to detect TLS. With a capacity of 1, later reads are unbuffered.
         let mut stream = BufReader::with_capacity(1, stream);
@@ -254,12 +305,18 @@ impl Acceptor {
         Ok(Accepted {
             transport,
             connection,
+            limits: &MANAGER,
             permit,
         })
     }
 }
 
-fn acquire(quota: &Arc<Quota>, holder: Option<Holder>) -> io::Result<Permit> {
-    let permit = quota.try_acquire(holder, 1);
-    permit.ok_or_else(|| io::Error::other("too many open connections"))
+fn acquire(quota: &Arc<Quota>, holder: Option<&Holder>) -> io::Result<Permit> {
+    const REASON: &str = "too many open connections";
+    quota.try_acquire(holder.cloned(), 1).ok_or_else(|| {
+        if let Some(holder) = holder {
+            record_refusal("connection", holder, REASON);
+        }
+        io::Error::other(REASON)
+    })
 }

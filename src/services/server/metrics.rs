@@ -15,7 +15,7 @@ use tonic::Code;
 use tonic::body::Body;
 use tower::Service;
 
-use super::message_size::PREFIX_BYTES;
+use super::PREFIX_BYTES;
 use crate::api::roles::{self, MethodAuth};
 use crate::storage::metrics::registered;
 

@@ -1,22 +1,23 @@
 //! The gRPC servers on the remote port and the control socket.
 //!
-//! A request passes through [`proxy`], which forwards leader-only calls, then through
-//! authorization, and then reaches its service.
+//! A request passes through authorization, then `limits`, then [`proxy`], which forwards
+//! leader-only calls, and then reaches its service.
 //!
 //! Each handshake runs in its own task with a deadline, so a silent client delays no others.
-//! Handshakes, connections, streams and shutdown time are all bounded. Authenticated and anonymous
-//! clients have separate [`quota`]s, so anonymous ones cannot lock out cluster members.
+//! Handshakes, connections, streams and shutdown time are all bounded. Managers, workers and
+//! anonymous clients have separate [`quota`]s, so none of them can lock out the others.
 //!
 //! - [`accept`], `handshake_error`: the listeners, their handshakes and handshake failures.
 //! - [`streaming`]: the long-lived streams of agents, and paged lists.
 //! - [`control_socket`]: the socket file and its permissions.
-//! - [`health`], [`metrics`], `message_size`: health checks, RPC metrics and the size limit.
+//! - [`health`], [`metrics`], `errors`: health checks, RPC metrics and the length of errors.
 
 pub(crate) mod accept;
 pub(crate) mod control_socket;
+mod errors;
 mod handshake_error;
 pub(crate) mod health;
-mod message_size;
+mod limits;
 mod metrics;
 pub mod proxy;
 pub(crate) mod quota;
@@ -33,37 +34,33 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
+use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::{Authorized, Authorizer};
+use crate::runtime::sleep_until;
 use crate::storage::StoreError;
+use accept::ConnectionLimits;
+use limits::Limited;
 use proxy::{Proxied, Proxy};
 
+pub(crate) use crate::api::roles::MESSAGE_BYTES_MAX;
 pub use accept::{Listener, ServeError, bind_remote};
-pub(crate) use message_size::MESSAGE_BYTES_MAX;
-pub(super) use message_size::PREFIX_BYTES;
 
-/// Time that shutdown waits for in-flight calls before closing connections.
+/// Size of the prefix of a gRPC message: a compression flag and the 32-bit length.
+pub(super) const PREFIX_BYTES: usize = 5;
+/// Time for the in-flight calls of a connection that has expired or whose server stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum streams per connection. A follower forwards all its agents over one connection.
-const STREAMS_MAX: u32 = 65_536;
-/// A connection is closed if more requests than this are cancelled before the server accepts them.
-/// Many agents behind one follower may time out together.
-const PENDING_RESETS_MAX: usize = 1024;
-/// HTTP/2 flow control windows. The log streams of paused clients may fill half of a connection's.
-const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// Maximum metadata size of a request, far above what forwarding adds.
-const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
 /// Stops the task that runs [`serve`], aborting it after `timeout`.
 pub async fn shutdown(serving: JoinHandle<()>, stop: &CancellationToken, timeout: Duration) {
@@ -83,16 +80,15 @@ pub async fn serve(
     routes: Routes,
     stop: CancellationToken,
 ) {
-    let name = listener.name();
     let close_all = CancellationToken::new();
     // Connections run in their own tasks, which must also end if this one is aborted.
     let _close_on_abort = close_all.clone().drop_guard();
     let inner = routes.prepare();
-    let inner = Authorized { authorizer, inner };
+    let inner = Limited::new(BoxCloneSyncService::new(Proxied { proxy, inner }));
     let service = ServiceBuilder::new()
         .layer_fn(metrics::MetricsService)
-        .map_response(message_size::map_status)
-        .service(Proxied { proxy, inner });
+        .map_response(errors::truncate_status)
+        .service(Authorized { authorizer, inner });
     let connections = TaskTracker::new();
     let mut incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());
     while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {
@@ -106,44 +102,44 @@ pub async fn serve(
             });
         connections.spawn(async move {
             let service = TowerToHyperService::new(service);
-            let mut serving =
-                pin!(http2_server().serve_connection(TokioIo::new(accepted.transport), service));
+            let (server, transport) = (http2_server(accepted.limits), accepted.transport);
+            let mut serving = pin!(server.serve_connection(TokioIo::new(transport), service));
+            let expiry = accepted.limits.lifetime.map(|life| Instant::now() + life);
             let drained = async {
-                if let Some(result) = stop.run_until_cancelled(&mut serving).await {
-                    return result;
+                tokio::select! {
+                    result = &mut serving => return Ok(result),
+                    () = stop.cancelled() => {}
+                    () = sleep_until(expiry) => {}
                 }
                 serving.as_mut().graceful_shutdown();
-                serving.await
+                tokio::time::timeout(DRAIN_TIMEOUT, serving).await
             };
-            if let Some(Err(error)) = close.run_until_cancelled(drained).await {
-                tracing::debug!(%error, "connection failed");
+            match close.run_until_cancelled(drained).await {
+                Some(Ok(Err(error))) => tracing::debug!(%error, "connection failed"),
+                Some(Err(_)) => tracing::debug!("drain timed out; closing connection"),
+                _ => {}
             }
             drop(accepted.permit);
         });
     }
     drop(incoming);
     connections.close();
-    if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait())
-        .await
-        .is_err()
-    {
-        tracing::warn!(name, "drain timed out; closing connections");
-    }
-    close_all.cancel();
     connections.wait().await;
 }
 
-fn http2_server() -> http2::Builder<TokioExecutor> {
+fn http2_server(limits: &ConnectionLimits) -> http2::Builder<TokioExecutor> {
     let mut server = http2::Builder::new(TokioExecutor::new());
     server
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .max_concurrent_streams(STREAMS_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        .max_concurrent_streams(limits.streams)
+        .initial_stream_window_size(limits.stream_window_bytes)
+        .initial_connection_window_size(limits.window_bytes)
+        .max_header_list_size(limits.header_bytes)
+        // All calls may be cancelled together, as when the agents behind a follower time out.
+        .max_pending_accept_reset_streams(limits.streams as usize)
+        .max_local_error_reset_streams(limits.stream_errors)
         // gRPC does not use `Date`, and each new value takes a slot in the HPACK header table.
         .auto_date_header(false);
     server

@@ -1,59 +1,99 @@
-//! Shared resource limits with a per-caller cap.
-//!
-//! No caller may hold more than a quarter of a quota, so a faulty or compromised node cannot lock
-//! out the others. Managers are capped too, because a removed manager still has its certificate.
-//!
-//! A follower that forwards for many nodes counts as one caller on the leader. It stays below its
-//! cap, because it forwards a request only after receiving all of it, so the leader holds the
-//! permit only briefly. The control socket has no per-caller cap.
+//! Per-caller shares of a resource, and per-caller rates.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
+use std::time::Duration;
 
+use lru::LruCache;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::identity::tls::connect::Connection;
+use crate::api::types::NodeRole;
+use crate::identity::Caller;
 
-/// One caller may hold `1 / SHARES` of a quota.
-const SHARES: usize = 4;
+/// Maximum number of callers that a [`RateLimiter`] tracks.
+const RATED_CALLERS_MAX: usize = 65_536;
 
-/// The caller that a permit is charged to.
+/// The caller that a permit or a request is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Holder {
     /// A node with a certificate, by its ID.
     Node(String),
-    /// An anonymous caller, by source address; see [`rate_limit_key`].
+    /// An anonymous caller; see [`Holder::address`].
     Address(IpAddr),
 }
 
 impl Holder {
-    /// Returns the holder for a connection, or `None` on the control socket.
-    pub(crate) fn of(connection: &Connection) -> Option<Holder> {
-        match &connection.subject {
-            Some(subject) => Some(Holder::Node(subject.node_id.clone())),
+    /// Returns the holder for an address. IPv6 is truncated to /64, as one host may own a /64.
+    pub(crate) fn address(address: IpAddr) -> Holder {
+        Holder::Address(match address.to_canonical() {
+            IpAddr::V6(address) => {
+                let [a, b, c, d, ..] = address.segments();
+                IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0))
+            }
+            v4 => v4,
+        })
+    }
+
+    /// Returns the holder for a worker or an anonymous caller, and `None` for any other.
+    pub(crate) fn untrusted(caller: &Caller) -> Option<Holder> {
+        match caller.role {
+            _ if caller.local => None,
+            Some(NodeRole::Manager) => None,
+            Some(NodeRole::Worker) => Some(Holder::Node(caller.node_id.clone())),
             None => {
-                let address = connection.remote_addr?.ip();
-                Some(Holder::Address(rate_limit_key(address)))
+                let address = caller.remote_addr.map(|address| address.ip());
+                let address = address.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
+                Some(Holder::address(address))
             }
         }
     }
 }
 
-/// Normalizes an address for rate limiting. IPv6 is truncated to /64, as one host may own a /64.
-pub(crate) fn rate_limit_key(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => {
-            let [a, b, c, d, ..] = address.segments();
-            IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0))
+/// A limit on the amount that each caller uses in a period, which starts with its first use.
+pub(crate) struct RateLimiter {
+    max: usize,
+    period: Duration,
+    /// The end of each caller's period, and the amount used in it.
+    periods: Mutex<LruCache<Option<Holder>, (Instant, usize)>>,
+}
+
+impl RateLimiter {
+    pub(crate) fn new(max: usize, period: Duration) -> RateLimiter {
+        RateLimiter {
+            max,
+            period,
+            periods: Mutex::new(LruCache::unbounded()),
         }
-        v4 => v4,
+    }
+
+    /// Returns the end of the holder's period, if it has used up its amount.
+    pub(crate) fn blocked_until(&self, holder: &Option<Holder>) -> Option<Instant> {
+        let (end, used) = *self.periods.lock().peek(holder)?;
+        (used >= self.max && end > Instant::now()).then_some(end)
+    }
+
+    pub(crate) fn charge(&self, holder: &Option<Holder>, amount: usize) {
+        let mut periods = self.periods.lock();
+        let now = Instant::now();
+        // The oldest period is first, since only its start changes the order.
+        while periods.len() >= RATED_CALLERS_MAX
+            || periods.peek_lru().is_some_and(|(_, (end, _))| *end <= now)
+        {
+            periods.pop_lru();
+        }
+        match periods.peek_mut(holder) {
+            Some((_, used)) => *used += amount,
+            None => drop(periods.push(holder.clone(), (now + self.period, amount))),
+        }
     }
 }
 
-/// A fixed amount of a resource.
+/// A fixed amount of a resource, of which each caller may hold a part.
 pub(crate) struct Quota {
     max: usize,
+    holder_max: usize,
     usage: Mutex<Usage>,
 }
 
@@ -64,9 +104,10 @@ struct Usage {
 }
 
 impl Quota {
-    pub(crate) fn new(max: usize) -> Arc<Quota> {
+    pub(crate) fn new(max: usize, holder_max: usize) -> Arc<Quota> {
         Arc::new(Quota {
             max,
+            holder_max,
             usage: Mutex::default(),
         })
     }
@@ -78,17 +119,17 @@ impl Quota {
         holder: Option<Holder>,
         amount: usize,
     ) -> Option<Permit> {
-        let mut permit = Permit {
-            quota: self.clone(),
-            holder,
-            amount: 0,
-        };
+        let mut permit = self.empty_permit(holder);
         permit.grow_to(amount).then_some(permit)
     }
 
-    #[cfg(test)]
-    pub(crate) fn available(&self) -> usize {
-        self.max - self.usage.lock().total
+    /// Returns a permit that holds nothing until it grows.
+    pub(crate) fn empty_permit(self: &Arc<Quota>, holder: Option<Holder>) -> Permit {
+        Permit {
+            quota: self.clone(),
+            holder,
+            amount: 0,
+        }
     }
 }
 
@@ -112,7 +153,7 @@ impl Permit {
         }
         if let Some(holder) = &self.holder {
             let holder_usage = usage.by_holder.get(holder).copied().unwrap_or(0) + increase;
-            if holder_usage > self.quota.max / SHARES {
+            if holder_usage > self.quota.holder_max {
                 return false;
             }
             usage.by_holder.insert(holder.clone(), holder_usage);
@@ -143,10 +184,6 @@ impl Drop for Permit {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
-
-    use tokio_util::sync::CancellationToken;
-
     use super::*;
 
     fn anonymous(address: &str) -> Option<Holder> {
@@ -154,16 +191,16 @@ mod tests {
     }
 
     #[test]
-    fn caller_is_capped_at_a_quarter() {
-        let quota = Quota::new(100);
+    fn caller_is_capped_at_its_share() {
+        let quota = Quota::new(100, 25);
         let mut permit = quota.try_acquire(anonymous("192.0.2.1"), 20).unwrap();
         assert!(quota.try_acquire(anonymous("192.0.2.1"), 6).is_none());
         assert!(permit.grow_to(25) && !permit.grow_to(26));
         assert!(quota.try_acquire(anonymous("192.0.2.1"), 1).is_none());
         let other = quota.try_acquire(anonymous("192.0.2.2"), 25).unwrap();
-        assert_eq!(quota.available(), 50);
+        assert_eq!(quota.usage.lock().total, 50);
         drop(permit);
-        assert_eq!(quota.available(), 75);
+        assert_eq!(quota.usage.lock().total, 25);
         let again = quota.try_acquire(anonymous("192.0.2.1"), 25).unwrap();
         drop((other, again));
         assert!(quota.usage.lock().by_holder.is_empty());
@@ -171,24 +208,50 @@ mod tests {
 
     #[test]
     fn addresses_of_one_host_share_a_cap() {
-        let holder = |address: &str| {
-            let address = SocketAddr::new(address.parse().unwrap(), 5000);
-            let connection = Connection::remote(address, &[], CancellationToken::new());
-            Holder::of(&connection.unwrap()).unwrap()
-        };
+        let holder = |address: &str| Holder::address(address.parse().unwrap());
         assert_eq!(holder("2001:db8::1"), holder("2001:db8::2:1"));
         assert_ne!(holder("2001:db8::1"), holder("2001:db8:0:1::1"));
         assert_eq!(holder("::ffff:192.0.2.1"), holder("192.0.2.1"));
         assert_ne!(holder("192.0.2.1"), holder("192.0.2.2"));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn rate_is_limited_per_caller_and_period() {
+        let period = Duration::from_secs(60);
+        let (limiter, start) = (RateLimiter::new(10, period), Instant::now());
+        let caller = anonymous("192.0.2.1");
+        for _ in 0..10 {
+            assert_eq!(limiter.blocked_until(&caller), None);
+            limiter.charge(&caller, 1);
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(limiter.blocked_until(&caller), Some(start + period));
+        assert_eq!(limiter.blocked_until(&anonymous("192.0.2.2")), None);
+        tokio::time::sleep_until(start + period).await;
+        assert_eq!(limiter.blocked_until(&caller), None);
+        limiter.charge(&caller, 9);
+        assert_eq!(limiter.blocked_until(&caller), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_limiter_forgets_old_callers() {
+        let limiter = RateLimiter::new(1, Duration::from_secs(1));
+        for number in 0..RATED_CALLERS_MAX + 10 {
+            limiter.charge(&Some(Holder::Node(number.to_string())), 1);
+        }
+        assert_eq!(limiter.periods.lock().len(), RATED_CALLERS_MAX);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        limiter.charge(&None, 1);
+        assert_eq!(limiter.periods.lock().len(), 1);
+    }
+
     #[test]
     fn control_socket_has_no_per_caller_cap() {
-        let quota = Quota::new(100);
+        let quota = Quota::new(100, 25);
         let permit = quota.try_acquire(None, 99).unwrap();
         assert!(quota.try_acquire(anonymous("192.0.2.1"), 2).is_none());
         assert!(quota.try_acquire(None, 2).is_none());
         drop(permit);
-        assert_eq!(quota.available(), 100);
+        assert_eq!(quota.usage.lock().total, 0);
     }
 }

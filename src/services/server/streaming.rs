@@ -22,7 +22,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstDecoder;
 
-use super::message_size::{MESSAGE_BYTES_MAX, PREFIX_BYTES};
+use super::{MESSAGE_BYTES_MAX, PREFIX_BYTES};
 
 /// Serves the server-streaming method at `path` with `handler`, overriding its generated service.
 pub(crate) fn route<T, In, Out, F, S>(

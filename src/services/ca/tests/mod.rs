@@ -425,7 +425,7 @@ async fn rotated_token_is_rejected_immediately() {
 async fn requests_without_a_token_do_not_count_as_guesses() {
     let ca = CaFixture::running().await;
     let csr = new_csr();
-    for _ in 0..=rate_limit::FAILURES_MAX {
+    for _ in 0..=GUESSES_MAX {
         let error = ca.issue(anonymous(), &csr, "").await.unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument);
     }
@@ -436,7 +436,7 @@ async fn requests_without_a_token_do_not_count_as_guesses() {
 async fn token_guessing_is_rate_limited() {
     let ca = CaFixture::running().await;
     let csr = new_csr();
-    for _ in 0..rate_limit::FAILURES_MAX {
+    for _ in 0..GUESSES_MAX {
         let error = ca.issue(anonymous(), &csr, "guess").await.unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument);
     }

@@ -40,7 +40,8 @@ struct LeaderConnection {
     channel: Channel,
     /// Cancelled when another member becomes the leader, or the link is dropped.
     deposed: CancellationToken,
-    /// Cancelled when a call fails or no leader is known. The connection is then not reused.
+    /// Cancelled when a call cannot be sent or no leader is known. The connection is then not
+    /// reused.
     stale: CancellationToken,
 }
 
@@ -86,7 +87,6 @@ impl LeaderLink {
         match result {
             Ok(response) => SendOutcome::Response(response, connection.deposed),
             Err(error) => {
-                connection.stale.cancel();
                 let reason = format!(
                     "lost connection to the leader {}: {}",
                     peer.addr,
@@ -95,6 +95,9 @@ impl LeaderLink {
                 if maybe_delivered(&error) {
                     SendOutcome::Unknown(reason)
                 } else {
+                    // Any caller can make its own call fail, as with a short deadline. That must
+                    // not open another connection.
+                    connection.stale.cancel();
                     SendOutcome::NotDelivered(reason)
                 }
             }

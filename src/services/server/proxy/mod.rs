@@ -1,6 +1,6 @@
 //! Forwarding of leader-only RPCs from followers to the leader.
 //!
-//! [`Proxied`] runs before authorization on both listeners and forwards the methods marked in
+//! [`Proxied`] runs behind authorization on both listeners and forwards the methods marked in
 //! [`crate::api::roles`]. It never decodes messages, so all methods and stream types share one
 //! path. Network calls carry the caller's identity in metadata, which the leader authorizes.
 //! Control socket calls use this manager's identity, and name their actor in metadata.
@@ -10,8 +10,7 @@
 //!   that the outcome is unknown.
 //! - A forwarded stream fails as soon as another leader is known.
 //! - Waiting for a leader is bounded, and ends early if the quorum is lost.
-//! - In-flight calls and buffered request bytes are bounded. The leader buffers requests too, so
-//!   that callers cannot exhaust its memory with requests that they never finish.
+//! - Requests have passed the limits, and anonymous ones have a connection of their own.
 
 mod body;
 mod link;
@@ -24,10 +23,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use http::request::Parts;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -35,11 +34,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::quota::{Holder, Permit, Quota};
-use crate::api::roles::{self, MethodAuth, Role};
-use crate::identity::SecurityConfig;
+use crate::api::roles::{self, MethodAuth};
 use crate::identity::auth::{actor, forwarded};
 use crate::identity::tls::connect::Connection;
+use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use body::RelayedBody;
 use link::{LeaderLink, SendOutcome};
@@ -55,10 +53,6 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum attempts for a read that is interrupted by leadership loss.
 const READ_ATTEMPTS_MAX: usize = 3;
-/// Maximum in-flight forwarded calls, equal to the stream limit of one connection.
-const FORWARDS_MAX: usize = 65_536;
-/// The part of [`FORWARDS_MAX`] available to anonymous callers, which only need it to join.
-const ANONYMOUS_FORWARDS_MAX: usize = 1024;
 
 /// The [`METADATA_READ`] value with which a control socket client requests a local, possibly stale
 /// read.
@@ -74,14 +68,8 @@ pub struct Proxy {
     log_link: LeaderLink,
     /// A separate connection for `List*` calls, whose large responses would delay heartbeats.
     list_link: LeaderLink,
-    /// KiB of buffered requests from authenticated callers.
-    buffered: Arc<Quota>,
-    /// KiB of buffered requests from anonymous callers. Separate, because any client could fill it
-    /// with requests that it never finishes.
-    anonymous_buffered: Arc<Quota>,
-    /// Calls being forwarded, in total and for anonymous callers.
-    forwards: Arc<Quota>,
-    anonymous_forwards: Arc<Quota>,
+    /// A separate connection for callers without a certificate, so that they cannot affect members.
+    anonymous_link: LeaderLink,
     /// Ends forwarded streams when cancelled.
     cancel_streams: CancellationToken,
 }
@@ -92,12 +80,9 @@ impl Proxy {
         Arc::new(Proxy {
             log_link: LeaderLink::new(security.clone(), leader.clone()),
             list_link: LeaderLink::new(security.clone(), leader.clone()),
+            anonymous_link: LeaderLink::new(security.clone(), leader.clone()),
             link: LeaderLink::new(security, leader.clone()),
             leader,
-            buffered: Quota::new(body::BUFFERED_KIB_MAX),
-            anonymous_buffered: Quota::new(body::ANONYMOUS_KIB_MAX),
-            forwards: Quota::new(FORWARDS_MAX),
-            anonymous_forwards: Quota::new(ANONYMOUS_FORWARDS_MAX),
             cancel_streams: CancellationToken::new(),
         })
     }
@@ -107,21 +92,21 @@ impl Proxy {
         self.cancel_streams.cancel();
     }
 
-    fn link_for(&self, method: &MethodAuth) -> &LeaderLink {
+    fn link_for(&self, method: &MethodAuth, caller: Option<&Caller>) -> &LeaderLink {
         match rpc_name(method.path) {
+            _ if caller.is_none_or(|caller| caller.role.is_none()) => &self.anonymous_link,
             "PublishLogs" | "SubscribeLogs" => &self.log_link,
             _ if method.path.contains(".Control/List") => &self.list_link,
             _ => &self.link,
         }
     }
 
-    /// Wraps the leader's response so that it holds `permits` and fails if the leader changes.
+    /// Wraps the leader's response so that it fails if the leader changes.
     fn relay(
         &self,
         method: &MethodAuth,
         response: Response<Body>,
         leader_changed: CancellationToken,
-        permits: Vec<Permit>,
     ) -> Outcome {
         let stop = if method.server_stream {
             self.cancel_streams.clone()
@@ -130,41 +115,9 @@ impl Proxy {
             CancellationToken::new()
         };
         Outcome::Response(
-            response.map(|body| Body::new(RelayedBody::new(body, leader_changed, stop, permits))),
+            response.map(|body| Body::new(RelayedBody::new(body, leader_changed, stop))),
         )
     }
-
-    fn acquire_permits(&self, connection: &Connection) -> Result<Vec<Permit>, Status> {
-        let acquire = |quota: &Arc<Quota>| {
-            quota.try_acquire(Holder::of(connection), 1).ok_or_else(|| {
-                Status::resource_exhausted(
-                    "too many calls are being forwarded to the leader; try again",
-                )
-            })
-        };
-        if is_authenticated(connection) {
-            Ok(vec![acquire(&self.forwards)?])
-        } else {
-            Ok(vec![
-                acquire(&self.anonymous_forwards)?,
-                acquire(&self.forwards)?,
-            ])
-        }
-    }
-
-    /// Receives a single-message request body under the caller's quota.
-    async fn buffer_body(&self, head: &Parts, body: Body) -> Result<(Bytes, Permit), Status> {
-        let quota = if head.extensions.get().is_some_and(is_authenticated) {
-            &self.buffered
-        } else {
-            &self.anonymous_buffered
-        };
-        body::buffer(head, body, quota).await
-    }
-}
-
-fn is_authenticated(connection: &Connection) -> bool {
-    connection.local || connection.has_certificate()
 }
 
 /// Returns the method if the leader must handle the request.
@@ -238,15 +191,6 @@ enum Outcome {
 }
 
 impl Proxy {
-    /// Receives the entire request under the caller's quota.
-    async fn buffer(&self, request: Request<Body>) -> Result<Request<Body>, Status> {
-        let (parts, incoming) = request.into_parts();
-        // The quota covers only the upload. The service that handles the request has its own
-        // limits.
-        let (message, _permit) = self.buffer_body(&parts, incoming).await?;
-        Ok(body::request(parts, message))
-    }
-
     /// Serves a read that arrived while this manager was the leader. If it loses leadership
     /// meanwhile, `inner` answers from possibly stale local data. That answer is discarded and the
     /// read is retried on the next leader, since the client did not ask for a local read.
@@ -257,7 +201,7 @@ impl Proxy {
         inner: &mut impl Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     ) -> Result<Outcome, Status> {
         let (parts, incoming) = request.into_parts();
-        let (message, _permit) = self.buffer_body(&parts, incoming).await?;
+        let message = incoming.collect().await?.to_bytes();
         for _ in 0..READ_ATTEMPTS_MAX {
             let request = body::request(parts.clone(), message.clone());
             let Ok(response) = match self.forward(method, request).await? {
@@ -287,14 +231,13 @@ impl Proxy {
         let connection = parts.extensions.get::<Connection>();
         let connection =
             connection.ok_or_else(|| Status::internal("request has no connection information"))?;
-        let permits = self.acquire_permits(connection)?;
         let head = forwarded_head(&parts, connection)?;
-        let link = self.link_for(method);
+        let link = self.link_for(method, parts.extensions.get());
         // A client stream cannot be retried.
         if method.client_stream {
             return match link.send(&peer, Request::from_parts(head, incoming)).await {
                 SendOutcome::Response(response, leader_changed) => {
-                    Ok(self.relay(method, response, leader_changed, permits))
+                    Ok(self.relay(method, response, leader_changed))
                 }
                 SendOutcome::NotDelivered(reason) | SendOutcome::Unknown(reason) => {
                     Err(Status::unavailable(reason))
@@ -302,7 +245,7 @@ impl Proxy {
             };
         }
 
-        let (message, _buffered) = self.buffer_body(&parts, incoming).await?;
+        let message = incoming.collect().await?.to_bytes();
         loop {
             let mut changes = self.leader.changes();
             let request = body::request(head.clone(), message.clone());
@@ -312,7 +255,7 @@ impl Proxy {
                 }
                 SendOutcome::Response(response, leader_changed) => {
                     check_engine_support(path, &peer, &response)?;
-                    return Ok(self.relay(method, response, leader_changed, permits));
+                    return Ok(self.relay(method, response, leader_changed));
                 }
                 SendOutcome::NotDelivered(reason) => reason,
                 SendOutcome::Unknown(reason) if is_idempotent(path) => reason,
@@ -402,8 +345,7 @@ where
             return Either::Left(self.inner.call(request));
         };
         let is_leader = proxy.leader.is_leader();
-        let is_leader_write = is_leader && !is_read(method.path);
-        if is_leader_write && !needs_buffering(method, request.extensions().get()) {
+        if is_leader && !is_read(method.path) {
             return Either::Left(self.inner.call(request));
         }
         let proxy = proxy.clone();
@@ -411,13 +353,10 @@ where
         let fresh = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, fresh);
         Either::Right(Box::pin(async move {
-            // The large futures are boxed, so that heartbeats do not allocate space for them.
-            let outcome = if is_leader_write {
-                proxy.buffer(request).await.map(Outcome::Local)
-            } else if is_leader {
-                Box::pin(proxy.read_on_leader(method, request, &mut inner)).await
+            let outcome = if is_leader {
+                proxy.read_on_leader(method, request, &mut inner).await
             } else {
-                Box::pin(proxy.forward(method, request)).await
+                proxy.forward(method, request).await
             };
             match outcome {
                 Ok(Outcome::Response(response)) => Ok(response),
@@ -430,19 +369,4 @@ where
             }
         }))
     }
-}
-
-/// Returns whether a request served by this manager must be buffered under a quota, so that many
-/// incomplete requests cannot exhaust memory.
-///
-/// Client streams and control socket calls are never buffered. Managers are trusted, except on
-/// methods that need no certificate, which a removed manager can still call. Unauthorized requests
-/// need no buffering, because they are rejected before their body is read.
-fn needs_buffering(method: &MethodAuth, caller: Option<&Connection>) -> bool {
-    let Some(caller) = caller.filter(|caller| !caller.local) else {
-        return false;
-    };
-    let role = caller.subject.as_ref().and_then(|subject| subject.role);
-    let is_trusted = role == Some(Role::Manager) && !method.insecure;
-    !is_trusted && !method.client_stream && method.allows(role)
 }

@@ -1,5 +1,6 @@
 //! Forwarding between two managers over real connections, and leader lookup in virtual time.
 
+mod hostile;
 mod table;
 
 use std::convert::Infallible;
@@ -26,7 +27,6 @@ use crate::api::types::{
     HeartbeatRequest, IssueNodeCertificateRequest, JoinRequest, ListNodesRequest,
     PublishLogsMessage, SessionRequest, UpdateNodeRequest,
 };
-use crate::identity::Caller;
 use crate::identity::auth::authorize::Authorizer;
 use crate::identity::testutil::{TestCluster, TestNode};
 use crate::identity::tls::connect;
@@ -38,6 +38,8 @@ use crate::services::testutil::group::FakeGroup;
 struct Received {
     path: String,
     caller: Caller,
+    /// The address of the TCP connection, which tells a follower's links apart.
+    peer: Option<std::net::SocketAddr>,
     headers: HeaderMap,
     bytes: usize,
 }
@@ -51,6 +53,8 @@ struct Behavior {
     keep_open: bool,
     /// Extra bytes after the message.
     extra_bytes: usize,
+    /// Fail with this status.
+    error: Option<Status>,
 }
 
 /// A stand-in for every service that records requests and responds with an empty message.
@@ -94,12 +98,16 @@ impl Recorder {
         let _ = self.received.send(Received {
             path: parts.uri.path().to_owned(),
             caller: parts.extensions.get::<Caller>().unwrap().clone(),
+            peer: parts.extensions.get::<Connection>().unwrap().remote_addr,
             headers: parts.headers,
             bytes,
         });
         let behavior = self.behavior.lock().clone();
         if behavior.hang {
             std::future::pending::<()>().await;
+        }
+        if let Some(status) = behavior.error {
+            return status.into_http();
         }
         let mut trailers = HeaderMap::new();
         Status::ok("").add_header(&mut trailers).unwrap();
@@ -297,124 +305,6 @@ async fn anonymous_caller_stays_anonymous() {
     assert_eq!(received.caller.forwarded_by.as_deref(), Some("node2"));
 }
 
-// Any client can start large requests and never finish them.
-#[tokio::test]
-async fn anonymous_callers_have_separate_buffer_quota() {
-    let (cluster, _leader, follower) = leader_and_follower().await;
-    let clock = follower.node.security.clock().clone();
-    let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
-    let address = connect::Address::tcp(&follower.address);
-    let mut channel = connect::connect(&address, anonymous).await.unwrap();
-    // Bytes 1 to 4 of the gRPC prefix declare the message's length. Send only half of the message.
-    let mut partial = vec![0; 5 + 2 * 1024 * 1024];
-    partial[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
-    let body = FakeBody {
-        frames: vec![Frame::data(partial.into())],
-        keep_open: true,
-    };
-    let request = Request::post(HEARTBEAT)
-        .header("content-type", "application/grpc")
-        .body(Body::new(body))
-        .unwrap();
-    let anonymous_caller =
-        tokio::spawn(async move { channel.ready().await.unwrap().call(request).await });
-    let buffered = || body::ANONYMOUS_KIB_MAX - follower.proxy.anonymous_buffered.available();
-    let arrived = async {
-        while buffered() < 2 * 1024 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let arrived = tokio::time::timeout(Duration::from_secs(10), arrived);
-    arrived
-        .await
-        .expect("the request is charged to the anonymous quota");
-    assert_eq!(follower.proxy.buffered.available(), body::BUFFERED_KIB_MAX);
-    let worker = cluster.node("worker", Role::Worker);
-    let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
-    dispatcher.heartbeat(heartbeat()).await.unwrap();
-    anonymous_caller.abort();
-}
-
-/// Starts `count` requests of almost 4 MiB that are never sent in full. If one is rejected, its
-/// task returns the status.
-fn start_incomplete_requests(
-    channel: &tonic::transport::Channel,
-    path: &'static str,
-    count: usize,
-) -> tokio::task::JoinSet<Status> {
-    // Declare the maximum length and send almost all of it.
-    let mut partial = vec![0; 4 * 1024 * 1024];
-    partial[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
-    let partial = Bytes::from(partial);
-    let mut calls = tokio::task::JoinSet::new();
-    for _ in 0..count {
-        let body = FakeBody {
-            frames: vec![Frame::data(partial.clone())],
-            keep_open: true,
-        };
-        let request = Request::post(path)
-            .header("content-type", "application/grpc")
-            .body(Body::new(body))
-            .unwrap();
-        let mut channel = channel.clone();
-        calls.spawn(async move {
-            let response = channel.ready().await.unwrap().call(request).await;
-            Status::from_header_map(response.unwrap().headers()).unwrap()
-        });
-    }
-    calls
-}
-
-async fn first_status(calls: &mut tokio::task::JoinSet<Status>) -> Status {
-    let response = tokio::time::timeout(Duration::from_secs(30), calls.join_next()).await;
-    response.expect("a response").unwrap().unwrap()
-}
-
-#[tokio::test]
-async fn leader_bounds_incomplete_requests() {
-    let (cluster, leader, _follower) = leader_and_follower().await;
-    let clock = leader.node.security.clock().clone();
-    let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
-    let address = connect::Address::tcp(&leader.address);
-    let anonymous_caller = connect::connect(&address, anonymous).await.unwrap();
-    let worker = leader.dial(&cluster.node("worker", Role::Worker)).await;
-    // A removed manager can still call methods that need no certificate.
-    let removed = leader.dial(&cluster.node("removed", Role::Manager)).await;
-    let join = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
-    let mut open_calls = Vec::new();
-    for (channel, path, kib_max) in [
-        (anonymous_caller, join, body::ANONYMOUS_KIB_MAX),
-        (worker, HEARTBEAT, body::BUFFERED_KIB_MAX),
-        (removed, join, body::BUFFERED_KIB_MAX),
-    ] {
-        // Each request takes 4096 KiB, so this is one more than the whole quota holds.
-        let mut calls = start_incomplete_requests(&channel, path, kib_max / 4096 + 1);
-        let rejected = first_status(&mut calls).await;
-        assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
-        open_calls.push(calls);
-    }
-    // Other callers still have capacity.
-    assert!(leader.proxy.buffered.available() >= body::BUFFERED_KIB_MAX / 2);
-    let other = cluster.node("other", Role::Worker);
-    let mut dispatcher = DispatcherClient::new(leader.dial(&other).await);
-    dispatcher.heartbeat(heartbeat()).await.unwrap();
-}
-
-#[tokio::test]
-async fn one_worker_cannot_exhaust_buffer_quota() {
-    let (cluster, _leader, follower) = leader_and_follower().await;
-    let [greedy, other] = ["greedy", "other"].map(|id| cluster.node(id, Role::Worker));
-    let greedy = follower.dial(&greedy).await;
-    // One caller may hold a quarter of the quota, and each request takes 4096 KiB.
-    let mut calls =
-        start_incomplete_requests(&greedy, HEARTBEAT, body::BUFFERED_KIB_MAX / 4 / 4096 + 1);
-    let rejected = first_status(&mut calls).await;
-    assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
-    assert!(follower.proxy.buffered.available() >= body::BUFFERED_KIB_MAX / 4 * 3);
-    let mut dispatcher = DispatcherClient::new(follower.dial(&other).await);
-    dispatcher.heartbeat(heartbeat()).await.unwrap();
-}
-
 #[tokio::test]
 async fn worker_cannot_escalate_through_follower() {
     let (cluster, mut leader, follower) = leader_and_follower().await;
@@ -435,18 +325,24 @@ async fn worker_cannot_escalate_through_follower() {
     let mut via_follower = RaftMembershipClient::new(follower.dial(&worker).await);
     let rejected = via_follower.join(join()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::PermissionDenied);
-    assert!(rejected.message().contains("unauthorized forwarded role"));
+    assert!(rejected.message().contains("unauthorized forwarder role"));
 
     let mut direct = RaftMembershipClient::new(leader.dial(&worker).await);
     let rejected = direct.join(join()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::PermissionDenied);
     assert!(rejected.message().contains("unauthorized forwarder role"));
 
-    // Permitted calls run under the worker's own identity.
-    let mut heartbeat = tonic::Request::new(heartbeat());
-    *heartbeat.metadata_mut() = join().metadata().clone();
+    let mut forged = tonic::Request::new(heartbeat());
+    *forged.metadata_mut() = join().metadata().clone();
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
-    dispatcher.heartbeat(heartbeat).await.unwrap();
+    let rejected = dispatcher.heartbeat(forged).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::PermissionDenied);
+
+    // Open methods ignore the metadata, and the follower overwrites it.
+    let mut forged = tonic::Request::new(IssueNodeCertificateRequest::default());
+    *forged.metadata_mut() = join().metadata().clone();
+    let mut ca = NodeCaClient::new(follower.dial(&worker).await);
+    ca.issue_node_certificate(forged).await.unwrap();
     assert_eq!(leader.next_request().await.caller.node_id, "worker");
 }
 

@@ -132,10 +132,9 @@ fn layered_service(
     let removed = |node_id: &str| Ok(node_id == "removed");
     let authorizer = Arc::new(Authorizer::new(security, removed));
     let inner = service_fn(accept);
-    Proxied {
-        proxy: Some(proxy),
-        inner: Authorized { authorizer, inner },
-    }
+    let proxy = Some(proxy);
+    let inner = Proxied { proxy, inner };
+    Authorized { authorizer, inner }
 }
 
 async fn status_code(
@@ -261,12 +260,12 @@ async fn every_method_admits_only_its_allowed_callers() {
             let request = factory.request(method.path, manager, Some(origin));
             let code = status_code(follower.clone(), request).await;
             let is_manager = matches!(origin, Named(_, MANAGER, _));
-            let expected = if method.forward_remote {
-                Code::ResourceExhausted
-            } else if is_manager {
-                Ok
-            } else {
+            let expected = if !is_manager && matches!(access_of(method.path), Access::Managers) {
                 Denied
+            } else if method.forward_remote {
+                Code::ResourceExhausted
+            } else {
+                Ok
             };
             assert_eq!(code, expected, "forwarded twice: {}", method.path);
         }

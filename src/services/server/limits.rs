@@ -1,0 +1,637 @@
+//! Enforcement of the per-method [`Limits`], between authorization and forwarding.
+//!
+//! Every request message is received in full and measured here, before a service decodes it or a
+//! follower sends it on. The leader charges a forwarded call to its original caller, so a follower
+//! can forward for any number of nodes.
+//!
+//! Size and item limits apply to all callers. The others apply to workers and anonymous clients;
+//! managers and the control socket are trusted.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream;
+use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use prost_reflect::{Kind, MessageDescriptor};
+use tonic::Status;
+use tonic::body::Body;
+use tower::Service;
+use tower::util::BoxCloneSyncService;
+
+use super::PREFIX_BYTES;
+use super::errors::{is_refusal, record_refusal};
+use super::quota::{Holder, Permit, Quota, RateLimiter};
+use crate::api::roles::{self, Limits, MethodAuth};
+use crate::api::unknown::{DESCRIPTORS, next_field};
+use crate::identity::Caller;
+
+/// The number of nodes whose calls and rate one anonymous address gets, as many may share it.
+const NODES_PER_ADDRESS: usize = 64;
+/// Messages up to this size need no part of [`BUFFERED_BYTES_MAX`], so heartbeats and joins pass
+/// even if it is used up. Larger ones count as one more request for each such size.
+const SMALL_MESSAGE_BYTES: usize = 16 * 1024;
+/// Limits on the larger messages in memory, in total and for one caller.
+const BUFFERED_BYTES_MAX: usize = 256 << 20;
+const BUFFERED_BYTES_PER_CALLER: usize = 16 << 20;
+/// Approximate size of a decoded list item, which may take two bytes on the wire.
+const ITEM_BYTES: usize = 256;
+/// A caller over its rate waits for up to this many seconds, which slows a busy node down without
+/// failing its calls. Engines wait no longer for a response.
+const THROTTLE_SECS_MAX: usize = 5;
+
+/// The limits of one method, and their use by each caller.
+struct Method {
+    auth: &'static MethodAuth,
+    limits: Limits,
+    request_type: MessageDescriptor,
+    calls: Arc<Quota>,
+    rate: RateLimiter,
+    /// Shared by all methods.
+    buffered: Arc<Quota>,
+}
+
+impl Method {
+    fn new(auth: &'static MethodAuth, buffered: &Arc<Quota>) -> Option<Method> {
+        let limits = auth.limits()?;
+        let (service, name) = auth.path.trim_start_matches('/').split_once('/')?;
+        let service = DESCRIPTORS.get_service_by_name(service)?;
+        let rpc = service.methods().find(|rpc| rpc.name() == name)?;
+        let rate = limits.rate.saturating_mul(NODES_PER_ADDRESS);
+        Some(Method {
+            auth,
+            limits,
+            request_type: rpc.input(),
+            calls: Quota::new(usize::MAX, limits.calls.saturating_mul(NODES_PER_ADDRESS)),
+            rate: RateLimiter::new(rate, Duration::from_secs(1)),
+            buffered: buffered.clone(),
+        })
+    }
+}
+
+/// A call of a method.
+#[derive(Clone)]
+struct Call {
+    method: Arc<Method>,
+    /// `None` for a trusted caller.
+    holder: Option<Holder>,
+}
+
+impl Call {
+    /// Returns the amount that one call takes from the method's quota and rate.
+    fn weight(&self) -> usize {
+        match self.holder {
+            Some(Holder::Node(_)) => NODES_PER_ADDRESS,
+            _ => 1,
+        }
+    }
+
+    /// Charges `requests` to the caller's rate, and waits if that is used up.
+    async fn throttle(&self, requests: usize) -> Result<(), Status> {
+        if self.holder.is_none() || requests == 0 {
+            return Ok(());
+        }
+        let rate = &self.method.rate;
+        for _ in 0..THROTTLE_SECS_MAX {
+            let Some(until) = rate.blocked_until(&self.holder) else {
+                rate.charge(&self.holder, requests * self.weight());
+                return Ok(());
+            };
+            tokio::time::sleep_until(until).await;
+        }
+        Err(exhausted("requests per second"))
+    }
+
+    /// Serves the call within its limits. Records the outcome if it is a refusal, whether by this
+    /// layer or by the service.
+    async fn serve(self, request: Request<Body>, inner: Inner) -> Response<Body> {
+        let Some(holder) = &self.holder else {
+            let response = self.call_service(request, inner).await;
+            return response.unwrap_or_else(Status::into_http);
+        };
+        let response = self.call_untrusted(request, inner).await;
+        let response = response.unwrap_or_else(Status::into_http);
+        if let Some(status) = Status::from_header_map(response.headers()).filter(is_refusal) {
+            record_refusal(self.method.auth.path, holder, status.message());
+        }
+        response
+    }
+
+    async fn call_untrusted(
+        &self,
+        request: Request<Body>,
+        inner: Inner,
+    ) -> Result<Response<Body>, Status> {
+        // A response to any other method would be a protocol error on the link to the leader.
+        if request.method() != http::Method::POST {
+            return Err(Status::invalid_argument("gRPC requests must use POST"));
+        }
+        let calls = &self.method.calls;
+        let permit = calls.try_acquire(self.holder.clone(), self.weight());
+        let permit = Arc::new(permit.ok_or_else(|| exhausted("concurrent calls"))?);
+        self.throttle(1).await?;
+        let timeout = self.method.limits.timeout;
+        let response = tokio::time::timeout(timeout, self.call_service(request, inner)).await;
+        let late = |_| Status::deadline_exceeded(format!("call took longer than {timeout:?}"));
+        let hold_permit = move |frame: Frame<Bytes>| {
+            let _permit = permit.clone();
+            frame.map_data(|data| Bytes::from_owner(Unsent { data, _permit }))
+        };
+        let response = response.map_err(late)??;
+        Ok(response.map(|body| Body::new(body.map_frame(hold_permit))))
+    }
+
+    /// Calls `inner` with a body that yields only complete and checked messages.
+    async fn call_service(
+        &self,
+        request: Request<Body>,
+        mut inner: Inner,
+    ) -> Result<Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        let mut messages = Messages {
+            call: self.clone(),
+            body,
+            unread: Bytes::new(),
+            buffered: self.method.buffered.empty_permit(self.holder.clone()),
+        };
+        if !self.method.auth.client_stream {
+            let message = messages.next().await?.unwrap_or_default();
+            messages.expect_end().await?;
+            let request = Request::from_parts(head, Body::new(Full::new(message)));
+            let Ok(response) = inner.call(request).await;
+            return Ok(response);
+        }
+        // A forwarded call reports a failed body as a lost connection, so the cause is kept here.
+        let refusal = Arc::new(OnceLock::new());
+        let state = (messages, refusal.clone());
+        let frames = stream::try_unfold(state, |(mut messages, refusal)| async move {
+            let message = messages.next().await.inspect_err(|status| {
+                refusal.get_or_init(|| status.clone());
+            })?;
+            Ok::<_, Status>(message.map(|message| (Frame::data(message), (messages, refusal))))
+        });
+        let request = Request::from_parts(head, Body::new(StreamBody::new(frames)));
+        let Ok(response) = inner.call(request).await;
+        let refusal = refusal.get().cloned().filter(is_refusal);
+        refusal.map_or(Ok(response), Err)
+    }
+}
+
+fn exhausted(what: &str) -> Status {
+    Status::resource_exhausted(format!("too many {what}; try again"))
+}
+
+/// Response data that keeps its call counted until HTTP/2 has sent and dropped it. A client that
+/// does not read therefore cannot start further calls.
+struct Unsent {
+    data: Bytes,
+    _permit: Arc<Permit>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// A reader of the gRPC messages in a request body.
+struct Messages {
+    call: Call,
+    body: Body,
+    /// The rest of the last frame.
+    unread: Bytes,
+    /// The size of the largest message so far, to which the service's buffer has grown.
+    buffered: Permit,
+}
+
+impl Messages {
+    /// Returns the next message with its prefix. Its size is checked before it is received.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if !self.has_data().await? {
+            return Ok(None);
+        }
+        let limits = self.call.method.limits;
+        let mut message = Vec::new();
+        self.read(&mut message, PREFIX_BYTES).await?;
+        let length = u32::from_be_bytes([message[1], message[2], message[3], message[4]]) as usize;
+        if length > limits.bytes {
+            return Err(Status::resource_exhausted(format!(
+                "grpc: received message larger than max ({length} vs. {})",
+                limits.bytes
+            )));
+        }
+        let is_charged = self.call.holder.is_some() && length > SMALL_MESSAGE_BYTES;
+        if is_charged && !self.buffered.grow_to(length) {
+            return Err(exhausted("large requests at once"));
+        }
+        self.read(&mut message, length).await?;
+        let items = count_items(&self.call.method.request_type, &message[PREFIX_BYTES..])
+            .ok_or_else(|| Status::invalid_argument("request is not a valid protobuf message"))?;
+        // The first request of a call was charged when it started.
+        let requests = usize::from(self.call.method.auth.client_stream)
+            + (length + items.min(limits.items) * ITEM_BYTES) / SMALL_MESSAGE_BYTES;
+        self.call.throttle(requests).await?;
+        if items > limits.items {
+            return Err(Status::resource_exhausted(format!(
+                "request has {items} list items, at most {} are allowed",
+                limits.items
+            )));
+        }
+        Ok(Some(message.into()))
+    }
+
+    async fn expect_end(&mut self) -> Result<(), Status> {
+        if self.has_data().await? {
+            return Err(Status::invalid_argument("request has several messages"));
+        }
+        Ok(())
+    }
+
+    /// Appends the next `count` bytes to `message`.
+    async fn read(&mut self, message: &mut Vec<u8>, mut count: usize) -> Result<(), Status> {
+        message.reserve_exact(count);
+        while count > 0 {
+            if !self.has_data().await? {
+                return Err(Status::invalid_argument("request ends within a message"));
+            }
+            let data = self.unread.split_to(count.min(self.unread.len()));
+            message.extend_from_slice(&data);
+            count -= data.len();
+        }
+        Ok(())
+    }
+
+    /// Waits for unread data, and returns false at the end of the body. Trailers are dropped.
+    async fn has_data(&mut self) -> Result<bool, Status> {
+        while self.unread.is_empty() {
+            let Some(frame) = self.body.frame().await else {
+                return Ok(false);
+            };
+            self.unread = frame?.into_data().unwrap_or_default();
+        }
+        Ok(true)
+    }
+}
+
+/// Counts the items of all lists and maps in an encoded message, at any depth. Returns `None` if it
+/// is malformed. No request type contains itself, which bounds the recursion.
+fn count_items(message: &MessageDescriptor, mut bytes: &[u8]) -> Option<usize> {
+    let mut items = 0;
+    while !bytes.is_empty() {
+        let (number, value) = next_field(&mut bytes)?;
+        let Some(field) = message.get_field(number) else {
+            continue;
+        };
+        let is_item = field.is_list() || field.is_map();
+        items += match field.kind() {
+            Kind::Message(inner) => usize::from(is_item) + count_items(&inner, value)?,
+            Kind::String | Kind::Bytes => usize::from(is_item),
+            // A packed list has at most one number in each byte.
+            _ => usize::from(is_item) * value.len(),
+        };
+    }
+    Some(items)
+}
+
+/// The service behind [`Limited`]. It is always ready.
+type Inner = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// A service that enforces the limits before it calls `inner`. Requests must carry a [`Caller`].
+#[derive(Clone)]
+pub(super) struct Limited {
+    methods: Arc<HashMap<&'static str, Arc<Method>>>,
+    inner: Inner,
+}
+
+impl Limited {
+    pub(super) fn new(inner: Inner) -> Limited {
+        let buffered = Quota::new(BUFFERED_BYTES_MAX, BUFFERED_BYTES_PER_CALLER);
+        let methods = roles::all()
+            .iter()
+            .filter_map(|auth| Some((auth.path, Arc::new(Method::new(auth, &buffered)?))));
+        let methods = Arc::new(methods.collect());
+        Limited { methods, inner }
+    }
+}
+
+impl Service<Request<Body>> for Limited {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let method = self.methods.get(request.uri().path()).cloned();
+        let (Some(method), Some(caller)) = (method, request.extensions().get::<Caller>()) else {
+            return Box::pin(async { Ok(Status::unimplemented("").into_http()) });
+        };
+        let holder = Holder::untrusted(caller);
+        let inner = self.inner.clone();
+        Box::pin(async move { Ok(Call { method, holder }.serve(request, inner).await) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt as _, StreamExt as _};
+    use prost::Message;
+    use tokio::time::Instant;
+    use tonic::Code;
+
+    use super::*;
+    use crate::api::roles::Role;
+    use crate::api::types::update_task_status_request::TaskStatusUpdate;
+    use crate::api::types::{
+        LogMessage, NodeRole, PortConfig, PublishLogsMessage, SessionRequest,
+        UpdateTaskStatusRequest,
+    };
+    use crate::services::server::errors::REFUSALS;
+
+    const HEARTBEAT: &str = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
+    const SESSION: &str = "/docker.swarmkit.v1.Dispatcher/Session";
+    const STATUS: &str = "/docker.swarmkit.v1.Dispatcher/UpdateTaskStatus";
+    const PUBLISH: &str = "/docker.swarmkit.v1.LogBroker/PublishLogs";
+    const ISSUE: &str = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
+
+    /// Returns the limits around a service that reads its request and ignores any error in it.
+    fn limited() -> Limited {
+        async fn accept(request: Request<Body>) -> Result<Response<Body>, Infallible> {
+            let mut body = request.into_body();
+            while let Some(Ok(_)) = body.frame().await {}
+            let response = Status::ok("").into_http::<()>();
+            Ok(response.map(|()| whole(frame(&()))))
+        }
+        Limited::new(BoxCloneSyncService::new(tower::service_fn(accept)))
+    }
+
+    fn node(id: &str, role: NodeRole) -> Caller {
+        Caller {
+            node_id: id.into(),
+            role: Some(role),
+            forwarded_by: Some("follower".into()),
+            ..Caller::default()
+        }
+    }
+
+    fn worker(id: &str) -> Caller {
+        node(id, NodeRole::Worker)
+    }
+
+    fn prefix(length: usize) -> Vec<u8> {
+        [&[0][..], &(length as u32).to_be_bytes()].concat()
+    }
+
+    fn frame(message: &impl Message) -> Vec<u8> {
+        [prefix(message.encoded_len()), message.encode_to_vec()].concat()
+    }
+
+    fn whole(bytes: Vec<u8>) -> Body {
+        Body::new(Full::new(Bytes::from(bytes)))
+    }
+
+    fn unfinished(bytes: Vec<u8>) -> Body {
+        let first = Ok::<_, Status>(Frame::data(Bytes::from(bytes)));
+        let frames = stream::iter([first]).chain(stream::pending());
+        Body::new(StreamBody::new(frames))
+    }
+
+    type Pending = <Limited as Service<Request<Body>>>::Future;
+
+    fn start(limited: &Limited, caller: &Caller, path: &str, body: Body) -> Pending {
+        let request = Request::post(path).extension(caller.clone());
+        limited.clone().call(request.body(body).unwrap())
+    }
+
+    fn code(response: &Response<Body>) -> Code {
+        Status::from_header_map(response.headers()).unwrap().code()
+    }
+
+    async fn call(limited: &Limited, caller: &Caller, path: &str, bytes: Vec<u8>) -> Code {
+        code(&start(limited, caller, path, whole(bytes)).await.unwrap())
+    }
+
+    fn limits_of(path: &str) -> Limits {
+        roles::lookup(path).unwrap().limits().unwrap()
+    }
+
+    fn worker_methods() -> impl Iterator<Item = &'static MethodAuth> {
+        let methods = roles::all().iter();
+        methods.filter(|method| method.allows(Some(Role::Worker)))
+    }
+
+    #[tokio::test]
+    async fn only_listed_methods_are_reachable() {
+        let (limited, manager) = (limited(), node("m", NodeRole::Manager));
+        for method in roles::all() {
+            let code = call(&limited, &manager, method.path, frame(&())).await;
+            assert_eq!(code, Code::Ok, "{}", method.path);
+        }
+        let path = "/docker.swarmkit.v1.Control/NoSuch";
+        let code = call(&limited, &manager, path, frame(&())).await;
+        assert_eq!(code, Code::Unimplemented);
+    }
+
+    #[tokio::test]
+    async fn oversized_message_is_refused_by_its_prefix_and_counted() {
+        let limited = limited();
+        for method in worker_methods() {
+            let refusals = REFUSALS.as_ref().unwrap().with_label_values(&[method.path]);
+            let before = refusals.get();
+            // In a stream, the oversized message follows a valid one.
+            let mut bytes = frame(&()).repeat(method.client_stream.into());
+            bytes.extend(prefix(limits_of(method.path).bytes + 1));
+            let response = start(&limited, &worker("w"), method.path, unfinished(bytes)).await;
+            let code = code(&response.unwrap());
+            assert_eq!(code, Code::ResourceExhausted, "{}", method.path);
+            assert!(refusals.get() > before, "{}", method.path);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn list_items_are_counted_at_any_depth() {
+        let limited = limited();
+        let updates = |count| UpdateTaskStatusRequest {
+            updates: vec![TaskStatusUpdate::default(); count],
+            ..Default::default()
+        };
+        let max = limits_of(STATUS).items;
+        let mut ports = updates(1);
+        let status = ports.updates[0].status.get_or_insert_default();
+        status.port_status.get_or_insert_default().ports = vec![PortConfig::default(); max];
+        let mut labels = SessionRequest::default();
+        let description = labels.description.get_or_insert_default();
+        description.engine.get_or_insert_default().labels = (0..=limits_of(SESSION).items)
+            .map(|number| (number.to_string(), String::new()))
+            .collect();
+        let lines = PublishLogsMessage {
+            messages: vec![LogMessage::default(); limits_of(PUBLISH).items + 1],
+            ..Default::default()
+        };
+        for (path, bytes, expected) in [
+            (STATUS, frame(&updates(max)), Code::Ok),
+            (STATUS, frame(&updates(max + 1)), Code::ResourceExhausted),
+            (STATUS, frame(&ports), Code::ResourceExhausted),
+            (SESSION, frame(&labels), Code::ResourceExhausted),
+            (PUBLISH, frame(&lines), Code::ResourceExhausted),
+        ] {
+            let code = call(&limited, &worker("w"), path, bytes).await;
+            assert_eq!(code, expected, "{path}");
+        }
+        // Field 1 is a packed list of streams.
+        let options = DESCRIPTORS.get_message_by_name("docker.swarmkit.v1.LogSubscriptionOptions");
+        assert_eq!(count_items(&options.unwrap(), &[0x0a, 3, 1, 1, 1]), Some(3));
+    }
+
+    #[test]
+    fn no_request_type_contains_itself() {
+        fn check(message: &MessageDescriptor, depth: usize) {
+            assert!(depth < 20, "{}", message.full_name());
+            for field in message.fields() {
+                if let Kind::Message(inner) = field.kind() {
+                    check(&inner, depth + 1);
+                }
+            }
+        }
+        for method in limited().methods.values() {
+            check(&method.request_type, 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn malformed_requests_are_refused() {
+        let limited = limited();
+        for (case, bytes) in [
+            // A decoder would skip the empty group, field 15, and find items that were not counted.
+            ("group", [prefix(4), vec![0x7b, 0x7c, 0x1a, 0]].concat()),
+            ("two messages", frame(&()).repeat(2)),
+            ("short prefix", vec![0, 0]),
+            ("short message", prefix(1)),
+        ] {
+            let code = call(&limited, &worker("w"), STATUS, bytes).await;
+            assert_eq!(code, Code::InvalidArgument, "{case}");
+        }
+        let request = Request::head(HEARTBEAT).extension(worker("w"));
+        let request = request.body(whole(frame(&()))).unwrap();
+        let response = limited.clone().call(request).await.unwrap();
+        assert_eq!(code(&response), Code::InvalidArgument);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn call_counts_until_its_response_is_sent() {
+        let (limited, greedy) = (limited(), worker("greedy"));
+        for method in worker_methods() {
+            let path = method.path;
+            let mut unsent = Vec::new();
+            for _ in 0..limits_of(path).calls {
+                let response = start(&limited, &greedy, path, whole(frame(&()))).await;
+                // Like HTTP/2 without a window, keep the data and drop the body.
+                let mut body = response.unwrap().into_body();
+                unsent.push(body.frame().await.unwrap().unwrap());
+            }
+            let code = call(&limited, &greedy, path, frame(&())).await;
+            assert_eq!(code, Code::ResourceExhausted, "{path}");
+            let other = call(&limited, &worker("other"), path, frame(&())).await;
+            assert_eq!(other, Code::Ok, "{path}");
+            unsent.pop();
+            assert_eq!(call(&limited, &greedy, path, frame(&())).await, Code::Ok);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unfinished_request_times_out() {
+        let (limited, started) = (limited(), Instant::now());
+        let response = start(&limited, &worker("w"), SESSION, unfinished(prefix(9))).await;
+        assert_eq!(code(&response.unwrap()), Code::DeadlineExceeded);
+        assert_eq!(started.elapsed(), limits_of(SESSION).timeout);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_messages_share_a_bounded_buffer() {
+        let (limited, size) = (limited(), limits_of(PUBLISH).bytes);
+        let mut held = Vec::new();
+        for number in 0..BUFFERED_BYTES_MAX / BUFFERED_BYTES_PER_CALLER {
+            let caller = worker(&number.to_string());
+            let publish = || start(&limited, &caller, PUBLISH, unfinished(prefix(size)));
+            for _ in 0..BUFFERED_BYTES_PER_CALLER / size {
+                let mut pending = publish();
+                assert!((&mut pending).now_or_never().is_none());
+                held.push(pending);
+            }
+            assert_eq!(code(&publish().await.unwrap()), Code::ResourceExhausted);
+            tokio::task::yield_now().await;
+        }
+        let other = worker("other");
+        let large = frame(&"x".repeat(SMALL_MESSAGE_BYTES));
+        let code = call(&limited, &other, STATUS, large.clone()).await;
+        assert_eq!(code, Code::ResourceExhausted);
+        let small = frame(&"x".to_owned());
+        assert_eq!(call(&limited, &other, HEARTBEAT, small).await, Code::Ok);
+        held.pop();
+        assert_eq!(call(&limited, &other, STATUS, large).await, Code::Ok);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_are_slowed_to_their_rate() {
+        let limited = limited();
+        let anonymous = Caller {
+            remote_addr: "192.0.2.1:7".parse().ok(),
+            ..Caller::default()
+        };
+        let rate = limits_of(ISSUE).rate;
+        for (caller, calls, secs) in [
+            (worker("w"), 3 * rate, 2),
+            (anonymous, 3 * rate * NODES_PER_ADDRESS, 2),
+            (node("m", NodeRole::Manager), 3 * rate, 0),
+        ] {
+            let started = Instant::now();
+            for _ in 0..calls {
+                assert_eq!(call(&limited, &caller, ISSUE, frame(&())).await, Code::Ok);
+            }
+            assert_eq!(started.elapsed().as_secs(), secs, "{caller:?}");
+        }
+        let (started, lines) = (Instant::now(), frame(&()).repeat(limits_of(PUBLISH).rate));
+        assert_eq!(call(&limited, &worker("w"), PUBLISH, lines).await, Code::Ok);
+        assert_eq!(started.elapsed().as_secs(), 1, "streamed messages count");
+    }
+
+    // An Engine reports one status per call, and each task passes through about five states.
+    #[tokio::test(start_paused = true)]
+    async fn node_with_a_thousand_tasks_is_not_refused() {
+        let (limited, started) = (limited(), Instant::now());
+        for _ in 0..5000 {
+            let code = call(&limited, &worker("w"), STATUS, frame(&"s".repeat(200))).await;
+            assert_eq!(code, Code::Ok);
+        }
+        assert!(started.elapsed() <= Duration::from_secs(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_forwards_for_ten_thousand_nodes() {
+        let (limited, started) = (limited(), Instant::now());
+        let mut sessions = Vec::new();
+        for number in 0..10_000 {
+            let caller = worker(&number.to_string());
+            let session = start(&limited, &caller, SESSION, whole(frame(&()))).await;
+            sessions.push(session.unwrap());
+            let code = call(&limited, &caller, HEARTBEAT, frame(&())).await;
+            assert_eq!(code, Code::Ok);
+        }
+        assert!(sessions.iter().all(|session| code(session) == Code::Ok));
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
+
+    #[test]
+    fn worker_connection_has_a_stream_for_every_call() {
+        let calls = worker_methods().map(|method| limits_of(method.path).calls);
+        assert!(calls.sum::<usize>() < crate::services::server::accept::WORKER.streams as usize);
+    }
+}
