@@ -9,7 +9,7 @@ PROGRAMS = swarmd swarmctl swarm-db
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
-.PHONY: help demo test test-compat soak churn bench bench-compare bench-docker-api lint doc build check-build release dist test-dist deps deps-test
+.PHONY: help demo test test-compat soak churn fuzz bench bench-compare bench-docker-api lint doc build check-build release dist test-dist deps deps-test
 
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
@@ -17,6 +17,7 @@ help:
 	@echo "make test-compat  slow Engine tests, systemd hosts, newer Engines, third-party clients and QEMU (root; downloads them)"
 	@echo "make soak         the same tests with full counts, after make churn"
 	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
+	@echo "make fuzz         coverage-guided fuzzing of each parser for FUZZ_SECONDS (300; TARGETS chooses some)"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
 	@echo "make bench-docker-api  docker commands on a pair beside an Engine manager (root)"
@@ -69,6 +70,9 @@ test-compat:
 
 soak: deps-test churn
 	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI=
+
+fuzz: deps
+	scripts/fuzz $(TARGETS)
 
 churn: release
 	$(BINARIES)/swarm-bench churn --dir $(TARGET_DIR)

@@ -21,6 +21,9 @@ pub mod agent;
 pub mod api;
 pub mod cli;
 pub mod docker_api;
+#[cfg(test)]
+#[path = "testutil/fuzz.rs"]
+mod fuzz;
 pub mod identity;
 pub mod manager;
 pub mod node;

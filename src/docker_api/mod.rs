@@ -20,6 +20,8 @@ mod registry;
 mod request;
 mod routes;
 mod state;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 

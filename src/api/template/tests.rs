@@ -274,3 +274,21 @@ fn random_input_does_not_panic_or_hang() {
         let _ = expand(&text);
     }
 }
+
+#[test]
+fn fuzz_template() {
+    let seeds = [
+        "{{.Service.Name}}-{{.Task.Slot}} {{/* comment */}}",
+        r#"{{range $k, $v := .Service.Labels}}{{$k}}={{$v | printf "%s"}}{{else}}x{{end}}"#,
+        r#"{{- if and (eq .Node.ID "a") (not 1)}}{{join "," `b` 'c'}}{{else if 0x1}}{{end -}}"#,
+        r#"{{with $x := index .Service.Labels "a"}}{{len $x}}{{end}}{{json .List | upper}}"#,
+    ];
+    let document = serde_json::json!({ "List": [1, "a", null], "Service": { "Name": "web" } });
+    crate::fuzz::run("template", seeds.map(Vec::from).into(), move |bytes| {
+        let text = String::from_utf8_lossy(bytes);
+        if let Ok(Some(expanded)) = expand(&text) {
+            assert!(expanded.len() <= EXPANDED_BYTES_MAX);
+        }
+        let _ = render(&text, &document);
+    });
+}

@@ -10,7 +10,7 @@ mod events;
 mod networks;
 pub(crate) mod standalone;
 mod system;
-mod table;
+pub(super) mod table;
 mod upstream;
 
 use axum::Router;

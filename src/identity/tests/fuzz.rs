@@ -188,30 +188,53 @@ fn certificates_in_pem() {
     );
 }
 
-fn certificate_requests() {
+/// Returns a certificate signing request as PEM and as DER, and a parser of both forms.
+fn request_target() -> (Vec<Vec<u8>>, impl Fn(&[u8]) + 'static) {
     let request = signing_request(&PrivateKey::generate().unwrap()).unwrap();
     let block = pem::first(&request).unwrap();
     let (label, der) = (block.label.clone(), block.der.to_vec());
-    fuzz("certificate_requests", vec![request, der], |bytes| {
+    (vec![request, der], move |bytes: &[u8]| {
         let _ = public_key_of_request(bytes);
         let wrapped = Block::new(&label, bytes).encode();
         let _ = public_key_of_request(wrapped.as_bytes());
-    });
+    })
 }
 
-fn join_tokens() {
+fn certificate_requests() {
+    let (seeds, parse) = request_target();
+    fuzz("certificate_requests", seeds, parse);
+}
+
+#[test]
+fn fuzz_csr() {
+    let (seeds, parse) = request_target();
+    crate::fuzz::run("csr", seeds, parse);
+}
+
+fn token_seeds() -> Vec<Vec<u8>> {
     let tokens = [false, true].map(|fips| {
         let token = JoinToken::generate(&sha256(b"root"), fips).unwrap();
         token.as_str().as_bytes().to_vec()
     });
-    fuzz("join_tokens", tokens.to_vec(), |bytes| {
-        let text = String::from_utf8_lossy(bytes);
-        if let Ok(token) = JoinToken::parse(&text) {
-            assert_eq!(token.as_str(), text);
-            assert!(!format!("{token:?}").contains(&*text));
-            token.secret_digest();
-        }
-    });
+    tokens.to_vec()
+}
+
+fn parse_token(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Ok(token) = JoinToken::parse(&text) {
+        assert_eq!(token.as_str(), text);
+        assert!(!format!("{token:?}").contains(&*text));
+        token.secret_digest();
+    }
+}
+
+fn join_tokens() {
+    fuzz("join_tokens", token_seeds(), parse_token);
+}
+
+#[test]
+fn fuzz_token() {
+    crate::fuzz::run("token", token_seeds(), parse_token);
 }
 
 fn node_key_files() {

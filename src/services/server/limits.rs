@@ -634,4 +634,24 @@ mod tests {
         let calls = worker_methods().map(|method| limits_of(method.path).calls);
         assert!(calls.sum::<usize>() < crate::services::server::accept::WORKER.streams as usize);
     }
+
+    /// The first byte selects a method that workers may call, and the rest is the request body.
+    #[test]
+    fn fuzz_grpc_framing() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().start_paused(true).build().unwrap();
+        let (limited, methods) = (limited(), Vec::from_iter(worker_methods()));
+        let body = frame(&UpdateTaskStatusRequest {
+            session_id: "session".into(),
+            updates: vec![TaskStatusUpdate::default(); 3],
+        });
+        let seeds = (0..methods.len() as u8).map(|method| [&[method][..], &body[..]].concat());
+        crate::fuzz::run("grpc_framing", seeds.collect(), move |input| {
+            if let Some((method, body)) = input.split_first() {
+                let path = methods[usize::from(*method) % methods.len()].path;
+                let code = runtime.block_on(call(&limited, &worker("w"), path, body.to_vec()));
+                assert_ne!(code, Code::Internal);
+            }
+        });
+    }
 }

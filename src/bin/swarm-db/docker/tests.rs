@@ -1,6 +1,9 @@
 //! Property tests of the readers of an Engine's raft log (etcd WAL) and snapshots. Setting
 //! `PROPTEST_CASES` randomizes the seed.
 
+#[path = "../../../testutil/fuzz.rs"]
+mod fuzz;
+
 use std::fs;
 
 use proptest::collection::vec;
@@ -291,4 +294,66 @@ fn import_names_the_services_that_share_an_address() {
         Vec::from_iter(remedies),
         ["db", "web"].map(|name| format!("docker service update --force {name}"))
     );
+}
+
+/// The input follows the records of a valid log. Its first byte makes the rest raw bytes, a record
+/// with a valid checksum, a committed entry, or a snapshot.
+#[test]
+fn fuzz_docker_log() {
+    let mut writer = Writer::new(Cipher::Plain);
+    writer.create_config(1, 2, "a");
+    writer.commit(1, 2);
+    let store = Some(StoreSnapshot {
+        configs: vec![config("a")],
+        ..Default::default()
+    });
+    let entry = raftpb::Entry {
+        index: Some(2),
+        term: Some(2),
+        ..Default::default()
+    };
+    let seeds = vec![
+        [vec![0], writer.segment.clone()].concat(),
+        [vec![2], entry.encode_to_vec()].concat(),
+        [vec![6], create_config_request("b", 0)].concat(),
+        [
+            vec![7],
+            Snapshot {
+                store,
+                ..Default::default()
+            }
+            .encode_to_vec(),
+        ]
+        .concat(),
+    ];
+    let valid_log = (writer.segment.clone(), writer.crc);
+    fuzz::run("docker_log", seeds, move |input| {
+        let Some((kind, data)) = input.split_first() else {
+            return;
+        };
+        (writer.segment, writer.crc) = valid_log.clone();
+        let mut snapshot = None;
+        match kind % 8 {
+            0 => writer.segment.extend(data),
+            6 => {
+                writer.entry(2, 2, data);
+                writer.commit(2, 2);
+            }
+            7 => snapshot = Some(writer.raw_snapshot(1, 2, data.to_vec())),
+            kind => writer.raw_record(kind.into(), data.to_vec()),
+        }
+        writer.flush();
+        // A conversion takes many milliseconds, so only what it parses is checked.
+        let _ = open(&writer).and_then(|source| {
+            let mut digests = Digests::default();
+            if let Some(snapshot) = &source.snapshot {
+                digests.add_snapshot(snapshot.data.clone())?;
+            }
+            let mut entries = entries(&source)?.into_iter();
+            entries.try_for_each(|entry| digests.apply(entry.data.to_vec().into()))
+        });
+        if let Some(path) = snapshot {
+            fs::remove_file(path).unwrap();
+        }
+    });
 }

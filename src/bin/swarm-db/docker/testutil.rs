@@ -93,7 +93,8 @@ pub struct Writer {
     segment_path: PathBuf,
     sequence: u64,
     cipher: Cipher,
-    crc: u32,
+    /// The checksum of all records so far.
+    pub crc: u32,
 }
 
 impl Writer {
@@ -129,7 +130,11 @@ impl Writer {
 
     /// Appends a framed and checksummed record to the last segment.
     pub fn record(&mut self, kind: i64, message: &impl Message) {
-        let data = message.encode_to_vec();
+        self.raw_record(kind, message.encode_to_vec());
+    }
+
+    /// Appends a record whose data need not be a valid message.
+    pub fn raw_record(&mut self, kind: i64, data: Vec<u8>) {
         self.crc = crc32c::crc32c_append(self.crc, &data);
         let record = walpb::Record {
             r#type: Some(kind),
