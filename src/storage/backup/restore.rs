@@ -32,7 +32,7 @@ pub fn restore(
     Staging::check(target, STAGING)?;
     backup.verify(observe)?;
     let staging = Staging::begin(target, STAGING)?;
-    require_free(target, backup.header().bytes + OVERHEAD_BYTES)?;
+    require_free(target, backup.header().bytes.saturating_add(OVERHEAD_BYTES))?;
     copy_files(backup, staging.path(), observe)?;
     create_log(backup, &StateDir::open(staging.path())?, ring)?;
     Ok(staging)
@@ -61,7 +61,8 @@ fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<
     for (number, entry) in backup.manifest().files.iter().enumerate() {
         let path = staging.join(&entry.path);
         state_dir::create_dir(files::parent_of(&path))?;
-        let mut file = create(&path, entry.mode)?;
+        // The manifest may have been edited, so it can only grant read access.
+        let mut file = create(&path, state_dir::FILE_MODE | (entry.mode & 0o044))?;
         backup.read(number, &mut meter, |chunk| {
             file.write_all(chunk)
                 .map_err(BackupError::io("write", &path))

@@ -479,3 +479,58 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     prune(temp.path(), NODE, 0, &completed[2]).unwrap();
     assert!(completed[2].exists() && !completed[3].exists());
 }
+
+/// Returns the JSON document in the manifest file of a backup.
+fn read_manifest(backup: &Path) -> String {
+    let text = fs::read_to_string(backup.join(BACKUP_FILE)).unwrap();
+    text.splitn(3, '\n').nth(2).unwrap().to_owned()
+}
+
+/// Replaces that document, with a valid checksum.
+fn forge_manifest(backup: &Path, document: &[u8]) {
+    let digest = ring::digest::digest(&ring::digest::SHA256, document);
+    let checksum = data_encoding::HEXLOWER.encode(digest.as_ref());
+    let header = format!("swarm-manager backup, format 1\nsha256 {checksum}\n");
+    fs::write(
+        backup.join(BACKUP_FILE),
+        [header.as_bytes(), document].concat(),
+    )
+    .unwrap();
+}
+
+#[test]
+fn edited_manifest_cannot_make_files_executable_or_writable() {
+    let temp = tempfile::tempdir().unwrap();
+    let completed = back_up(&TestStore::new(), &temp.path().join("backups"), None).unwrap();
+    let [original, forged] = [0o644, 0o4777].map(|mode| format!("\"mode\": {mode}"));
+    let document = read_manifest(&completed.path);
+    assert!(document.contains(&original));
+    forge_manifest(
+        &completed.path,
+        document.replace(&original, &forged).as_bytes(),
+    );
+    let target = temp.path().join("state");
+    restore_to(&completed.path, None, &target).unwrap();
+    let metadata = fs::metadata(target.join("certificates/swarm-node.crt")).unwrap();
+    assert_eq!(metadata.permissions().mode() & 0o7777, 0o644);
+}
+
+/// The input is the manifest of a real backup, which is restored if it is accepted.
+#[test]
+fn fuzz_backup() {
+    let temp = tempfile::tempdir().unwrap();
+    let completed = back_up(&TestStore::new(), &temp.path().join("backups"), None).unwrap();
+    let seeds = vec![read_manifest(&completed.path).into_bytes()];
+    crate::fuzz::run("backup", seeds, move |document| {
+        forge_manifest(&completed.path, document);
+        let target = temp.path().join("state");
+        if restore_to(&completed.path, None, &target).is_ok() {
+            fs::remove_dir_all(&target).unwrap();
+        }
+        assert_eq!(
+            fs::read_dir(temp.path()).unwrap().count(),
+            1,
+            "files were left behind"
+        );
+    });
+}
