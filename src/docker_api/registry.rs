@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use http::StatusCode;
-use http::header::{ACCEPT, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use http_body_util::{BodyExt as _, Limited};
 use reqwest::{Client, RequestBuilder, Response};
 use ring::digest::{SHA256, digest};
@@ -138,7 +138,19 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
         RegistryAuth::Basic(user, password) => request.basic_auth(user, Some(password)),
         RegistryAuth::Bearer(token) => request.bearer_auth(token),
     };
-    let response = request.send().await.map_err(internal_error)?;
+    let (client, request) = request.build_split();
+    let request = request.map_err(internal_error)?;
+    // A registry on loopback chooses the token server. A redirect to another host drops the header.
+    let (url, host) = (request.url(), request.url().host_str().unwrap_or_default());
+    if request.headers().contains_key(AUTHORIZATION)
+        && url.scheme() != "https"
+        && !is_loopback(host)
+    {
+        return Err(Error::internal(format!(
+            "credentials are not sent to {host} without TLS; give the registry an https token server"
+        )));
+    }
+    let response = client.execute(request).await.map_err(internal_error)?;
     let status = response.status();
     let message = format!("registry responded with {status}");
     match status {
@@ -230,4 +242,38 @@ fn is_loopback(registry: &str) -> bool {
 /// Returns status 500 with the chain of causes.
 fn internal_error(error: impl Into<anyhow::Error>) -> Error {
     Error::internal(format!("{:#}", error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::routing::get;
+
+    use super::*;
+
+    /// Looks up an image with a password, in a registry on loopback whose token server is the same
+    /// listener under the name `token_host`. Returns the error.
+    async fn lookup_error(token_host: &str) -> String {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let challenge = format!(r#"Bearer realm="http://{token_host}:{port}/token""#);
+        let ping =
+            move || async move { (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, challenge)]) };
+        let router = Router::new()
+            .route("/v2/", get(ping))
+            .route("/token", get(|| async { StatusCode::FORBIDDEN }));
+        tokio::spawn(axum::serve(listener, router).into_future());
+        let auth = BASE64URL_NOPAD.encode(br#"{"username":"user","password":"secret"}"#);
+        let result = inspect(&format!("127.0.0.1:{port}/app"), &auth).await;
+        result.unwrap_err().to_string()
+    }
+
+    #[tokio::test]
+    async fn password_is_sent_in_plaintext_only_to_loopback() {
+        let error = lookup_error("127.0.0.1").await;
+        assert!(error.contains("403 Forbidden"), "{error}");
+        // Not a loopback address, although a connection to it would stay on this host.
+        let error = lookup_error("0.0.0.0").await;
+        assert!(error.contains("not sent to 0.0.0.0 without TLS"), "{error}");
+    }
 }
