@@ -10,7 +10,7 @@ use tonic::{Code, Request};
 use super::error::{Error, Result};
 use super::state::LocalNode;
 use crate::api::admin::Actor;
-use crate::api::ids::is_valid_id;
+use crate::api::ids::{ID_PREFIX_LEN_MIN, is_valid_id};
 use crate::api::list::{self, Pages};
 use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
@@ -18,6 +18,7 @@ use crate::api::types::control_server::Control;
 use crate::api::types::*;
 use crate::identity::auth::actor;
 use crate::services::control::{DirectReader, Scan};
+use crate::storage::{StoreObject as _, Table};
 
 /// A connection to the local manager, which forwards requests to the leader.
 pub(crate) struct Client {
@@ -71,7 +72,8 @@ macro_rules! list_and_lookup {
         }
 
         /// Finds an object by full ID, then by name, then by ID prefix. Fails with status 404 if
-        /// there is no match and 400 if there are several.
+        /// there is no match and 400 if there are several. A node chooses its own name, so that
+        /// does not take precedence over the ID prefix of another.
         #[allow(clippy::needless_update)]
         pub(crate) async fn $one(&self, reference: &str) -> Result<$type> {
             let mut matches = Vec::new();
@@ -86,19 +88,19 @@ macro_rules! list_and_lookup {
                     Err(status) => return Err(status.into()),
                 }
             }
-            for filters in [
-                $module::Filters {
+            // An empty prefix would match every object.
+            if matches.is_empty() && !reference.is_empty() {
+                let mut filters = $module::Filters {
                     names: vec![reference.into()],
                     ..Default::default()
-                },
-                $module::Filters {
-                    id_prefixes: vec![reference.into()],
-                    ..Default::default()
-                },
-            ] {
-                // An empty prefix would match every object.
-                if matches.is_empty() && !reference.is_empty() {
-                    matches = self.$list(filters).await?;
+                };
+                matches = self.$list(filters.clone()).await?;
+                if matches.is_empty()
+                    || ($type::TABLE == Table::Node && reference.len() >= ID_PREFIX_LEN_MIN)
+                {
+                    filters.id_prefixes = std::mem::take(&mut filters.names);
+                    matches.retain(|object| !object.id.starts_with(reference));
+                    matches.extend(self.$list(filters).await?);
                 }
             }
             single_match(matches, stringify!($one), reference)

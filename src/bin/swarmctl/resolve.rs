@@ -7,7 +7,9 @@ use anyhow::bail;
 use futures::TryStreamExt as _;
 
 use crate::context::Context;
+use swarm_manager::api::ids::ID_PREFIX_LEN_MIN;
 use swarm_manager::api::list::ListRequest;
+use swarm_manager::api::naming::lower;
 use swarm_manager::api::task::is_down;
 use swarm_manager::api::types::*;
 use swarm_manager::api::{network, pair};
@@ -15,8 +17,6 @@ use swarm_manager::storage::StoreObject;
 
 pub use swarm_manager::api::naming::node_name;
 
-/// The shortest reference that is tried as an ID prefix.
-const ID_PREFIX_LEN_MIN: usize = 4;
 const SUGGESTIONS_MAX: usize = 3;
 /// Minimum [`similarity`] of a suggestion.
 const SIMILARITY_MIN: usize = 3;
@@ -96,28 +96,22 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
     if let Some(response) = if_found(context.control.get_node(merged(request)).await)? {
         return response.node.ok_or_else(|| not_found("node", reference));
     }
-    let request = ListNodesRequest {
-        filters: Some(list_nodes_request::Filters {
-            names: vec![reference.to_string()],
-            ..Default::default()
-        }),
-    };
-    let matches = list_nodes(context, request).await?;
-    if !matches.is_empty() {
-        return single_node(reference, matches);
+    match_node(reference, nodes(context).await?)
+}
+
+/// Returns the only node with this hostname, name or ID prefix. None of them takes precedence,
+/// because a node chooses its own hostname.
+fn match_node(reference: &str, all: Vec<Node>) -> anyhow::Result<Node> {
+    let (matches, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|node| {
+        lower(&node.description().hostname) == lower(reference)
+            || node_name(node) == reference
+            || has_id_prefix(&node.id, reference)
+            || pair::swarmd_id(node).is_some_and(|id| has_id_prefix(id, reference))
+    });
+    if matches.is_empty() || reference.is_empty() {
+        return Err(node_not_found(reference, &others));
     }
-    let all = nodes(context).await?;
-    // The name filter only matches hostnames, not the name in a node's spec.
-    let by_name = all.iter().filter(|node| node_name(node) == reference);
-    let by_name: Vec<Node> = by_name.cloned().collect();
-    if !by_name.is_empty() {
-        return single_node(reference, by_name);
-    }
-    let has_prefix = |node: &Node| has_id_prefix(&node.id, reference);
-    if all.iter().any(has_prefix) {
-        return single_node(reference, all.into_iter().filter(has_prefix).collect());
-    }
-    Err(node_not_found(reference, &all))
+    single_node(reference, matches)
 }
 
 /// Returns the only match. A name shared by a live node and a down one is ambiguous too: if the
@@ -178,11 +172,8 @@ fn similarity(one: &str, other: &str) -> usize {
 }
 
 pub async fn nodes(context: &mut Context) -> anyhow::Result<Vec<Node>> {
-    list_nodes(context, ListNodesRequest::default()).await
-}
-
-async fn list_nodes(context: &Context, request: ListNodesRequest) -> anyhow::Result<Vec<Node>> {
-    Ok(context.pages(merged(request)).await?.try_concat().await?)
+    let pages = context.pages(merged(ListNodesRequest::default())).await?;
+    Ok(pages.try_concat().await?)
 }
 
 /// Returns a node request in which each host is one node, as in the Docker API.
@@ -425,16 +416,42 @@ pub fn cluster_name(cluster: &Cluster) -> &str {
 mod tests {
     use super::*;
 
-    #[test]
-    fn unknown_node_error_suggests_similar_names() {
-        let node = |id: &str, hostname: &str| Node {
+    fn node(id: &str, hostname: &str) -> Node {
+        Node {
             id: id.to_string(),
             description: Some(NodeDescription {
                 hostname: hostname.to_string(),
                 ..Default::default()
             }),
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn hostname_never_wins_over_an_id_or_an_assigned_name() {
+        let mut named = node("cccc3", "host");
+        named
+            .spec
+            .get_or_insert_default()
+            .annotations
+            .get_or_insert_default()
+            .name = "db".into();
+        let resolve = |reference: &str, hostname: &str| {
+            let all = vec![node("aaaa1", "web"), node("bbbb2", hostname), named.clone()];
+            match_node(reference, all).map_or_else(|error| error.to_string(), |node| node.id)
         };
+        for (reference, hostname) in [("aaaa", "aaaa"), ("aaaa", "AAAA"), ("db", "db")] {
+            let result = resolve(reference, hostname);
+            assert!(result.contains("is ambiguous"), "{result}");
+        }
+        assert_eq!(resolve("aaaa", "other"), "aaaa1");
+        assert_eq!(resolve("db", "other"), "cccc3");
+        assert_eq!(resolve("bbbb", "bbbb"), "bbbb2");
+        assert_eq!(resolve("a", "a"), "bbbb2");
+    }
+
+    #[test]
+    fn unknown_node_error_suggests_similar_names() {
         let all = [
             node("aaaa1", "worker-1"),
             node("bbbb2", "worker-2"),

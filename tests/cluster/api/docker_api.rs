@@ -523,3 +523,23 @@ fn large_list_is_paged_on_leader_and_follower() {
         assert_eq!(intact.count(), 5);
     }
 }
+
+#[test]
+fn hostname_does_not_win_over_the_id_prefix_of_another_node() {
+    let manager = Swarmd::start(MANAGER_FLAGS);
+    let client = Client::new(&manager);
+    let id = crate::harness::members::id_of(&manager);
+    let prefix = &id[..12];
+    assert_eq!(client.send_ok(&format!("GET /nodes/{prefix}"))["ID"], id);
+    let _worker =
+        crate::harness::members::start_joiner(&manager, "worker", &["--hostname", prefix]);
+    wait_for("the prefix is ambiguous", TIMEOUT, || {
+        match client.send(&format!("GET /nodes/{prefix}")) {
+            (400, body) if body.to_string().contains("is ambiguous") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    let output = manager.ctl_output(&["node", "promote", prefix]);
+    assert!(crate::harness::failure_stderr(&output).contains("is ambiguous"));
+    assert_eq!(client.send_ok(&format!("GET /nodes/{id}"))["ID"], id);
+}
