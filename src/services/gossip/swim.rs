@@ -45,7 +45,13 @@ const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
 // Limits on the memory that a malicious member can make this one use.
 const BROADCASTS_MAX: usize = 4096;
 const RELAYS_MAX: usize = 1024;
-const NAME_BYTES_MAX: usize = 128;
+/// Engines have names of 12 characters, and networks IDs of 25.
+const NAME_BYTES_MAX: usize = 32;
+const ALIVE_BYTES_MAX: usize = 160;
+/// The most members and network entries in the state that is sent, which keep it below 3 MB. A
+/// larger state is sampled; later exchanges add the rest.
+const SENT_MEMBERS_MAX: usize = 5_000;
+const SENT_ENTRIES_MAX: usize = 20_000;
 
 struct Member {
     /// The member's latest announcement.
@@ -156,15 +162,19 @@ impl Swim {
         std::mem::take(&mut self.packets)
     }
 
-    /// Returns the full state for a push/pull exchange.
+    /// Returns the state for a push/pull exchange.
     pub(crate) fn state(&self) -> PushPull {
         let members = self
             .members
             .values()
+            .choose_multiple(&mut rand::rng(), SENT_MEMBERS_MAX)
+            .into_iter()
             .map(|member| (member.alive.clone(), member.health));
         let entries = self
             .networks
             .iter()
+            .choose_multiple(&mut rand::rng(), SENT_ENTRIES_MAX)
+            .into_iter()
             .map(|((node, network), entry)| NetworkEntry {
                 network_id: network.clone(),
                 lamport_time: entry.lamport_time,
@@ -390,7 +400,7 @@ impl Swim {
         let message = Message::Alive(alive.clone());
         if let Some(addr) = wire::socket_addr(&alive.addr, alive.port)
             && alive.node.len() <= NAME_BYTES_MAX
-            && message.encode().len() <= PACKET_BYTES_MAX
+            && message.encode().len() <= ALIVE_BYTES_MAX
         {
             self.broadcast(Topic::Health(alive.node.clone()), &message);
             let member = Member {

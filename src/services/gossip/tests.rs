@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use super::swim::{Swim, TICK};
-use super::wire::{self, Ack, Event, Message, Ping, WireError};
+use super::wire::{self, Ack, Alive, Event, Message, Ping, WireError};
 use super::*;
 use crate::services::keys::network::{ensure_network_keys, rotate};
 use crate::services::testutil::scaled;
@@ -315,4 +315,66 @@ fn small_input_cannot_decode_to_many_objects() {
         let frame = wire::compress(&Message::PushPull(state).encode()).unwrap();
         assert_eq!(wire::decode_frame(&frame).is_ok(), accepted);
     }
+}
+
+#[test]
+fn key_holder_cannot_inflate_the_state_that_is_sent() {
+    let now = Instant::now();
+    let mut member = Swim::new(addr(1), now);
+    // The largest announcements that are accepted are among these.
+    for (number, padding) in (0..wire::MEMBERS_MAX).zip([0, 48, 64, 1200].into_iter().cycle()) {
+        let node_name = format!("{number:032}");
+        let alive = Alive {
+            incarnation: u32::MAX,
+            node: node_name.clone(),
+            addr: wire::ip_bytes(addr(2).ip()),
+            meta: Some(vec![0; padding].into()),
+            ..Default::default()
+        };
+        member.receive(addr(2), Message::Alive(alive), now);
+        for (network, width) in [(1, 32), (2, 32), (3, 32), (4, 128)] {
+            let event = Event {
+                kind: wire::EVENT_JOIN,
+                lamport_time: u64::MAX,
+                node_name: node_name.clone(),
+                network_id: format!("{network:0width$}"),
+            };
+            member.receive(addr(2), Message::Event(event), now);
+        }
+    }
+    let state = member.state();
+    assert_eq!(
+        (state.members.len(), state.networks.entries.len()),
+        (5_001, 20_000)
+    );
+    assert!(Message::PushPull(state).encode().len() < 3_000_000);
+}
+
+/// The input is a decrypted packet or frame, as a holder of the gossip key can send it.
+#[test]
+fn fuzz_gossip() {
+    let mut sim = Sim::new(3);
+    sim.deliver_overlay_event(wire::EVENT_JOIN, 5);
+    let now = sim.now;
+    let member = sim.host(1);
+    let known = member.state();
+    let state = Message::PushPull(known.clone()).encode();
+    let mut seeds = vec![wire::compress(&state).unwrap(), checksummed(&state), state];
+    (0..10).for_each(|tick| member.tick(now + TICK * tick));
+    seeds.extend(member.take_packets().into_iter().map(|(_, packet)| packet));
+    let [keys, ..] = keyrings();
+    crate::fuzz::run("gossip", seeds, move |plain| {
+        assert!(keys.open(&[], plain).is_err());
+        let mut member = Swim::new(addr(1), now);
+        member.merge(known.clone(), now);
+        for message in wire::decode_packet(plain).unwrap_or_default() {
+            member.receive(addr(2), message, now);
+        }
+        if let Ok(Some(request)) = wire::decode_frame(plain) {
+            member.respond(request, now);
+        }
+        member.tick(now + Duration::from_secs(60));
+        let state = Message::PushPull(member.state());
+        assert_eq!(wire::decode_frame(&state.encode()), Ok(Some(state)));
+    });
 }
