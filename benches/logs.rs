@@ -10,10 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use swarm_manager::api::admin::StatusRequest;
 use swarm_manager::api::admin::admin_client::AdminClient;
+use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::log_broker_client::LogBrokerClient;
+use swarm_manager::api::types::resource_allocator_client::ResourceAllocatorClient;
 use swarm_manager::api::types::{
-    ListenSubscriptionsRequest, LogContext, LogMessage, LogSelector, LogSubscriptionOptions,
-    PublishLogsMessage,
+    AttachNetworkRequest, CreateNetworkRequest, ListenSubscriptionsRequest, LogContext, LogMessage,
+    LogSelector, LogSubscriptionOptions, PublishLogsMessage,
 };
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::services::logbroker::LogReader;
@@ -40,8 +42,26 @@ impl Drop for Manager {
     }
 }
 
+/// Creates the cheapest task on the manager's own node, an attachment, and returns its ID.
+async fn create_task(channel: Channel) -> Result<String> {
+    let mut network = CreateNetworkRequest::default();
+    let spec = network.spec.get_or_insert_default();
+    spec.annotations.get_or_insert_default().name = "logs".into();
+    spec.attachable = true;
+    ControlClient::new(channel.clone())
+        .create_network(network)
+        .await?;
+    let mut attachment = AttachNetworkRequest::default();
+    attachment.config.get_or_insert_default().target = "logs".into();
+    let response = ResourceAllocatorClient::new(channel)
+        .attach_network(attachment)
+        .await?;
+    Ok(response.into_inner().attachment_id)
+}
+
 /// Acts as the agent of the manager's own node, and publishes lines until the subscription ends.
 async fn publish(channel: Channel, node_id: String, batch_lines: usize) -> Result<()> {
+    let task_id = create_task(channel.clone()).await?;
     let mut broker = LogBrokerClient::new(channel);
     let mut requests = broker
         .listen_subscriptions(ListenSubscriptionsRequest {})
@@ -50,8 +70,8 @@ async fn publish(channel: Channel, node_id: String, batch_lines: usize) -> Resul
     let line = LogMessage {
         context: Some(LogContext {
             node_id,
-            service_id: "s".repeat(25),
-            task_id: "t".repeat(25),
+            service_id: String::new(),
+            task_id,
         }),
         timestamp: Some(swarm_manager::api::time::now()),
         data: vec![b'x'; 100],

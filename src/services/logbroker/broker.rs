@@ -4,11 +4,13 @@
 //! subscriptions to serve. For each of those it opens a *publisher*: a `PublishLogs` stream.
 
 use std::collections::{BTreeSet, HashMap};
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, interval_at};
@@ -18,7 +20,7 @@ use tonic::Status;
 use super::subscription::{PAUSED_CLIENTS_MAX, Subscription};
 use crate::api::ids;
 use crate::api::types::{
-    LogSelector, PublishLogsMessage, SubscribeLogsMessage, SubscribeLogsRequest,
+    LogContext, LogSelector, PublishLogsMessage, SubscribeLogsMessage, SubscribeLogsRequest,
     SubscriptionMessage, Task, TaskState,
 };
 use crate::services::leader::reconcile;
@@ -37,6 +39,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum reasons listed in the final status, which has to fit into an HTTP/2 trailer.
 const REASONS_MAX: usize = 20;
+/// Maximum tasks that a publisher remembers.
+const KNOWN_TASKS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 const INCOMPLETE: &str =
     "warning: incomplete log stream. some logs could not be retrieved for the following reasons";
@@ -283,7 +287,9 @@ impl Broker {
         let subscription = subscription
             .filter(|subscription| subscription.expects_logs_from(node_id))
             .ok_or_else(|| Status::not_found("unknown subscription ID"))?;
-        let publisher = Publisher {
+        let mut publisher = Publisher {
+            store: &self.store,
+            services: LruCache::new(KNOWN_TASKS_MAX),
             subscription: &subscription,
             node_id,
         };
@@ -391,18 +397,25 @@ impl Drop for Listener {
 /// A node's publishing stream. If it is dropped before a batch with `close` set has arrived, the
 /// node's logs are reported as incomplete.
 struct Publisher<'a> {
+    store: &'a Store,
+    /// The service of each task that is known to be selected and on the node. The last lines of a
+    /// task may arrive after it is deleted.
+    services: LruCache<String, String>,
     subscription: &'a Subscription,
     node_id: &'a str,
 }
 
 impl Publisher<'_> {
     async fn forward(
-        &self,
+        &mut self,
         mut batches: impl Stream<Item = Result<PublishLogsMessage, Status>> + Unpin,
     ) -> Result<(), Status> {
         let stream_id = self.subscription.positions.lock().open_stream();
         while let Some(mut batch) = batches.try_next().await? {
             self.validate(&batch)?;
+            batch
+                .messages
+                .retain(|line| line.context.as_ref().is_some_and(|c| self.is_genuine(c)));
             if self.subscription.follows() {
                 let mut positions = self.subscription.positions.lock();
                 batch
@@ -420,6 +433,21 @@ impl Publisher<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a line names a selected task of the node, and that task's service.
+    fn is_genuine(&mut self, context: &LogContext) -> bool {
+        if !self.services.contains(&context.task_id)
+            && let Ok(Some(task)) = self.store.view(|tx| tx.get::<Task>(&context.task_id))
+            && let Some(selector) = &self.subscription.message.selector
+            && task.node_id == self.node_id
+            && (selector.service_ids.contains(&task.service_id)
+                || selector.task_ids.contains(&task.id)
+                || selector.node_ids.contains(&task.node_id))
+        {
+            self.services.put(task.id.clone(), task.service_id.clone());
+        }
+        self.services.get(&context.task_id) == Some(&context.service_id)
     }
 
     fn validate(&self, batch: &PublishLogsMessage) -> Result<(), Status> {

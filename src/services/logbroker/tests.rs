@@ -99,11 +99,12 @@ fn web_selector() -> LogSelector {
     }
 }
 
-/// Returns a batch with one line.
+/// Returns a batch with one line of the task that [`Fixture::new`] creates on `node`.
 fn line(subscription_id: &str, node: &str, text: &str) -> PublishLogsMessage {
     let context = Some(LogContext {
         node_id: node.into(),
-        ..Default::default()
+        task_id: node.into(),
+        service_id: "web".into(),
     });
     let messages = vec![LogMessage {
         context,
@@ -347,4 +348,40 @@ async fn reconnected_node_does_not_repeat_lines() {
         read_to_end(client.take(4).boxed()).await,
         ["1", "2", "2", "3"]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn lines_in_the_name_of_another_task_or_service_are_dropped() {
+    let fixture = Fixture::new(&["n1"]).await;
+    fixture.add_task("foreign", "n2", TaskState::Assigned).await;
+    let unselected = Task {
+        id: "unselected".into(),
+        service_id: "db".into(),
+        node_id: "n1".into(),
+        ..Default::default()
+    };
+    fixture
+        .store
+        .update(|tx| tx.create(unselected))
+        .await
+        .unwrap();
+    let mut listener = fixture.listen("n1");
+    let client = fixture.subscribe(web_selector(), /* follow */ false);
+    let id = next_request(&mut listener).await.id;
+    let origins = [
+        ("foreign", "web"),
+        ("invented", "web"),
+        ("unselected", "db"),
+        ("unselected", "web"),
+        ("n1", "web"),
+        ("n1", "db"),
+    ];
+    let batches = origins.map(|(task, service)| {
+        let mut batch = line(&id, "n1", &format!("{task} {service}"));
+        let context = batch.messages[0].context.as_mut().unwrap();
+        (context.task_id, context.service_id) = (task.into(), service.into());
+        batch
+    });
+    fixture.publish("n1", batches.into()).await.unwrap();
+    assert_eq!(read_to_end(client).await, ["n1 web"]);
 }
