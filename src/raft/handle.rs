@@ -401,6 +401,11 @@ impl Handle {
         self.shared.inbox.push_request(Request::TakeLeadership);
     }
 
+    /// Requests a compaction of all applied entries. A busy member may ignore the request.
+    pub(crate) fn drop_applied_entries(&self) {
+        self.shared.inbox.push_request(Request::DropApplied);
+    }
+
     /// Announces the end of leadership whenever the raft thread stalls. Never returns.
     pub(crate) async fn detect_stalls(&self) {
         loop {

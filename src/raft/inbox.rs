@@ -68,6 +68,8 @@ pub(crate) enum Request {
     },
     /// Ask the leader to transfer leadership to this member.
     TakeLeadership,
+    /// Compact the log up to the applied index.
+    DropApplied,
     /// A message could not be delivered to a peer.
     Unreachable { raft_id: u64 },
     /// A peer's process has exited: it closed its connections and refuses new ones.

@@ -55,8 +55,9 @@ impl PeerLimits {
 enum Cause {
     Interval,
     Size,
-    /// A peer cannot process an applied entry. Nothing is kept, so the peer gets a snapshot.
-    UnsupportedEntry,
+    /// An applied entry must go: a peer cannot process it, or it holds a replaced key. Nothing is
+    /// kept, so lagging peers get a snapshot.
+    UnwantedEntry,
 }
 
 /// A repair that waits for a successful verification of the state machine.
@@ -182,11 +183,11 @@ impl Compactor {
         Ok(None)
     }
 
-    /// Schedules dropping all applied entries, because a peer cannot process one of them. Does
-    /// nothing if another compaction is already requested or in progress.
+    /// Schedules dropping all applied entries. Does nothing if another compaction is already
+    /// requested or in progress.
     pub(crate) fn request_drop_applied(&mut self) {
         if self.syncing.is_none() {
-            self.requested.get_or_insert(Cause::UnsupportedEntry);
+            self.requested.get_or_insert(Cause::UnwantedEntry);
         }
     }
 
@@ -270,7 +271,7 @@ impl Compactor {
             .syncing
             .take_if(|_| progress.synced >= self.started_at_index)?
         {
-            Cause::UnsupportedEntry => return Some(progress.synced),
+            Cause::UnwantedEntry => return Some(progress.synced),
             Cause::Size => progress
                 .retention
                 .slow_follower_entries

@@ -481,6 +481,7 @@ impl<L: LogStore> Node<L> {
                     self.raw.transfer_leader(self.raw.raft.id)
                 }
                 Request::TakeLeadership => {}
+                Request::DropApplied => self.compactor.request_drop_applied(),
                 Request::Unreachable { raft_id } => self.raw.report_unreachable(raft_id),
                 Request::PeerExited { raft_id } => {
                     self.timer

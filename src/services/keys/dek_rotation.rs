@@ -3,6 +3,9 @@
 //! The node key file holds the new key as *pending* until all data has been re-encrypted. A
 //! rotation is due if that file has a request flag, or a pending key left by an interrupted run. A
 //! dedicated thread checks the file periodically and when woken, and retries failures.
+//!
+//! After the root CA key was re-encrypted, the thread drops the log entries that hold its earlier
+//! form and then rotates, so that no copy that remains in a file can be decrypted.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,6 +15,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::root_key::reencrypted_at;
 use crate::identity::KeyFile;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::raft::Handle;
@@ -21,6 +25,7 @@ use crate::storage::dek_rotation::{self, Phase, RotationError, RotationProgress}
 
 /// Interval between checks, and between retries of a failed rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A handle to the DEK rotation thread. Cheap to clone.
@@ -77,7 +82,7 @@ impl DekRotator {
         Ok(())
     }
 
-    /// Wakes the thread after a change to the key file.
+    /// Wakes the thread after a change to the key file or the cluster object.
     pub(crate) fn wake(&self) {
         if let Some(thread) = &self.thread {
             thread.unpark();
@@ -93,6 +98,16 @@ impl DekRotator {
 impl Shared {
     fn run(&self, store: &Store, raft: &Handle) {
         while !self.stop.is_cancelled() {
+            if reencrypted_at(store).is_some_and(|index| (1..=index).contains(&raft.status().first))
+            {
+                // The request must be durable first: only the entries show that one is needed.
+                match self.keys.request_rotation() {
+                    Ok(()) => raft.drop_applied_entries(),
+                    Err(error) => tracing::error!(%error, "cannot request data key rotation"),
+                }
+                thread::park_timeout(COMPACTION_POLL_INTERVAL);
+                continue;
+            }
             if !self.keys.deks().rotation_due() {
                 thread::park_timeout(POLL_INTERVAL);
                 continue;

@@ -50,6 +50,7 @@ impl Autolock {
                     false
                 }
             };
+            self.dek_rotator.wake();
             let retry_at = (!up_to_date).then(|| Instant::now() + RETRY_DELAY);
             // The event's content is irrelevant: the next iteration rereads the cluster.
             tokio::select! {
@@ -75,7 +76,6 @@ impl Autolock {
             Ok(KekChange::Unchanged) => {}
             Ok(KekChange::Locked) => {
                 tracing::info!("autolock enabled; restarting this manager requires the unlock key");
-                self.dek_rotator.wake();
                 self.renewal.request();
             }
             Ok(KekChange::Replaced) => {

@@ -5,6 +5,9 @@
 //! transaction reads the key, applies [`CaPassphrases::protect`] and writes it back, so it cannot
 //! undo a concurrent root change. During a root CA rotation, it re-encrypts both CA keys.
 //!
+//! Earlier log entries and database files still hold the key as it was. The transaction therefore
+//! leaves a record, from which each manager learns to erase them ([`reencrypted_at`]).
+//!
 //! A Docker Engine leader cannot sign with an encrypted key, so a plaintext key is not encrypted
 //! while an Engine is a manager. Engines are recognized by their node description.
 
@@ -14,12 +17,31 @@ use tonic::{Request, Response, Status};
 
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
 use crate::api::admin::{ProtectRootKeyRequest, RootKeyState};
-use crate::api::types::{Cluster, Node, NodeRole, RootCa};
+use crate::api::types::{Cluster, Node, NodeRole, Resource, RootCa};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::find_engine_manager;
+use crate::services::records::{self, Record};
 use crate::services::server::store_status;
-use crate::storage::{By, Store, StoreError, Tx};
+use crate::storage::{By, Store, StoreError, StoreObject as _, Tx};
+
+const RECORD_ID: &str = "root-key-reencryption";
+
+/// The record of the latest re-encryption. Only its version matters.
+#[derive(prost::Message)]
+struct Reencryption {}
+
+impl Record for Reencryption {
+    const KIND: &'static str = "swarmmanager.root-key";
+    const TYPE_URL: &'static str = "type.googleapis.com/google.protobuf.Empty";
+    const DESCRIPTION: &'static str = "Latest re-encryption of the root CA key";
+}
+
+/// Returns the last log index before the latest re-encryption of the CA key, if there was one.
+pub(super) fn reencrypted_at(store: &Store) -> Option<u64> {
+    let record = store.view(|tx| tx.get::<Resource>(RECORD_ID)).ok()??;
+    Some(record.version())
+}
 
 /// An error re-encrypting the CA key, which is left unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -158,6 +180,7 @@ fn reencrypt_keys(
         return Err(RootKeyError::Engine(node_id));
     }
     tx.update(cluster)?;
+    records::put(tx, RECORD_ID, &Reencryption {})?;
     Ok(true)
 }
 

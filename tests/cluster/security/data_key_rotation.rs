@@ -139,3 +139,28 @@ async fn rotation_retries_when_key_file_is_unwritable() {
     wait_rotated(&node, &initial_headers).await;
     assert!(node.is_running());
 }
+
+#[tokio::test]
+async fn passphrase_that_is_added_later_erases_the_plain_ca_key() {
+    let mut node = Swarmd::start(&[]);
+    let initial_headers = key_headers(&node);
+    let log = |node: &Swarmd| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"));
+        command.args(["log", "--objects", "--show-secrets", "--format=json"]);
+        crate::harness::stdout(command.arg(node.state_dir()).output().unwrap()).unwrap()
+    };
+    node.stop();
+    assert!(log(&node).contains("caKey"), "{}", log(&node));
+    node.env
+        .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "secret".into()));
+    node.start_and_wait_ready();
+    // The data key that could decrypt stale copies in the files is gone too.
+    wait_rotated(&node, &initial_headers).await;
+    node.stop();
+    assert!(!log(&node).contains("caKey"), "{}", log(&node));
+    node.start_and_wait_ready();
+    assert_eq!(
+        node.ctl_json(&["cluster", "status"])["rootKey"]["protection"],
+        "current"
+    );
+}
