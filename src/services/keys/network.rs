@@ -7,18 +7,23 @@
 //!
 //! The first keys are written together with the cluster object. The time of each rotation is
 //! committed with the new keys, so leader changes neither postpone nor repeat it.
+//!
+//! A removed node knows all current keys, so its removal is followed by as many rotations as
+//! replace them. An Engine that misses two rotations cannot follow, so they are spaced out, and
+//! wait for Engines that have missed the previous one.
 
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
+use crate::api::naming::is_docker_engine;
 use crate::api::time;
 use crate::api::types::encryption_key::Algorithm;
-use crate::api::types::{Cluster, EncryptionKey, Resource};
+use crate::api::types::{Cluster, EncryptionKey, Node, Resource, node_status};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::records::{self, Record};
-use crate::storage::{StoreError, Tx};
+use crate::storage::{By, StoreError, Tx};
 
 /// Subsystem of the keys that encrypt gossip.
 pub(crate) const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
@@ -29,8 +34,8 @@ const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 const KEYS_PER_SUBSYSTEM: usize = 3;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
-/// Minimum time between two rotations by the same leader, even if its clock jumps.
-const ROTATION_GAP_MIN: Duration = Duration::from_secs(3600);
+/// Minimum time between two rotations. By then an Engine has the new keys or is no longer ready.
+const ROTATION_GAP_MIN: Duration = Duration::from_secs(60);
 /// Interval between checks. A new leader also waits this long before its first check, so that
 /// nodes can reconnect before a rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,8 +44,22 @@ const RECORD_ID: &str = "network-key-rotation";
 /// The record of the latest rotation.
 #[derive(prost::Message)]
 struct Rotation {
+    /// Zero before the first rotation.
     #[prost(int64, tag = "1")]
     unix_seconds: i64,
+    /// The number of keys per subsystem that a removed node knows.
+    #[prost(uint32, tag = "3")]
+    exposed_keys: u32,
+}
+
+impl Rotation {
+    fn load(tx: &Tx) -> Result<Rotation, StoreError> {
+        let stored = tx.get::<Resource>(RECORD_ID)?;
+        Ok(stored
+            .as_deref()
+            .and_then(records::read)
+            .unwrap_or_default())
+    }
 }
 
 impl Record for Rotation {
@@ -92,6 +111,26 @@ fn add_key(cluster: &mut Cluster, subsystem: &str) {
     });
 }
 
+/// Schedules the replacement of all current keys.
+pub(crate) fn request_replacement(tx: &mut Tx) -> Result<(), StoreError> {
+    let mut rotation = Rotation::load(tx)?;
+    rotation.exposed_keys = KEYS_PER_SUBSYSTEM as u32;
+    records::put(tx, RECORD_ID, &rotation)
+}
+
+/// Returns whether an Engine may have missed the rotation at Unix time `rotated_at` and could still
+/// follow. One that has been away for two periods has missed two rotations anyway.
+fn has_lagging_engine(tx: &Tx, rotated_at: i64, now: i64) -> Result<bool, StoreError> {
+    let earliest = now - 2 * ROTATION_PERIOD.as_secs() as i64;
+    let latest = rotated_at.saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
+    Ok(tx.find::<Node>(By::All)?.iter().any(|node| {
+        let away_since = node.meta().updated_at.unwrap_or_default().seconds;
+        is_docker_engine(node)
+            && node.status().state() != node_status::State::Ready
+            && (earliest..latest).contains(&away_since)
+    }))
+}
+
 /// Rotates the keys if they are due at Unix time `now`. Returns the new Lamport clock, or `None` if
 /// they are not due. `waited` is the monotonic time since this leader last rotated, or took over.
 fn rotate_if_due(
@@ -101,24 +140,32 @@ fn rotate_if_due(
     waited: Duration,
 ) -> Result<Option<u64>, StoreError> {
     let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
-    let stored = tx.get::<Resource>(RECORD_ID)?;
-    let rotated_at = match stored.as_deref().and_then(records::read::<Rotation>) {
-        Some(rotation) => rotation.unix_seconds,
-        None => cluster.meta().created_at.unwrap_or_default().seconds,
+    let mut rotation = Rotation::load(tx)?;
+    // A wrong clock may have stored a time in the future. `waited` then triggers the rotation
+    // instead.
+    let age = |since: i64| {
+        Duration::from_secs(u64::try_from(now.saturating_sub(since)).unwrap_or(0)).max(waited)
     };
-    // A wrong clock may have stored a `rotated_at` in the future. `waited` then triggers the
-    // rotation instead.
-    let age = u64::try_from(now.saturating_sub(rotated_at)).unwrap_or(0);
-    if Duration::from_secs(age).max(waited) < ROTATION_PERIOD {
+    let period_start = match rotation.unix_seconds {
+        0 => cluster.meta().created_at.unwrap_or_default().seconds,
+        rotated_at => rotated_at,
+    };
+    let is_due = age(period_start) >= ROTATION_PERIOD
+        || (rotation.exposed_keys > 0
+            && age(rotation.unix_seconds) >= ROTATION_GAP_MIN
+            && !has_lagging_engine(tx, rotation.unix_seconds, now)?);
+    if !is_due {
         return Ok(None);
     }
-    records::put(tx, RECORD_ID, &Rotation { unix_seconds: now })?;
+    rotation.unix_seconds = now;
+    rotation.exposed_keys = rotation.exposed_keys.saturating_sub(1);
+    records::put(tx, RECORD_ID, &rotation)?;
     let mut cluster = Cluster::clone(&cluster);
     rotate(&mut cluster);
     Ok(Some(tx.update(cluster)?.encryption_key_lamport_clock))
 }
 
-/// The leader service that rotates the network keys every 12 hours.
+/// The leader service that rotates the network keys every 12 hours and after removals.
 pub(crate) struct KeyManager;
 
 impl LeaderService for KeyManager {
@@ -233,5 +280,54 @@ mod tests {
         // The recorded rotation is now in the future, so only monotonic time can trigger the next.
         let overdue = store.update(|tx| rotate_if_due(tx, "c", created, ROTATION_PERIOD));
         assert!(overdue.await.unwrap().is_some());
+    }
+
+    /// Returns the seconds after `start` at which a check every ten seconds rotates, for an hour.
+    async fn rotations_from(store: &TestStore, start: i64) -> Vec<i64> {
+        let mut rotations = Vec::new();
+        for seconds in (0..3600).step_by(10) {
+            let rotated =
+                store.update(|tx| rotate_if_due(tx, "c", start + seconds, Duration::ZERO));
+            rotations.extend(rotated.await.unwrap().map(|_| seconds));
+        }
+        rotations
+    }
+
+    #[tokio::test]
+    async fn removal_replaces_every_key_that_the_node_knew() {
+        let store = TestStore::new();
+        let known = store.update(|tx| tx.create(cluster())).await.unwrap();
+        store.update(request_replacement).await.unwrap();
+        assert_eq!(
+            rotations_from(&store, time::now().seconds).await,
+            [0, 60, 120]
+        );
+        let current = store.view(|tx| tx.get::<Cluster>("c")).unwrap().unwrap();
+        let mut keys = current.network_bootstrap_keys.iter();
+        assert!(keys.all(|key| !known.network_bootstrap_keys.contains(key)));
+    }
+
+    #[tokio::test]
+    async fn replacement_waits_for_an_engine_that_missed_a_rotation() {
+        let store = TestStore::new();
+        store.update(|tx| tx.create(cluster())).await.unwrap();
+        let mut engine = Node {
+            id: "n1".into(),
+            ..Default::default()
+        };
+        let description = engine.description.get_or_insert_default();
+        description.engine.get_or_insert_default().engine_version = "28.0.0".into();
+        let engine = store.update(|tx| tx.create(engine)).await.unwrap();
+        store.update(request_replacement).await.unwrap();
+        let now = time::now().seconds;
+        assert_eq!(rotations_from(&store, now).await, [0]);
+
+        let mut engine = Node::clone(&engine);
+        engine
+            .status
+            .get_or_insert_default()
+            .set_state(node_status::State::Ready);
+        store.update(|tx| tx.update(engine)).await.unwrap();
+        assert_eq!(rotations_from(&store, now + 3600).await, [0, 60]);
     }
 }
