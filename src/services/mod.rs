@@ -23,6 +23,7 @@ pub mod logbroker;
 pub(crate) mod members;
 pub(crate) mod migration;
 pub mod monitor;
+mod node_limits;
 pub mod orchestrator;
 mod progress;
 pub(crate) mod records;

@@ -138,7 +138,8 @@ fn admit_in_tx(
         annotations: token.as_ref().map(tokens::ValidToken::annotations),
         desired_role: role as i32,
         membership: Membership::Accepted as i32,
-        availability: request.availability,
+        // An unknown value would make later updates of the spec invalid.
+        availability: request.availability().into(),
     };
     let mut node = Node {
         id: new_id(),

@@ -24,7 +24,8 @@ use super::local_path::UNLOCK_GRACE;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
     AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, PeriodInUse, RECONNECT_TIME,
-    RECONNECT_TIME_PER_NODE, Settings, grace_from_label, heartbeat_period, jittered_period,
+    RECONNECT_TIME_PER_NODE, REVISION_PERIOD, REVISIONS_MAX, Settings, grace_from_label,
+    heartbeat_period, jittered_period,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -32,6 +33,7 @@ use crate::api::time;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, EncryptionKey, Node, WeightedPeer};
 use crate::services::leader::Term;
+use crate::services::server::quota::RateLimiter;
 use crate::storage::{
     Action, AnyObject, By, Change, Interest, RecvError, Store, StoreError, Subscription, Table,
 };
@@ -81,6 +83,8 @@ pub(crate) struct ActiveTerm {
     pub counters: Arc<Counters>,
     /// Rate limiter shared by all assignment streams.
     pub pacer: Pacer,
+    /// Limits each node's revisions of task statuses.
+    pub revisions: RateLimiter,
     /// Limits concurrent registrations.
     pub registration_permits: Arc<Semaphore>,
     /// Limits the blocking threads that assignment streams use.
@@ -116,6 +120,7 @@ impl ActiveTerm {
             assignment_load_permits: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
             registration_permits: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
+            revisions: RateLimiter::new(REVISIONS_MAX, REVISION_PERIOD),
             settings,
             registry,
             writer,

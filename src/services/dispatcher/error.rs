@@ -43,12 +43,6 @@ pub enum DispatcherError {
     VolumesUnsupported,
     #[error("status of task {task_id} has unknown state {state}")]
     UnknownTaskState { task_id: String, state: i32 },
-    #[error("{what} is too large: {bytes} bytes, limit {bytes_max}")]
-    TooLarge {
-        what: String,
-        bytes: usize,
-        bytes_max: usize,
-    },
     /// Holds a description of the write that timed out.
     #[error("timed out writing {0}: the manager is busy; try again")]
     Busy(String),
@@ -69,9 +63,9 @@ impl From<DispatcherError> for Status {
         let code = match error {
             DispatcherError::Stopped | DispatcherError::MustDisconnect => Code::Aborted,
             DispatcherError::NotRegistered | DispatcherError::NodeNotFound => Code::NotFound,
-            DispatcherError::SessionInvalid
-            | DispatcherError::UnknownTaskState { .. }
-            | DispatcherError::TooLarge { .. } => Code::InvalidArgument,
+            DispatcherError::SessionInvalid | DispatcherError::UnknownTaskState { .. } => {
+                Code::InvalidArgument
+            }
             DispatcherError::TooManyRegistrations(_)
             | DispatcherError::Busy(_)
             | DispatcherError::NotLocal

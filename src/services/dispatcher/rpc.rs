@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::active::ActiveTerm;
@@ -13,19 +12,20 @@ use super::feed::Feed;
 use super::local_path::LocalPath;
 use super::registry::session::LiveSession;
 use super::session::{self, Registration};
-use super::settings::{STATUS_BYTES_MAX, STATUS_TEXT_BYTES_MAX};
 use super::writes::{NodeUpdate, TaskReport};
 use super::{Dispatcher, assignments, task_stream};
 use crate::api::types::dispatcher_server::Dispatcher as DispatcherApi;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
 use crate::api::types::{
     AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, Node,
-    SessionMessage, SessionRequest, Task, TaskState, TaskStatus, TasksMessage, TasksRequest,
+    SessionMessage, SessionRequest, Task, TaskState, TasksMessage, TasksRequest,
     UpdateTaskStatusRequest, UpdateTaskStatusResponse, UpdateVolumeStatusRequest,
     UpdateVolumeStatusResponse,
 };
-use crate::api::{pair, time};
+use crate::api::{pair, task, time};
 use crate::identity::Caller;
+use crate::services::node_limits::truncate_status;
+use crate::services::server::quota::Holder;
 
 impl Dispatcher {
     /// Returns the authenticated caller, which must have a node ID, and the current term.
@@ -56,23 +56,37 @@ impl ActiveTerm {
 
     /// Validates status updates. Skips those without a status or for a deleted task, so that the
     /// agent does not retry them forever. A task of another node fails the whole request.
+    ///
+    /// A task has few states, so reports that advance it are always stored. *Revisions*, which
+    /// change a status but not its state, are skipped beyond the node's rate limit.
     fn validate_reports(
         &self,
         node_id: &Arc<str>,
         updates: Vec<TaskStatusUpdate>,
     ) -> Result<Vec<TaskReport>, DispatcherError> {
+        let holder = Some(Holder::Node(node_id.to_string()));
         self.store.view(|tx| {
             let mut reports = Vec::with_capacity(updates.len());
             for TaskStatusUpdate { task_id, status } in updates {
                 let Some(mut status) = status else { continue };
-                truncate_messages(&mut status);
-                check_status(&task_id, &status)?;
                 let Some(task) = tx.get::<Task>(&task_id)? else {
                     continue;
                 };
                 if task.node_id.as_str() != &**node_id {
                     return Err(DispatcherError::ForeignTask);
                 }
+                let (state, stored) = (status.state, task.status());
+                if TaskState::try_from(state).is_err() {
+                    return Err(DispatcherError::UnknownTaskState { task_id, state });
+                }
+                truncate_status(&mut status, &task);
+                let is_revision = state == stored.state && status != *stored;
+                let is_excess = is_revision && self.revisions.blocked_until(&holder).is_some();
+                // A node knows the IDs of its attachments before they are allocated and assigned.
+                if is_excess || stored.state < task::ASSIGNED {
+                    continue;
+                }
+                self.revisions.charge(&holder, is_revision.into());
                 reports.push(TaskReport {
                     node_id: Arc::clone(node_id),
                     task_id,
@@ -82,35 +96,6 @@ impl ActiveTerm {
             Ok(reports)
         })
     }
-}
-
-/// Truncates the messages of an oversized status, which may quote the task's spec. Rejecting it
-/// would end the node's session, and the agent would resend it in every new session.
-fn truncate_messages(status: &mut TaskStatus) {
-    if status.encoded_len() <= STATUS_BYTES_MAX {
-        return;
-    }
-    for text in [&mut status.message, &mut status.err] {
-        text.truncate(text.floor_char_boundary(STATUS_TEXT_BYTES_MAX));
-    }
-}
-
-fn check_status(task_id: &str, status: &TaskStatus) -> Result<(), DispatcherError> {
-    if TaskState::try_from(status.state).is_err() {
-        return Err(DispatcherError::UnknownTaskState {
-            task_id: task_id.to_owned(),
-            state: status.state,
-        });
-    }
-    let bytes = status.encoded_len();
-    if bytes > STATUS_BYTES_MAX {
-        return Err(DispatcherError::TooLarge {
-            what: format!("status of task {task_id}"),
-            bytes,
-            bytes_max: STATUS_BYTES_MAX,
-        });
-    }
-    Ok(())
 }
 
 #[tonic::async_trait]
@@ -146,7 +131,7 @@ impl DispatcherApi for Dispatcher {
                 request.session_id,
                 request.description,
                 &managers,
-            )?
+            )
         };
         let session = active.open_session(registration).await?;
         let stream = session.open_stream()?;

@@ -12,7 +12,6 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 
@@ -22,11 +21,12 @@ use super::feed::{Feed, FeedSender, feed};
 use super::local_path::{LocalPath, REDIRECT_DELAY};
 use super::registry::duplicate_node::MESSAGE_DUPLICATE;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
-use super::settings::{AGENT_TIMEOUT, DESCRIPTION_BYTES_MAX};
-use super::writes::NodeUpdate;
+use super::settings::AGENT_TIMEOUT;
+use super::writes::{NodeUpdate, updated_node};
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
 use crate::identity::Caller;
+use crate::services::node_limits::truncate_description;
 use crate::storage::{Action, EventBatch, Interest, RecvError, Store, Subscription, Table};
 
 /// Starts a session stream.
@@ -221,12 +221,14 @@ fn usable_managers(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
     managers.iter().filter(usable).cloned().collect()
 }
 
-/// A validated session request.
+/// A session request of bounded size.
 pub(crate) struct Registration {
     node_id: String,
     /// The session to resume, or empty.
     session_id: String,
     description: Option<NodeDescription>,
+    /// Whether `description` had to be truncated.
+    is_truncated: bool,
     /// The caller's host, if known.
     host: Option<String>,
     /// The node ID of the follower that forwarded the request, if any.
@@ -234,34 +236,27 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
-    /// Validates a request. A caller without a remote address is a manager's own agent, or the
+    /// Bounds a request. A caller without a remote address is a manager's own agent, or the
     /// Engine that is paired with `manager_id`, so its host comes from `managers`.
     pub(crate) fn new(
         caller: &Caller,
         manager_id: Option<&str>,
         session_id: String,
-        description: Option<NodeDescription>,
+        mut description: Option<NodeDescription>,
         managers: &[WeightedPeer],
-    ) -> Result<Registration, DispatcherError> {
-        let bytes = description.as_ref().map_or(0, NodeDescription::encoded_len);
-        if bytes > DESCRIPTION_BYTES_MAX {
-            return Err(DispatcherError::TooLarge {
-                what: format!("description of node {}", caller.node_id),
-                bytes,
-                bytes_max: DESCRIPTION_BYTES_MAX,
-            });
-        }
+    ) -> Registration {
         let host = match caller.remote_addr {
             Some(addr) => Some(addr.ip().to_canonical().to_string()),
             None => advertised_host(manager_id.unwrap_or(&caller.node_id), managers),
         };
-        Ok(Registration {
+        Registration {
             node_id: caller.node_id.clone(),
             session_id,
+            is_truncated: description.as_mut().is_some_and(truncate_description),
             description,
             host,
             forwarder: caller.forwarded_by.clone(),
-        })
+        }
     }
 }
 
@@ -304,23 +299,24 @@ impl ActiveTerm {
         _permit: OwnedSemaphorePermit,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = registration.node_id.as_str();
-        if self.store.view(|tx| tx.get::<Node>(node_id))?.is_none() {
-            return Err(DispatcherError::NodeNotFound);
-        }
-        let (request_number, is_resuming) = self.admit(&registration)?;
-        // If two processes share the node's identity, the stored address and description are kept.
-        let update = match self.duplicate_host(&registration).filter(|_| !is_resuming) {
-            None => NodeUpdate {
-                addr: registration.host.clone(),
-                description: registration.description.clone(),
-                ..NodeUpdate::ready()
-            },
-            Some(duplicate_host) => {
-                let from = &registration.host;
-                tracing::error!(node_id, from, duplicate_host, "node is {MESSAGE_DUPLICATE}");
-                NodeUpdate::new(NodeState::Ready, MESSAGE_DUPLICATE)
-            }
+        let node = self.store.view(|tx| tx.get::<Node>(node_id))?;
+        let node = node.ok_or(DispatcherError::NodeNotFound)?;
+        let mut update = NodeUpdate {
+            addr: registration.host.clone(),
+            description: registration.description.clone(),
+            ..NodeUpdate::ready()
         };
+        let changes_node = updated_node(&node, &update).is_some();
+        let (request_number, is_resuming) = self.admit(&registration, changes_node)?;
+        if registration.is_truncated && changes_node {
+            tracing::warn!(node_id, "node description is too large; truncated it");
+        }
+        // If two processes share the node's identity, the stored address and description are kept.
+        if let Some(duplicate_host) = self.duplicate_host(&registration).filter(|_| !is_resuming) {
+            let from = &registration.host;
+            tracing::error!(node_id, from, duplicate_host, "node is {MESSAGE_DUPLICATE}");
+            update = NodeUpdate::new(NodeState::Ready, MESSAGE_DUPLICATE);
+        }
         let written = self.writer.update_node_with_ack(node_id, update);
         let Some(Ok(written)) = self.cancel.run_until_cancelled(written).await else {
             return Err(DispatcherError::Stopped);
@@ -342,8 +338,12 @@ impl ActiveTerm {
 
     /// Applies the rate limit to a request and extends the node's deadline. Returns the request's
     /// sequence number and whether it resumes the current session. A resuming request is exempt
-    /// from the rate limit.
-    fn admit(&self, registration: &Registration) -> Result<(u64, bool), DispatcherError> {
+    /// from the rate limit unless it changes the stored node.
+    fn admit(
+        &self,
+        registration: &Registration,
+        changes_node: bool,
+    ) -> Result<(u64, bool), DispatcherError> {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let period = self.settings.rate_limit_period;
         let node_id = registration.node_id.as_str();
@@ -352,7 +352,7 @@ impl ActiveTerm {
             let is_resuming = registry
                 .heartbeat(node_id, &registration.session_id, deadline)
                 .is_ok();
-            if !is_resuming {
+            if !is_resuming || changes_node {
                 registry
                     .admit(node_id, Instant::now(), period, deadline)
                     .inspect_err(|_| self.counters.registrations_refused.add(1))?;
@@ -446,9 +446,7 @@ mod tests {
     }
 
     fn host(remote_addr: Option<&str>, managers: &[WeightedPeer]) -> Option<String> {
-        Registration::new(&caller(remote_addr), None, String::new(), None, managers)
-            .unwrap()
-            .host
+        Registration::new(&caller(remote_addr), None, String::new(), None, managers).host
     }
 
     #[test]
@@ -469,16 +467,5 @@ mod tests {
             "fd00::1"
         );
         assert_eq!(host(None, &[]), None);
-    }
-
-    #[test]
-    fn oversized_description_is_rejected() {
-        let description = NodeDescription {
-            hostname: "x".repeat(DESCRIPTION_BYTES_MAX),
-            ..Default::default()
-        };
-        let rejected =
-            Registration::new(&caller(None), None, String::new(), Some(description), &[]);
-        assert!(matches!(rejected, Err(DispatcherError::TooLarge { .. })));
     }
 }

@@ -32,15 +32,10 @@ pub(crate) const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
 /// Node label with extra time, such as `2m`, before a node on an unreliable link is marked down.
 pub(crate) const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 
-/// Maximum size of an encoded task status, which must fit in a raft entry (1.5 MiB) with its task.
-/// Typical statuses have a few hundred bytes.
-pub(crate) const STATUS_BYTES_MAX: usize = 256 * 1024;
-
-/// Length to which the messages of an oversized status are truncated.
-pub(crate) const STATUS_TEXT_BYTES_MAX: usize = 64 * 1024;
-
-/// Maximum size of an encoded node description, which must fit in a raft entry with its node.
-pub(crate) const DESCRIPTION_BYTES_MAX: usize = 1024 * 1024;
+/// The most task statuses that a node may revise in a period without advancing their states, as an
+/// Engine does for all its tasks after a restart.
+pub(crate) const REVISIONS_MAX: usize = 2_000;
+pub(crate) const REVISION_PERIOD: Duration = Duration::from_secs(60);
 
 /// Number of heartbeat periods without a heartbeat after which a node is marked down.
 pub(crate) const GRACE_PERIODS: u32 = 3;

@@ -317,7 +317,7 @@ impl Tx {
     }
 
     /// Returns the size of the encoded request.
-    pub(super) fn request_bytes(&self) -> usize {
+    pub(crate) fn request_bytes(&self) -> usize {
         self.bytes
     }
 

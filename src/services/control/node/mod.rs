@@ -31,7 +31,9 @@ use crate::identity::Caller;
 use crate::identity::keys::ca_key;
 use crate::raft::MemberView;
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
+use crate::services::keys::network;
 use crate::services::members;
+use crate::services::node_limits::truncate_description;
 use crate::storage::{By, ReadTx, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
@@ -88,6 +90,8 @@ impl ControlService {
         let group = self.members.clone();
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Node>> {
             let mut node = fetch_for_update::<Node>(tx, &request.node_id)?;
+            pair::preserve_record(&node, &mut spec);
+            let (mut current, requested) = (node.spec().clone(), spec.clone());
             let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
                 if is_desired_manager(node) && desired_role == NodeRole::Worker {
                     check_demotion(tx, node, members.as_deref(), force)?;
@@ -103,14 +107,16 @@ impl ControlService {
                 // The role belongs to the swarmd node; the Engine stays a worker.
                 let mut swarmd = fetch_for_update::<Node>(tx, id)?;
                 check_role(tx, &swarmd)?;
+                current.desired_role = swarmd.spec().desired_role;
                 swarmd.spec.get_or_insert_default().desired_role = spec.desired_role;
                 tx.update(swarmd)?;
                 spec.set_desired_role(NodeRole::Worker);
             } else {
                 check_role(tx, &node)?;
             }
-            pair::preserve_record(&node, &mut spec);
-            set_version(&mut node, version);
+            if !only_drains_or_demotes(&current, &requested) {
+                set_version(&mut node, version);
+            }
             node.spec = Some(spec);
             Ok(tx.update(node)?)
         };
@@ -144,15 +150,22 @@ impl ControlService {
         let control = self.clone();
         self.write(async move {
             let id = request.node_id.as_str();
-            let remove = |tx: &mut Tx, id: &str| remove(tx, id, members.as_deref(), &removal);
-            let orphan_outcome = control.transact(|tx: &mut Tx| {
+            let mut unfinished = Vec::new();
+            let mut remove = |tx: &mut Tx, id: &str| -> ControlResult<()> {
+                if remove(tx, id, members.as_deref(), &removal)? == OrphanOutcome::NeedsBatches {
+                    unfinished.push(id.to_owned());
+                }
+                Ok(())
+            };
+            let removed = control.transact(|tx: &mut Tx| {
                 if merge_pairs {
-                    pairs::remove_swarmd(tx, id, remove)?;
+                    pairs::remove_swarmd(tx, id, &mut remove)?;
                 }
                 remove(tx, id)
             });
-            if orphan_outcome.await? == OrphanOutcome::NeedsBatches {
-                orphans::orphan_with_retries(&control.store, id).await?;
+            removed.await?;
+            for id in unfinished {
+                orphans::orphan_with_retries(&control.store, &id).await?;
             }
             Ok(())
         })
@@ -215,6 +228,19 @@ fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
     known_enum::<NodeRole>("desired role", spec.desired_role)
 }
 
+/// Returns whether `new` drains or demotes a node and otherwise equals its `current` spec. Such an
+/// update overwrites no other change, so its version is not checked. A node can raise its own
+/// version at will, and could otherwise make every attempt fail.
+fn only_drains_or_demotes(current: &NodeSpec, new: &NodeSpec) -> bool {
+    let is_requested = if new.desired_role == current.desired_role {
+        new.availability() == node_spec::Availability::Drain
+    } else {
+        new.desired_role() == NodeRole::Worker && new.availability == current.availability
+    };
+    is_requested
+        && (new.annotations(), new.membership) == (current.annotations(), current.membership)
+}
+
 fn membership_unknown() -> ControlError {
     ControlError::precondition("raft membership is unknown: this manager is not a raft member")
 }
@@ -275,9 +301,9 @@ fn check_demotion(
     })
 }
 
-/// Deletes a node, revokes its certificate and orphans its tasks. The result says whether the
-/// caller must finish the orphaning in batches. `members` is `None` if this manager is not a raft
-/// member.
+/// Deletes a node, revokes its certificate and network keys, and orphans its tasks. The result says
+/// whether the caller must finish the orphaning in batches. `members` is `None` if this manager is
+/// not a raft member.
 pub(super) fn remove(
     tx: &mut Tx,
     id: &str,
@@ -307,6 +333,11 @@ pub(super) fn remove(
             "node {id} is not down and can't be removed"
         )));
     }
+    // The log entry of a deletion holds the whole object, and Docker Engine managers store
+    // descriptions of any size.
+    if node.description.as_mut().is_some_and(truncate_description) {
+        tx.update(node.clone())?;
+    }
     let mut cluster = default_cluster(tx)?;
     // Purge first, so that this node's revocation and removal record are both kept even if its
     // certificate expired long ago.
@@ -314,12 +345,12 @@ pub(super) fn remove(
     // A node that has never had a certificate needs no revocation.
     if node.certificate().status().state() != issuance_status::State::Pending {
         removed::revoke(tx, &mut cluster, &node, removal)?;
+        network::request_replacement(tx)?;
     }
     tx.update(cluster)?;
     pairs::unpair(tx, &mut node)?;
-    let orphan_outcome = orphans::orphan_in_tx(tx, id)?;
     tx.delete::<Node>(id)?;
-    Ok(orphan_outcome)
+    orphans::orphan_in_tx(tx, id)
 }
 
 fn matches_filters(

@@ -18,10 +18,10 @@ use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
-/// Limits on the tasks that are orphaned in the node's removal transaction. Its log entry also
-/// holds the cluster and the node, and is limited to 1.5 MiB.
+/// Limits on the tasks that are orphaned in the node's removal transaction, and on its size with
+/// them. Its log entry is limited to 1.5 MiB, and for a pair must hold a second removal.
 const INLINE_TASKS_MAX: usize = 200;
-const INLINE_BYTES_MAX: usize = 768 * 1024;
+const INLINE_BYTES_MAX: usize = 512 * 1024;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -39,7 +39,9 @@ pub(super) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> ControlResult<OrphanOu
     let mut live_tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     live_tasks.retain(|task| is_live(task));
     let bytes: usize = live_tasks.iter().map(|task| task.encoded_len()).sum();
-    if live_tasks.len() > INLINE_TASKS_MAX || bytes > INLINE_BYTES_MAX {
+    if live_tasks.len() > INLINE_TASKS_MAX
+        || (bytes > 0 && tx.request_bytes() + bytes > INLINE_BYTES_MAX)
+    {
         return Ok(OrphanOutcome::NeedsBatches);
     }
     for task in live_tasks {

@@ -42,7 +42,7 @@ async fn remove(env: &Fixture, id: &str) -> String {
 }
 
 /// Returns a request from an authenticated worker.
-fn from_node<T>(node_id: &str, message: T) -> Request<T> {
+pub(super) fn from_node<T>(node_id: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Caller {
         node_id: node_id.into(),

@@ -39,11 +39,13 @@ async fn demote(env: &Fixture, id: &str) -> String {
     update_spec(env, id, |spec| spec.desired_role = Worker as i32).await
 }
 
-/// Demotes a node with the force header set. `version` defaults to the node's current one.
+/// Demotes and pauses a node with the force header set. `version` defaults to the node's current
+/// one.
 async fn force_demotion(env: &Fixture, id: &str, version: Option<Version>) -> String {
     let node = get(env, id).await;
     let mut spec = node.spec.unwrap();
     spec.desired_role = Worker as i32;
+    spec.set_availability(node_spec::Availability::Pause);
     let mut request = Request::new(UpdateNodeRequest {
         node_id: id.into(),
         node_version: version.or(version_of(&node.meta)),

@@ -1,6 +1,7 @@
 //! Tests of the dispatcher's RPCs over a real store, mostly in virtual time.
 
 mod assignments;
+mod hostile;
 mod local_path;
 mod nodes;
 mod sessions;

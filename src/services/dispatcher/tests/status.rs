@@ -1,8 +1,8 @@
 //! Tests of task status reports: validation, batching and backpressure.
 
 use super::*;
-use crate::api::types::task_status::RuntimeStatus;
-use crate::api::types::{ContainerStatus, UpdateVolumeStatusRequest};
+use crate::api::types::UpdateVolumeStatusRequest;
+use crate::services::node_limits::ERROR_BYTES_MAX;
 use crate::storage::ProposeError;
 
 const NODES: &[(&str, NodeState)] = &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)];
@@ -127,21 +127,12 @@ async fn malformed_reports_are_rejected() {
     let mut invalid = update("t1", TaskState::Running);
     // No `TaskState` has this number.
     invalid.status.as_mut().unwrap().state = 513;
-    let mut huge = update("t1", TaskState::Running);
-    let container = ContainerStatus {
-        container_id: "x".repeat(settings::STATUS_BYTES_MAX),
-        ..Default::default()
-    };
-    huge.status.as_mut().unwrap().runtime_status = Some(RuntimeStatus::Container(container));
-    for bad in [invalid, huge] {
-        let updates = vec![update("t1", TaskState::Running), bad];
-        let status = harness
-            .report("n1", &session_id, updates)
-            .await
-            .unwrap_err();
-        assert_eq!(status.code(), Code::InvalidArgument);
-        assert!(status.message().contains("t1"), "{}", status.message());
-    }
+    let updates = vec![update("t1", TaskState::Running), invalid];
+    assert_status(
+        harness.report("n1", &session_id, updates).await,
+        Code::InvalidArgument,
+        "status of task t1 has unknown state 513",
+    );
     wait_for_flush().await;
     assert_eq!(harness.task_state("t1"), TaskState::Assigned);
 }
@@ -152,7 +143,7 @@ async fn long_error_is_truncated() {
     harness.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = harness.register("n1").await;
     let mut verbose = update("t1", TaskState::Rejected);
-    let reason = format!("x{}", "é".repeat(settings::STATUS_BYTES_MAX));
+    let reason = format!("x{}", "é".repeat(ERROR_BYTES_MAX));
     verbose.status.as_mut().unwrap().err = reason.clone();
     harness
         .report("n1", &session_id, vec![verbose])
@@ -162,7 +153,7 @@ async fn long_error_is_truncated() {
     let status = harness.get::<Task>("t1").status.clone().unwrap();
     assert_eq!(status.state(), TaskState::Rejected);
     // The limit falls inside a two-byte character, which is dropped whole.
-    assert_eq!(status.err.len(), settings::STATUS_TEXT_BYTES_MAX - 1);
+    assert_eq!(status.err.len(), ERROR_BYTES_MAX - 1);
     assert!(reason.starts_with(&status.err));
 }
 
@@ -243,7 +234,7 @@ async fn failed_write_is_retried() {
 async fn oversized_task_does_not_block_others() {
     let harness = Harness::leading(Settings::default(), NODES).await;
     let mut large = task("large", "n1", TaskState::Assigned);
-    large.annotations.get_or_insert_default().name = "x".repeat(1_400_000);
+    large.annotations.get_or_insert_default().name = "x".repeat(1_570_000);
     harness.create(large).await;
     for id in ["t1", "t2"] {
         harness.create(task(id, "n1", TaskState::Assigned)).await;
@@ -251,7 +242,7 @@ async fn oversized_task_does_not_block_others() {
     let (session_id, _feed) = harness.register("n1").await;
     // The status is valid on its own, but takes the task beyond the 1.5 MiB of a log entry.
     let mut oversized = update("large", TaskState::Running);
-    oversized.status.as_mut().unwrap().err = "x".repeat(200_000);
+    oversized.status.as_mut().unwrap().err = "x".repeat(ERROR_BYTES_MAX);
     let updates = vec![
         update("t1", TaskState::Running),
         oversized,
