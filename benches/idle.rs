@@ -1,13 +1,16 @@
 //! Startup time and idle footprint of a real `swarmd` process.
 //!
 //! Goals: first write within 500 ms of process start; when idle, under 35 MB RSS, 20 MB of disk and
-//! 1% of a core.
+//! 1% of a core. 5,000 scheduled jobs that wait for their time also take under 1% of a core.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
+use swarm_manager::api::types::{
+    Annotations, ConfigSpec, ContainerSpec, CreateConfigRequest, CreateServiceRequest,
+    ReplicatedJob, ServiceSpec, TaskSpec, service_spec, task_spec,
+};
 use swarm_manager::cli::calibrate::sync_rate;
 use swarm_manager::cli::connect::control_socket;
 
@@ -15,6 +18,8 @@ use swarm_manager::cli::connect::control_socket;
 const STARTS: usize = 10;
 /// Duration of the idle measurement.
 const IDLE_TIME: Duration = Duration::from_secs(20);
+/// Number of scheduled jobs in the second idle measurement.
+const SCHEDULES: usize = 5000;
 /// Clock ticks per second of `/proc/<pid>/stat` on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -58,6 +63,50 @@ async fn try_write(dir: &Path) -> bool {
         .create_config(request)
         .await
         .is_ok()
+}
+
+/// Creates [`SCHEDULES`] jobs that run on February 29.
+async fn create_scheduled_jobs(dir: &Path) {
+    let channel = control_socket(&dir.join("control.sock")).await;
+    let mut client = ControlClient::new(channel.expect("connect"));
+    for number in 0..SCHEDULES {
+        let schedule = format!("CRON_TZ=Europe/Berlin {} 3 29 2 *", number % 60);
+        let spec = ServiceSpec {
+            annotations: Some(Annotations {
+                name: format!("job{number}"),
+                labels: [("swarmmanager.schedule".to_owned(), schedule)].into(),
+                ..Default::default()
+            }),
+            task: Some(TaskSpec {
+                runtime: Some(task_spec::Runtime::Container(ContainerSpec {
+                    image: "busybox".to_owned(),
+                    ..Default::default()
+                })),
+                ..Default::default()
+            }),
+            mode: Some(service_spec::Mode::ReplicatedJob(ReplicatedJob {
+                max_concurrent: 1,
+                total_completions: 1,
+            })),
+            ..Default::default()
+        };
+        let request = CreateServiceRequest { spec: Some(spec) };
+        client.create_service(request).await.expect("create a job");
+    }
+}
+
+/// Prints the footprint of a manager over [`IDLE_TIME`].
+async fn measure_idle(title: &str, child: &Child, dir: &Path) {
+    // Let the preceding work finish before measuring.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let before = cpu_seconds(child.id());
+    tokio::time::sleep(IDLE_TIME).await;
+    let cpu = (cpu_seconds(child.id()) - before) / IDLE_TIME.as_secs_f64() * 100.0;
+    println!(
+        "{title}: {:.1} MB resident, {:.1} MB of disk, {cpu:.2} % of a core",
+        resident_kb(child.id()) as f64 / 1024.0,
+        disk_bytes(&dir.join("state")) as f64 / (1 << 20) as f64,
+    );
 }
 
 fn stop(mut child: Child) {
@@ -133,15 +182,8 @@ async fn main() {
     let dir = root.path().join("idle");
     std::fs::create_dir(&dir).expect("create directory");
     let (child, _) = time_to_first_write(&dir).await;
-    // Let the startup work finish before measuring.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let before = cpu_seconds(child.id());
-    tokio::time::sleep(IDLE_TIME).await;
-    let cpu = (cpu_seconds(child.id()) - before) / IDLE_TIME.as_secs_f64() * 100.0;
-    println!(
-        "idle: {:.1} MB resident, {:.1} MB of disk, {cpu:.2} % of a core",
-        resident_kb(child.id()) as f64 / 1024.0,
-        disk_bytes(&dir.join("state")) as f64 / (1 << 20) as f64,
-    );
+    measure_idle("idle", &child, &dir).await;
+    create_scheduled_jobs(&dir).await;
+    measure_idle(&format!("idle with {SCHEDULES} schedules"), &child, &dir).await;
     stop(child);
 }

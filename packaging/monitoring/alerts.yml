@@ -113,6 +113,16 @@ groups:
         for: 1m
         annotations:
           summary: The update of {{ $labels.subject }} is blocked
+      - alert: SwarmJobFailed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="job_failed"})
+        for: 1m
+        annotations:
+          summary: The last run of {{ $labels.subject }} failed
+      - alert: SwarmJobMissed
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="job_missed"})
+        for: 1m
+        annotations:
+          summary: Job {{ $labels.subject }} missed a run
 
   # Conditions that need a history or an outside observer.
   - name: swarmd-trends

@@ -6,6 +6,13 @@
 use super::types::task_spec::Runtime;
 use super::types::{Node, NodeRole, Task, TaskSpec};
 
+/// The label by which the Docker CLI groups the objects of a stack.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// Label of an old version of a secret or config: the name that it had. Only the manager sets it.
+/// It is also the key of a custom index, so that finding old versions reads no other objects.
+pub const VERSION_OF_LABEL: &str = "swarmmanager.version-of";
+
 /// Returns true for the pseudo-image `host`, with which a task runs as a plain process on the node.
 /// The Docker CLI turns that name into `host:latest`.
 pub fn is_host_image(image: &str) -> bool {

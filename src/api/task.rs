@@ -18,7 +18,7 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
-    Node, Resources, Service, Task, TaskState, TaskStatus, Version, node_status,
+    Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, Version, node_status,
 };
 use crate::api::{defaults, time};
 
@@ -55,6 +55,13 @@ pub(crate) fn was_evicted(task: &Task) -> bool {
 
 pub fn reservations(task: &Task) -> &Resources {
     task.spec().resources().reservations()
+}
+
+/// Returns the IDs of the secrets and configs that a spec refers to.
+pub fn data_references(spec: &TaskSpec) -> impl Iterator<Item = &String> {
+    let (secrets, configs) = (&spec.container().secrets, &spec.container().configs);
+    let secret_ids = secrets.iter().map(|secret| &secret.secret_id);
+    secret_ids.chain(configs.iter().map(|config| &config.config_id))
 }
 
 /// Returns true if the task has not been told to stop. A job's task runs with desired state
@@ -212,6 +219,21 @@ pub fn iteration(service: &Service) -> Option<Version> {
 /// Returns true if the task does not belong to its job's current iteration.
 pub(crate) fn is_stale_iteration(task: &Task, service: &Service) -> bool {
     task.job_iteration != iteration(service)
+}
+
+/// Service label with the cron expression of a job, such as `CRON_TZ=Europe/Berlin 0 3 * * *`.
+pub(crate) const SCHEDULE_LABEL: &str = "swarmmanager.schedule";
+
+/// Returns the schedule of a job, or `None` for any other service.
+pub fn schedule(service: &Service) -> Option<&str> {
+    let text = service.spec().annotations().labels.get(SCHEDULE_LABEL)?;
+    is_job(service).then_some(text.as_str())
+}
+
+/// Returns true for a scheduled job between two runs. Its update status, which jobs do not use
+/// otherwise, is then COMPLETED. That also ends the `docker` CLI's wait for the job.
+pub fn is_idle(service: &Service) -> bool {
+    service.update_status().state() == UpdateState::Completed && schedule(service).is_some()
 }
 
 /// Returns the replica count of a replicated service, or 0 for other modes.

@@ -84,6 +84,29 @@ pub(crate) fn duration_label(
     }
 }
 
+/// Validates that a label, if it is set, has one of the values in `choices`.
+pub(crate) fn choice_label(
+    annotations: &Annotations,
+    label: &str,
+    choices: &[&str],
+) -> Result<(), Invalid> {
+    match annotations.labels.get(label) {
+        Some(value) if !choices.contains(&value.as_str()) => Err(Invalid(format!(
+            "label {label}: \"{value:.100}\" is not one of {}; did you mean {}?",
+            choices.join(", "),
+            nearest(value, choices.iter().copied())
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the candidate with the least edit distance from the first 100 characters of `text`.
+pub(crate) fn nearest<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> &'a str {
+    let text = format!("{text:.100}").to_lowercase();
+    let distance = |candidate: &&str| strsim::levenshtein(&text, &candidate.to_lowercase());
+    candidates.min_by_key(distance).unwrap_or_default()
+}
+
 /// Validates a non-negative duration and returns its nanoseconds, or 0 if it is absent.
 pub(crate) fn non_negative_duration(
     field: &str,

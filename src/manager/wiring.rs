@@ -24,7 +24,7 @@ use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::{Allocator, NetworkRemover, local_subnets};
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::root_rotation;
-use crate::services::control::{ControlOptions, ControlService, NodeGc, OrphanSweep};
+use crate::services::control::{ControlOptions, ControlService, NodeGc, OrphanSweep, VersionGc};
 use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
@@ -42,6 +42,7 @@ use crate::services::monitor::{Collector, FactSources, explain_no_leader};
 use crate::services::orchestrator::enforcer::Enforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
+use crate::services::orchestrator::jobs::schedule::JobTimer;
 use crate::services::orchestrator::reaper::Reaper;
 use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
@@ -238,6 +239,8 @@ impl Services {
             control_loop(|_| ReplicatedOrchestrator::default()),
             control_loop(|_| JobOrchestrator::default()),
             control_loop(|_| GlobalOrchestrator::default()),
+            control_loop(|_| JobTimer::default()),
+            control_loop(|_| VersionGc::default()),
             role_manager(Arc::new(self.member.clone())),
             Arc::new(self.consistency.clone()),
             Arc::new(self.logs.clone()),

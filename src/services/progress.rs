@@ -108,6 +108,11 @@ impl Progress {
             }
             _ => (task::replicas(service), u64::MAX),
         };
+        let concurrency = if task::is_idle(service) {
+            0
+        } else {
+            concurrency
+        };
         let is_completed = |state| is_job && state == COMPLETE;
         let completed = counts.sum(|_, state| is_completed(state));
         let key = (
@@ -201,7 +206,7 @@ impl TaskScan {
             let is_old = task::time_in_state(task, now) >= stable_after;
             scan.add(service, task, nodes.of_task(task), is_old);
         })?;
-        if progress.unfilled() > 0 {
+        if progress.unfilled() > 0 || task::is_idle(service) {
             scan.ended = find_ended(view, service, nodes)?;
         }
         Ok(scan)

@@ -19,6 +19,7 @@ mod modes;
 mod overlay;
 mod pair;
 mod pair_lifecycle;
+mod redeploy;
 mod roles;
 mod rollouts;
 mod rotation;

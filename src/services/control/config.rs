@@ -5,11 +5,10 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
-use super::list::filter::{NameFilters, labels_match};
+use super::list::filter::NameFilters;
 use super::list::{Emit, Scan};
-use super::lookup::services_using;
-use super::secret::{check_immutable, reject_in_use};
-use super::{ControlService, create_named, fetch_for_update, present, required, set_version};
+use super::validate::labels;
+use super::{ControlService, METADATA_ROTATE, create_named, present, required, versions};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::storage::{By, ReadTx, Tx};
@@ -45,23 +44,18 @@ impl ControlService {
 
     pub(super) async fn update_config(
         &self,
-        request: UpdateConfigRequest,
+        request: Request<UpdateConfigRequest>,
     ) -> ControlResult<Response<UpdateConfigResponse>> {
+        let is_rotation = request.metadata().contains_key(METADATA_ROTATE);
+        let request = request.into_inner();
         required(&request.config_id)?;
         let version = present(request.config_version)?;
-        let spec = present(request.spec)?;
-
-        let update = move |tx: &mut Tx| -> ControlResult<Arc<Config>> {
-            let mut config = fetch_for_update::<Config>(tx, &request.config_id)?;
-            let stored = config.spec.get_or_insert_default();
-            let same_name = stored.annotations().name == spec.annotations().name;
-            let same_data = spec.data.is_empty() || stored.data == spec.data;
-            check_immutable("config", same_name, same_data)?;
-            stored.annotations.get_or_insert_default().labels =
-                spec.annotations.unwrap_or_default().labels;
-            set_version(&mut config, version);
-            Ok(tx.update(config)?)
+        let requested = Config {
+            id: request.config_id,
+            spec: Some(present(request.spec)?),
+            ..Default::default()
         };
+        let update = move |tx: &mut Tx| versions::update(tx, requested, version, is_rotation);
         let config = self.update(update).await?;
         let config = Some(Arc::unwrap_or_clone(config));
         Ok(Response::new(UpdateConfigResponse { config }))
@@ -71,14 +65,13 @@ impl ControlService {
         &self,
         request: RemoveConfigRequest,
     ) -> ControlResult<Response<RemoveConfigResponse>> {
-        let check_unused = |tx: &mut Tx, config: &Config| {
-            let services = services_using(tx, By::ReferencedConfig, &config.id)?;
-            reject_in_use("config", &config.spec().annotations().name, &services)
-        };
-        self.remove_object(request.config_id, check_unused).await?;
+        let prepare = versions::prepare_removal::<Config>;
+        self.remove_object(request.config_id, prepare).await?;
         Ok(Response::new(RemoveConfigResponse {}))
     }
 }
+
+versions::versioned!(Config, By::ReferencedConfig, check_spec);
 
 impl Scan for ListConfigsRequest {
     fn scan(
@@ -91,7 +84,7 @@ impl Scan for ListConfigsRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         tx.try_each(names.union(), |config: Arc<Config>| {
-            if labels_match(&filters.labels, &config.spec().annotations().labels) {
+            if versions::is_listed(&filters.labels, &config.spec().annotations().labels) {
                 let mut config = Arc::unwrap_or_clone(config);
                 if omit_data {
                     config.spec.get_or_insert_default().data = Vec::new();
@@ -105,6 +98,7 @@ impl Scan for ListConfigsRequest {
 
 fn check_spec(spec: &ConfigSpec) -> ControlResult<()> {
     validate::secret_name(&spec.annotations().name)?;
+    labels::check_data(spec.annotations())?;
     if spec.data.is_empty() || spec.data.len() >= CONFIG_BYTES_LIMIT {
         return Err(ControlError::InvalidArgument(format!(
             "config data must be larger than 0 and less than {CONFIG_BYTES_LIMIT} bytes"

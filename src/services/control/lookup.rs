@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::error::{ControlError, ControlResult};
-use crate::api::time;
 use crate::api::types::{Cluster, Service, ServiceSpec};
+use crate::api::{task, time};
 use crate::identity::pki::root_ca::RootCa;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::orchestrator::updater;
@@ -53,10 +53,9 @@ pub(super) fn services_using(
 
 /// Returns whether `spec` refers to the secret, config or network `id`.
 fn references(spec: &ServiceSpec, id: &str) -> bool {
-    let Some(task) = &spec.task else { return false };
-    let (secrets, configs) = (&task.container().secrets, &task.container().configs);
-    let mut networks = spec.networks.iter().chain(&task.networks);
-    secrets.iter().any(|secret| secret.secret_id == id)
-        || configs.iter().any(|config| config.config_id == id)
-        || networks.any(|network| network.target == id)
+    let networks = spec.networks.iter().chain(&spec.task().networks);
+    let targets = networks.map(|network| &network.target);
+    task::data_references(spec.task())
+        .chain(targets)
+        .any(|target| target == id)
 }

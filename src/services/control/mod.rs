@@ -29,6 +29,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod versions;
 mod volume;
 
 use std::sync::Arc;
@@ -61,8 +62,11 @@ pub use node::gc::DOWN_NODE_RETENTION_LABEL;
 pub(crate) use node::gc::NodeGc;
 pub(crate) use node::orphans::OrphanSweep;
 pub(crate) use node::removed::removed_node_predicate;
+pub use validate::labels::FALLBACK_LABEL;
 pub use validate::limits::MAX_REPLICAS_LABEL;
 pub(crate) use validate::service::check as check_service_spec;
+pub use versions::IMMUTABLE_STACK_DATA_LABEL;
+pub(crate) use versions::gc::VersionGc;
 
 /// Response metadata of reads: the raft log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
@@ -72,6 +76,9 @@ pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
 pub const METADATA_FORCE: &str = "swarm-force";
 /// Request metadata of `ListConfigs` whose presence leaves the data out of the response.
 pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
+/// Request metadata of `UpdateSecret` and `UpdateConfig` whose presence allows new data for an
+/// object outside a stack, and allows an old version to get its name back.
+pub const METADATA_ROTATE: &str = "swarm-rotate";
 /// Request metadata of `ListServiceStatuses` whose presence asks for the desired tasks as
 /// `swarmctl service explain` counts them, instead of as SwarmKit does.
 pub const METADATA_PROGRESS: &str = "swarm-progress";

@@ -65,11 +65,9 @@ control_service! {
     remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
     get_cluster(GetClusterRequest) -> GetClusterResponse;
     get_secret(GetSecretRequest) -> GetSecretResponse;
-    update_secret(UpdateSecretRequest) -> UpdateSecretResponse;
     create_secret(CreateSecretRequest) -> CreateSecretResponse;
     remove_secret(RemoveSecretRequest) -> RemoveSecretResponse;
     get_config(GetConfigRequest) -> GetConfigResponse;
-    update_config(UpdateConfigRequest) -> UpdateConfigResponse;
     create_config(CreateConfigRequest) -> CreateConfigResponse;
     remove_config(RemoveConfigRequest) -> RemoveConfigResponse;
     get_extension(GetExtensionRequest) -> GetExtensionResponse;
@@ -88,6 +86,8 @@ control_service! {
     get_node(GetNodeRequest) -> GetNodeResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+    update_secret(UpdateSecretRequest) -> UpdateSecretResponse;
+    update_config(UpdateConfigRequest) -> UpdateConfigResponse;
     update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
     @lists
     list_clusters(ListClustersRequest) -> ListClustersResponse;

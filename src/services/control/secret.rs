@@ -3,15 +3,13 @@
 
 use std::sync::Arc;
 
-use subtle::ConstantTimeEq;
 use tonic::{Request, Response};
-use zeroize::Zeroize;
 
 use super::error::{ControlError, ControlResult};
-use super::list::filter::{NameFilters, labels_match};
+use super::list::filter::NameFilters;
 use super::list::{Emit, Scan};
-use super::lookup::services_using;
-use super::{ControlService, create_named, fetch_for_update, present, required, set_version};
+use super::validate::labels;
+use super::{ControlService, METADATA_ROTATE, create_named, present, required, versions};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::secret_driver::{SECRET_BYTES_LIMIT, SecretDrivers};
@@ -56,25 +54,21 @@ impl ControlService {
 
     pub(super) async fn update_secret(
         &self,
-        request: UpdateSecretRequest,
+        request: Request<UpdateSecretRequest>,
     ) -> ControlResult<Response<UpdateSecretResponse>> {
+        let is_rotation = request.metadata().contains_key(METADATA_ROTATE);
+        let request = request.into_inner();
         required(&request.secret_id)?;
         let version = present(request.secret_version)?;
-        let mut spec = present(request.spec)?;
-
-        let update = move |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
-            let mut secret = fetch_for_update::<Secret>(tx, &request.secret_id)?;
-            let stored = secret.spec.get_or_insert_default();
-            let same_name = stored.annotations().name == spec.annotations().name;
-            // Clients cannot read the data, so an empty value means that it is unchanged.
-            let same_data = spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data));
-            spec.data.zeroize();
-            check_immutable("secret", same_name, same_data)?;
-            stored.annotations.get_or_insert_default().labels =
-                spec.annotations.unwrap_or_default().labels;
-            set_version(&mut secret, version);
-            Ok(tx.update(secret)?)
+        let requested = Secret {
+            id: request.secret_id,
+            spec: Some(SecretSpec {
+                driver: None,
+                ..present(request.spec)?
+            }),
+            ..Default::default()
         };
+        let update = move |tx: &mut Tx| versions::update(tx, requested, version, is_rotation);
         let secret = self.update(update).await?;
         let secret = Some(without_data(&secret));
         Ok(Response::new(UpdateSecretResponse { secret }))
@@ -85,15 +79,15 @@ impl ControlService {
         request: RemoveSecretRequest,
     ) -> ControlResult<Response<RemoveSecretResponse>> {
         let check_unused = |tx: &mut Tx, secret: &Secret| {
-            let name = &secret.spec().annotations().name;
-            let services = services_using(tx, By::ReferencedSecret, &secret.id)?;
-            reject_in_use("secret", name, &services)?;
-            reject_used_by_volume(tx, &secret.id, name)
+            versions::prepare_removal(tx, secret)?;
+            reject_used_by_volume(tx, &secret.id, &secret.spec().annotations().name)
         };
         self.remove_object(request.secret_id, check_unused).await?;
         Ok(Response::new(RemoveSecretResponse {}))
     }
 }
+
+versions::versioned!(Secret, By::ReferencedSecret, check_spec);
 
 impl Scan for ListSecretsRequest {
     fn scan(
@@ -105,45 +99,13 @@ impl Scan for ListSecretsRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         tx.try_each(names.union(), |secret: Arc<Secret>| {
-            let matches = labels_match(&filters.labels, &secret.spec().annotations().labels);
+            let matches = versions::is_listed(&filters.labels, &secret.spec().annotations().labels);
             if matches && !secret.internal {
                 emit(without_data(&secret))?;
             }
             Ok(())
         })
     }
-}
-
-/// Rejects an update that changes the name or data of a secret or config.
-pub(super) fn check_immutable(kind: &str, same_name: bool, same_data: bool) -> ControlResult<()> {
-    let detail = match (same_name, same_data) {
-        (true, true) => return Ok(()),
-        (false, _) => "the name differs".to_owned(),
-        (true, false) => format!("the data differs; use `swarmctl {kind} rotate`"),
-    };
-    Err(ControlError::invalid(format!(
-        "only updates to Labels are allowed: {detail}"
-    )))
-}
-
-/// Rejects the removal of a secret or config that is in use. `services` are those that use it.
-pub(super) fn reject_in_use(
-    kind: &str,
-    name: &str,
-    services: &[Arc<Service>],
-) -> ControlResult<()> {
-    if services.is_empty() {
-        return Ok(());
-    }
-    let names: Vec<&str> = services
-        .iter()
-        .map(|service| service.spec().annotations().name.as_str())
-        .collect();
-    let plural = if names.len() == 1 { "" } else { "s" };
-    Err(ControlError::InvalidArgument(format!(
-        "{kind} '{name}' is in use by the following service{plural}: {}",
-        names.join(", ")
-    )))
 }
 
 fn reject_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
@@ -161,6 +123,7 @@ fn reject_used_by_volume(tx: &Tx, id: &str, name: &str) -> ControlResult<()> {
 
 fn check_spec(spec: &SecretSpec) -> ControlResult<()> {
     validate::secret_name(&spec.annotations().name)?;
+    labels::check_data(spec.annotations())?;
     if let Some(driver) = &spec.driver {
         if driver.name.is_empty() {
             return Err(ControlError::invalid("secret driver must have a name"));

@@ -9,13 +9,10 @@ use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch_for_update, required};
-use crate::api::naming::{runtime_name, task_name};
+use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::types::*;
 use crate::services::orchestrator::updater::is_outdated;
 use crate::storage::{By, ReadTx, Tx};
-
-/// The service label by which the Docker CLI groups a stack.
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 impl ControlService {
     pub(super) async fn get_task(

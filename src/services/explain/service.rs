@@ -124,6 +124,7 @@ fn unfilled_reason(ended: Option<&Task>) -> String {
 
 fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u64) -> String {
     let mut summary = match (explanation.running, explanation.desired) {
+        _ if task::is_idle(service) => service.update_status().message.clone(),
         (_, 0) if task::is_global(service) && completed == 0 => {
             "no active node satisfies its constraints and can run its image".to_owned()
         }

@@ -13,6 +13,7 @@ use crate::api::admin::{Fault, Finding, MemberStatus, StatusResponse, Validity};
 use crate::api::failures::{self, CRASH_LOOP_FAILURES};
 use crate::api::naming::short_task_name;
 use crate::api::task::has_failed;
+use crate::api::time::rfc3339_secs;
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
@@ -74,6 +75,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
         checks.failures(service);
         checks.pending(service);
         checks.rollout(service);
+        checks.schedule(service);
     }
     checks.finish()
 }
@@ -624,6 +626,29 @@ impl Checks<'_> {
             let fix = fix(&format!("`swarmctl service update --force {name}`"));
             let finding = self.add("restarts_exhausted", WARNING, name, message, fix);
             finding.task_error = failures::cause(task);
+        }
+    }
+
+    fn schedule(&mut self, service: &ServiceFacts) {
+        let (name, state) = (service.name(), &service.schedule);
+        let fix = |command: &str| {
+            format!(
+                "find the cause with `swarmctl service {command} {name}`, then `swarmctl service \
+                 run {name}`"
+            )
+        };
+        if !state.failure.is_empty() {
+            let message = format!("the last run of job {name} failed");
+            let finding = self.add("job_failed", WARNING, name, message, fix("logs"));
+            finding.task_error = state.failure.clone();
+        }
+        if state.missed != 0 {
+            let message = format!(
+                "job {name} missed its run of {}: an earlier run had not ended, or there was no \
+                 leader",
+                rfc3339_secs(state.missed)
+            );
+            self.add("job_missed", WARNING, name, message, fix("ps"));
         }
     }
 

@@ -189,6 +189,13 @@ impl Gauges {
             let counts = services.filter_map(|service| Some(service.pending.get(reason)?.count));
             set_pending([reason], counts.sum::<u64>() as f64);
         }
+        let help = "Scheduled jobs whose last run failed or was missed";
+        let set_jobs = self.register("swarm_manager_failing_jobs", help, ["reason"])?;
+        let states = workload.services.values().map(|service| &service.schedule);
+        let failed = states.clone().filter(|state| !state.failure.is_empty());
+        set_jobs(["failed"], failed.count() as f64);
+        let missed = states.filter(|state| state.missed != 0);
+        set_jobs(["missed"], missed.count() as f64);
         Ok(())
     }
 

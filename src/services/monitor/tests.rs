@@ -315,6 +315,25 @@ fn image_pull_gets_extra_time_before_update_counts_as_blocked() {
 }
 
 #[test]
+fn failed_and_missed_runs_are_reported() {
+    let change = |facts: &mut Facts| {
+        let mut job = ServiceFacts::default();
+        (job.schedule.failure, job.schedule.missed) = ("exit 1".to_owned(), DAY);
+        facts.workload = Arc::new(Workload {
+            services: [("job".to_owned(), job)].into(),
+            ..Default::default()
+        });
+    };
+    assert_eq!(findings(change), "warning job_failed, warning job_missed");
+    let mut facts = healthy();
+    change(&mut facts);
+    let text = Gauges::new(&facts).unwrap().encode().unwrap();
+    for reason in ["failed", "missed"] {
+        assert!(text.contains(&format!("_failing_jobs{{reason=\"{reason}\"}} 1")));
+    }
+}
+
+#[test]
 fn findings_of_one_check_are_bounded() {
     let down = |id: u32| {
         (

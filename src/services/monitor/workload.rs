@@ -10,7 +10,7 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use prost_types::Timestamp;
 
-use crate::api::admin::LocalVolume;
+use crate::api::admin::{LocalVolume, ScheduleState};
 use crate::api::network::DEFAULT_ADDRESS_POOL;
 use crate::api::task::{self, COMPLETE, FAILED, NEW, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
@@ -20,6 +20,7 @@ use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::allocator;
 use crate::services::bootstrap::default_cluster;
+use crate::services::orchestrator::jobs::schedule;
 use crate::services::progress::{Nodes, Progress, TaskScan};
 use crate::services::scheduler::requirements::{self, PENDING_REASONS};
 use crate::services::scheduler::volumes::stored;
@@ -77,6 +78,8 @@ pub(super) struct ServiceFacts {
     pub scan: TaskScan,
     /// By the reason why the tasks wait, one of [`pending_reasons`].
     pub pending: BTreeMap<&'static str, Pending>,
+    /// Empty unless the service is a scheduled job.
+    pub schedule: ScheduleState,
 }
 
 impl ServiceFacts {
@@ -183,11 +186,14 @@ fn service_facts(
         service: service.clone(),
         ..Default::default()
     };
+    if task::schedule(service).is_some() {
+        facts.schedule = schedule::read_state(view, &service.id)?.unwrap_or_default();
+    }
     let counts = view.task_counts_of_service(&service.id);
     let is_job = task::is_job(service);
     // Counting a job reads its tasks, and a finished one has none that are desired or running.
     let unfinished = counts.sum(|desired, state| desired < REMOVE && state != COMPLETE);
-    if is_job && unfinished == 0 && counts.total() > 0 {
+    if task::is_idle(service) || (is_job && unfinished == 0 && counts.total() > 0) {
         return Ok(facts);
     }
     facts.progress = Progress::of(view, service, nodes)?;

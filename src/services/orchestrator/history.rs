@@ -26,9 +26,9 @@ pub(crate) struct RestartHistory {
 
 #[derive(Debug, Default)]
 struct SlotRestarts {
-    /// Restarts since the spec version last changed.
+    /// Restarts since the [`generation`] last changed.
     total: u64,
-    spec_version: Option<Version>,
+    generation: Option<Version>,
     /// Unix times at which the replacements were created. Only kept for policies with a window.
     restart_times_ns: VecDeque<i128>,
 }
@@ -37,7 +37,7 @@ struct SlotRestarts {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RestartRecord {
     pub created: Timestamp,
-    pub spec_version: Version,
+    pub generation: Version,
     /// Whether the restart policy counts only the restarts within a time window.
     pub has_window: bool,
     /// Whether the task exited by itself. Only then does its successor count as a restart.
@@ -45,14 +45,14 @@ pub(crate) struct RestartRecord {
 }
 
 impl RestartRecord {
-    /// Returns `None` if the task has unlimited restarts or no spec version.
+    /// Returns `None` if the task has unlimited restarts or no generation.
     pub(crate) fn of(task: &Task) -> Option<RestartRecord> {
         if task.spec().restart().max_attempts == 0 {
             return None;
         }
         Some(RestartRecord {
             created: task.meta().created_at.unwrap_or_default(),
-            spec_version: task.spec_version?,
+            generation: generation(task)?,
             has_window: window_ns(task).is_some(),
             has_exited: has_exited(task),
         })
@@ -90,8 +90,8 @@ impl RestartHistory {
         let Some(entry) = slots.and_then(|slots| slots.get_mut(key)) else {
             return true;
         };
-        // A new spec version starts a new count.
-        if task.spec_version.is_some() && task.spec_version != entry.spec_version {
+        // A new generation starts a new count.
+        if generation(task).is_some() && generation(task) != entry.generation {
             return true;
         }
         let (Some(window_ns), Some(exited_at)) = (window_ns(task), task::status_time(task)) else {
@@ -114,21 +114,21 @@ impl RestartHistory {
     pub(crate) fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
         if replacement.spec().restart().max_attempts > 0 {
             let time = window_ns(replacement).map(|_| now);
-            self.add_restart(key, replacement.spec_version, time);
+            self.add_restart(key, generation(replacement), time);
         }
     }
 
-    /// Rebuilds a slot's history from its tasks of the newest spec version.
+    /// Rebuilds a slot's history from its tasks of the newest generation.
     pub(crate) fn rebuild(&mut self, key: &SlotKey, mut tasks: Vec<RestartRecord>) {
-        let Some(newest) = tasks.iter().map(|record| record.spec_version.index).max() else {
+        let Some(newest) = tasks.iter().map(|record| record.generation.index).max() else {
             return;
         };
-        tasks.retain(|record| record.spec_version.index == newest);
+        tasks.retain(|record| record.generation.index == newest);
         tasks.sort_by_key(|record| timestamp_nanos(&record.created));
         for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
             if previous.has_exited {
                 let time = record.has_window.then_some(record.created);
-                self.add_restart(key.clone(), Some(record.spec_version), time);
+                self.add_restart(key.clone(), Some(record.generation), time);
             }
         }
     }
@@ -141,9 +141,9 @@ impl RestartHistory {
     fn add_restart(&mut self, key: SlotKey, version: Option<Version>, time: Option<Timestamp>) {
         let slots = self.services.entry(key.service_id.clone()).or_default();
         let entry = slots.entry(key).or_default();
-        if version.is_some() && version != entry.spec_version {
+        if version.is_some() && version != entry.generation {
             *entry = SlotRestarts {
-                spec_version: version,
+                generation: version,
                 ..SlotRestarts::default()
             };
         }
@@ -154,6 +154,11 @@ impl RestartHistory {
             times.pop_front();
         }
     }
+}
+
+/// Returns the version within which restarts are counted: a job's iteration, or else the spec's.
+fn generation(task: &Task) -> Option<Version> {
+    task.job_iteration.or(task.spec_version)
 }
 
 /// Returns the restart policy's window in nanoseconds, or `None` if it is unbounded.

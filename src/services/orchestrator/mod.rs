@@ -22,7 +22,7 @@ pub(crate) mod eligibility;
 pub(crate) mod enforcer;
 pub(crate) mod global;
 pub(crate) mod history;
-pub(crate) mod jobs;
+pub mod jobs;
 pub mod lifecycle;
 mod mode;
 mod pass;

@@ -76,8 +76,8 @@ pub(crate) fn try_start(
 }
 
 /// Stores a new task, unless its `slot` is occupied by a runnable task (for a job, one of the
-/// current iteration). If an earlier task that is still stopping blocks the start, the new task
-/// gets desired state READY and starts later.
+/// current iteration) or its job's run has ended. If an earlier task that is still stopping blocks
+/// the start, the new task gets desired state READY and starts later.
 pub(crate) fn create(
     tx: &mut Tx,
     service: &Service,
@@ -87,7 +87,7 @@ pub(crate) fn create(
 ) -> Result<(), StoreError> {
     let is_occupant =
         |old: &Arc<Task>| task::is_runnable(old) && !task::is_stale_iteration(old, service);
-    if slot.iter().any(is_occupant) {
+    if slot.iter().any(is_occupant) || task::is_idle(service) {
         return Ok(());
     }
     if blocked_until(tx, service, &task, slot, now)?.is_some() {

@@ -6,6 +6,7 @@ mod many_tasks;
 mod node_recovery;
 mod random_events;
 mod rebalance;
+mod schedules;
 pub(super) mod script;
 mod update_invariants;
 pub(super) mod update_leader_change;

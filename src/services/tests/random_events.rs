@@ -17,7 +17,8 @@ use crate::api::types::{
     ContainerSpec, GlobalService, JobStatus, Node, ReplicatedJob, ReplicatedService, Service, Task,
     TaskState, Version,
 };
-use crate::services::control::service::update::{replace_spec, rerun_if_job};
+use crate::services::control::service::update::replace_spec;
+use crate::services::orchestrator::jobs::schedule::start_run;
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{ReconcilerDriver, World, scaled};
@@ -141,7 +142,7 @@ impl EventGenerator {
         // Only a stored service has metadata. Update it as the Control API would.
         if service.meta.is_some() {
             let version = service.meta.unwrap_or_default().version;
-            rerun_if_job(&mut service);
+            start_run(&mut service, crate::api::time::now());
             replace_spec(&mut service, spec, version.unwrap_or_default());
         }
         world.put(service);

@@ -44,7 +44,7 @@ const STEPS_MAX: usize = 10_000;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The virtual start time, in Unix seconds.
-const START_UNIX_SECS: i64 = 1_700_000_000;
+pub(crate) const START_UNIX_SECS: i64 = 1_700_000_000;
 
 /// Scales a count by `SWARM_TEST_SCALE`, which defaults to 0.1.
 pub(crate) fn scaled(count: usize) -> usize {
@@ -193,6 +193,8 @@ pub(crate) struct World {
     pub started: Instant,
     /// Virtual time since `started`.
     pub elapsed: Duration,
+    /// The amount by which the wall clock has been set forward.
+    pub clock_offset_secs: i64,
     pub trace_events: Subscription,
     pub trace: String,
     /// Task display names, by ID.
@@ -216,6 +218,7 @@ impl World {
             interleave: false,
             started: Instant::now(),
             elapsed: Duration::ZERO,
+            clock_offset_secs: 0,
             trace_events,
             trace: String::new(),
             names: BTreeMap::new(),
@@ -238,7 +241,7 @@ impl World {
     pub(crate) fn now(&self) -> Now {
         let since = time::from_std(self.elapsed);
         let beginning = prost_types::Timestamp {
-            seconds: START_UNIX_SECS,
+            seconds: START_UNIX_SECS + self.clock_offset_secs,
             nanos: 0,
         };
         Now {

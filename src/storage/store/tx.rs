@@ -16,6 +16,7 @@ use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
 use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
+use crate::storage::tables::counts::TaskCounts;
 use crate::storage::tables::keys::{self, Id, Index, IndexKey, Key, KeyList, LookupKeyBuilder};
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 use crate::storage::watch::Change;
@@ -81,6 +82,11 @@ impl Tx {
     /// Returns the matching objects in index order, without duplicates.
     pub fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
         self.reader().find(&by)
+    }
+
+    /// Returns a service's task counts by state, without the changes that are not yet applied.
+    pub(crate) fn applied_task_counts(&self, service_id: &str) -> TaskCounts {
+        self.state.summary.task_counts_of_service(service_id)
     }
 
     /// Counts the matching objects.

@@ -206,8 +206,13 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
     for (kind, capitalized_kind) in [("secret", "Secret"), ("config", "Config")] {
         let node = Swarmd::start(&["--executor", "sim"]);
         let data = node.dir.path().join("data");
-        std::fs::write(&data, "x").unwrap();
-        let rotate = format!("{kind} rotate pw {}", data.display());
+        std::fs::write(&data, "1").unwrap();
+        // Returns the command that rotates to this value.
+        let rotate = |value: &str| {
+            std::fs::write(&data, value).unwrap();
+            format!("{kind} rotate pw {}", data.display())
+        };
+        let current = || run_ok(&node, &format!("{kind} inspect -f {{{{.ID}}}} pw"));
         run_ok(
             &node,
             &format!("{kind} create -l team=db pw {}", data.display()),
@@ -224,17 +229,16 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             );
         }
         // `X` stands for `Secret` or `Config`.
-        let template =
-            "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XName}}:{{.File.Name}}{{end}}";
+        let template = "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XID}}:{{.XName}}:{{.File.Name}}{{end}}";
         let inspect = format!(
             "service inspect -f '{}' a b c job",
             template.replace('X', capitalized_kind)
         );
         // Checks which version each of the services a, b, c and job mounts as the file `pw`.
-        let assert_in_use = |versions: [&str; 4]| {
+        let assert_in_use = |versions: [&String; 4]| {
             assert_eq!(
                 run_ok(&node, &inspect),
-                versions.map(|name| format!("{name}:pw")).join("\n")
+                versions.map(|id| format!("{id}:pw:pw")).join("\n")
             )
         };
 
@@ -244,37 +248,35 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             1,
             "no previous version",
         );
-        assert_stderr(&node, &rotate, 0, "skipping job job");
-        assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
+        let v1 = &current();
+        assert_stderr(&node, &rotate("2"), 0, "skipping job job");
+        let v2 = &current();
+        assert_ne!(v1, v2);
+        assert_in_use([v2, v2, v2, v1]);
 
         // With the only node paused, the first service cannot converge.
         run_ok(&node, "node pause self");
-        assert_stderr(
-            &node,
-            &format!("{rotate} --wait-timeout 0s"),
-            1,
-            "stopped at service a",
-        );
-        assert_in_use(["pw-v3", "pw-v2", "pw-v2", "pw"]);
+        let hasty = format!("{} --wait-timeout 0s", rotate("3"));
+        assert_stderr(&node, &hasty, 1, "stopped at service a");
+        let v3 = &current();
+        assert_in_use([v3, v2, v2, v1]);
         run_ok(&node, "node activate self");
         run_ok(&node, &format!("{kind} rotate --resume pw"));
-        assert_in_use(["pw-v3", "pw-v3", "pw-v3", "pw"]);
-        for _ in 0..2 {
-            run_ok(&node, &format!("{kind} rotate --rollback pw-v3"));
-            assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
-        }
+        assert_in_use([v3, v3, v3, v1]);
+        assert_eq!(run_ok(&node, &format!("{kind} rotate --rollback pw")), *v2);
+        assert_in_use([v2, v2, v2, v1]);
 
-        // `--keep 1` deletes pw-v3. It keeps pw-v2 for a rollback, and pw because the job uses it.
-        assert_eq!(run_ok(&node, &format!("{rotate} --keep 1")), "pw-v4");
-        let names = run_ok(
-            &node,
-            &format!("{kind} ls -f label=team=db --format {{{{.Name}}}}"),
-        );
-        assert_eq!(names, "pw\npw-v2\npw-v4");
-
-        // Rotation skips a version name that is already taken.
-        run_ok(&node, &format!("{kind} create pw-v5 {}", data.display()));
-        assert_eq!(run_ok(&node, &rotate), "pw-v6");
+        // The third version is deleted. The second is in the previous specs, and the job has the
+        // first.
+        let v4 = &run_ok(&node, &rotate("4"));
+        let mut expected = [v1, v2, v4];
+        expected.sort();
+        wait_for("the unused version is deleted", TIMEOUT, || {
+            let text = run_ok(&node, &format!("{kind} ls -q -f label=team=db"));
+            let mut ids = Vec::from_iter(text.lines().map(str::to_owned));
+            ids.sort();
+            ids.iter().eq(expected).then_some(()).ok_or(text)
+        });
     }
 }
 
@@ -360,7 +362,7 @@ fn rollback_skips_a_version_that_never_worked() {
     let node = Swarmd::start(&["--executor", "sim"]);
     let data = node.dir.path().join("data");
     std::fs::write(&data, "x").unwrap();
-    run_ok(&node, &format!("secret create pw {}", data.display()));
+    let good = run_ok(&node, &format!("secret create pw {}", data.display()));
     run_ok(
         &node,
         "service create --name a --secret pw --update-monitor 1ms app",
@@ -368,9 +370,18 @@ fn rollback_skips_a_version_that_never_worked() {
     // With the only node paused, no version can work.
     run_ok(&node, "node pause self");
     let rotate = format!("secret rotate pw {} --wait-timeout 0s", data.display());
+    std::fs::write(&data, "bad").unwrap();
     assert_stderr(&node, &rotate, 1, "stopped at service a");
+    let bad = run_ok(&node, "secret inspect -f {{.ID}} pw");
     run_ok(&node, "service update -d --label-add unrelated=1 a");
+    std::fs::write(&data, "worse").unwrap();
     assert_stderr(&node, &rotate, 1, "stopped at service a");
+    run_ok(&node, "service update -d --label-add unrelated=2 a");
+    // No spec has the good version now. It is kept although unused ones are deleted.
+    wait_for("the bad version is deleted", TIMEOUT, || {
+        let ids = run_ok(&node, "secret ls -q");
+        (!ids.contains(&bad)).then_some(()).ok_or(ids)
+    });
     run_ok(&node, "node activate self");
-    assert_eq!(run_ok(&node, "secret rotate --rollback pw"), "pw");
+    assert_eq!(run_ok(&node, "secret rotate --rollback pw"), good);
 }

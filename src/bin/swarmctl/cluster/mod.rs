@@ -26,6 +26,7 @@ use swarm_manager::cli::output::{
 use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::raft::QuorumStatus;
 use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
+use swarm_manager::services::control::IMMUTABLE_STACK_DATA_LABEL;
 use swarm_manager::services::control::MAX_REPLICAS_LABEL;
 use swarm_manager::services::monitor::evaluate_status;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
@@ -81,6 +82,9 @@ pub struct UpdateArgs {
     /// Maximum replica count or job concurrency of a service (default 100000)
     #[arg(long)]
     max_replicas: Option<u64>,
+    /// Refuse a stack deploy that changes a secret or config, as Docker does (default false)
+    #[arg(long, value_name = "BOOL")]
+    immutable_stack_data: Option<bool>,
     /// How long to keep failed tasks of slots removed by scaling down (default 5m)
     #[arg(long, value_parser = humantime::parse_duration)]
     failed_task_retention: Option<Duration>,
@@ -416,6 +420,10 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     if let Some(affinity) = &args.volume_affinity {
         let labels = &mut spec.annotations.get_or_insert_default().labels;
         labels.insert(AFFINITY_LABEL.to_owned(), affinity.clone());
+    }
+    if let Some(value) = args.immutable_stack_data {
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(IMMUTABLE_STACK_DATA_LABEL.to_owned(), value.to_string());
     }
     if let Some(limit) = args.task_history_limit {
         spec.orchestration

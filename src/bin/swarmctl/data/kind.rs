@@ -15,7 +15,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::Row;
 use swarm_manager::cli::units::age;
-use swarm_manager::services::control::METADATA_OMIT_DATA;
+use swarm_manager::services::control::{METADATA_OMIT_DATA, METADATA_ROTATE};
 
 /// The size at which input is truncated. It exceeds the manager's limit for secrets and configs, so
 /// the manager rejects truncated data instead of storing it.
@@ -38,6 +38,8 @@ pub struct Entry {
     /// The creation and update times, in RFC 3339 format.
     pub created: String,
     pub updated: String,
+    #[serde(skip)]
+    pub meta: Meta,
 }
 
 impl Entry {
@@ -56,6 +58,33 @@ impl Entry {
             template_driver: templating.map(|driver| driver.name),
             created: time::rfc3339_nano(&meta.created_at.unwrap_or_default()),
             updated: time::rfc3339_nano(&meta.updated_at.unwrap_or_default()),
+            meta,
+        }
+    }
+
+    fn secret_spec(&self, data: Vec<u8>) -> SecretSpec {
+        let driver_named = |name| Driver {
+            name,
+            ..Default::default()
+        };
+        SecretSpec {
+            annotations: Some(Annotations {
+                name: self.name.clone(),
+                labels: self.labels.clone(),
+                ..Default::default()
+            }),
+            data,
+            templating: self.template_driver.clone().map(driver_named),
+            driver: self.driver.clone().map(driver_named),
+        }
+    }
+
+    fn config_spec(&self, data: Vec<u8>) -> ConfigSpec {
+        let spec = self.secret_spec(data);
+        ConfigSpec {
+            annotations: spec.annotations,
+            data: spec.data,
+            templating: spec.templating,
         }
     }
 }
@@ -131,34 +160,51 @@ impl Kind {
         entry: &Entry,
         data: Vec<u8>,
     ) -> Result<String> {
-        let driver_named = |name| Driver {
-            name,
-            ..Default::default()
-        };
-        let templating = entry.template_driver.clone().map(driver_named);
-        let annotations = Some(Annotations {
-            name: entry.name.clone(),
-            labels: entry.labels.clone(),
-            ..Default::default()
-        });
         if self == Kind::Secret {
-            let spec = Some(SecretSpec {
-                annotations,
-                data,
-                templating,
-                driver: entry.driver.clone().map(driver_named),
-            });
+            let spec = Some(entry.secret_spec(data));
             let response = context.control.create_secret(CreateSecretRequest { spec });
             Ok(response.await?.into_inner().secret.unwrap_or_default().id)
         } else {
-            let spec = Some(ConfigSpec {
-                annotations,
-                data,
-                templating,
-            });
+            let spec = Some(entry.config_spec(data));
             let response = context.control.create_config(CreateConfigRequest { spec });
             Ok(response.await?.into_inner().config.unwrap_or_default().id)
         }
+    }
+
+    /// Stores the entry's name and labels and, unless `data` is empty, makes a new version. Returns
+    /// the version that has the name afterwards.
+    pub(super) async fn rotate(
+        self,
+        context: &mut Context,
+        entry: &Entry,
+        data: Vec<u8>,
+    ) -> Result<Entry> {
+        let (id, meta) = if self == Kind::Secret {
+            let request = UpdateSecretRequest {
+                secret_id: entry.id.clone(),
+                secret_version: entry.meta.version,
+                spec: Some(entry.secret_spec(data)),
+            };
+            let request = request_with_flag(request, Some(METADATA_ROTATE));
+            let response = context.control.update_secret(request).await?;
+            let secret = response.into_inner().secret.unwrap_or_default();
+            (secret.id, secret.meta.unwrap_or_default())
+        } else {
+            let request = UpdateConfigRequest {
+                config_id: entry.id.clone(),
+                config_version: entry.meta.version,
+                spec: Some(entry.config_spec(data)),
+            };
+            let request = request_with_flag(request, Some(METADATA_ROTATE));
+            let response = context.control.update_config(request).await?;
+            let config = response.into_inner().config.unwrap_or_default();
+            (config.id, config.meta.unwrap_or_default())
+        };
+        Ok(Entry {
+            id,
+            meta,
+            ..entry.clone()
+        })
     }
 
     /// Returns the ID for a name, ID or ID prefix.

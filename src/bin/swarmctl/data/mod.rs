@@ -40,9 +40,9 @@ pub enum Command {
     },
     /// Create a new version and switch the services to it
     ///
-    /// The versions of NAME are called NAME-v2, NAME-v3 and so on; the path inside the tasks stays
-    /// the same. Services are updated one after another, each with its own update settings. The
-    /// first failure stops the rotation. Jobs are skipped, because an update would run them again.
+    /// The new version gets the name, and the old one is deleted once nothing uses it. Services are
+    /// updated one after another, each with its own update settings. The first failure stops the
+    /// rotation. Jobs without a schedule are skipped, because an update would run them again.
     #[command(after_help = "Examples:
   swarmctl secret rotate db-password ./new-password
   swarmctl config rotate --rollback nginx.conf")]

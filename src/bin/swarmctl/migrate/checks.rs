@@ -7,9 +7,9 @@ use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
-use swarm_manager::api::naming::{is_host_image, node_name};
+use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::pair::{self, ENGINE_PORT};
-use swarm_manager::api::task::is_down;
+use swarm_manager::api::task::{data_references, is_down, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::{Cluster, Node, Service};
@@ -278,6 +278,25 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
             .filter(|key| !matches!(key.protection.as_str(), "plain" | "none"))
             .map(|_| inventory.cluster.id.clone()),
         "Engines cannot sign with it. Remove the passphrase.",
+    );
+    findings.add(
+        Severity::Risk,
+        "Engines would ignore the schedules of jobs",
+        inventory.service_names(|service| schedule(service).is_some()),
+        "Remove them. Engines run a job once if it has never run, and then on every deploy.",
+    );
+    findings.add(
+        Severity::Note,
+        "Engines cannot change the secrets and configs of stack services",
+        inventory.service_names(|service| {
+            let is_in_stack = service
+                .spec()
+                .annotations()
+                .labels
+                .contains_key(STACK_LABEL);
+            is_in_stack && data_references(service.spec().task()).count() > 0
+        }),
+        "Deploy their stacks now, as Engines reject old versions. New data then needs a new name.",
     );
     findings.add(
         Severity::Note,

@@ -277,6 +277,45 @@ fn revert_finds_revocations_that_engines_would_ignore() {
 }
 
 #[test]
+fn revert_names_the_stack_settings_that_engines_would_ignore() {
+    let service = |name: &str, label: &str, mode, container| {
+        let mut service = Service::default();
+        let spec = service.spec.get_or_insert_default();
+        let annotations = spec.annotations.get_or_insert_default();
+        annotations.name = name.into();
+        annotations.labels.insert(label.into(), "value".into());
+        spec.mode = Some(mode);
+        spec.task.get_or_insert_default().runtime = Some(task_spec::Runtime::Container(container));
+        service
+    };
+    let mut container = ContainerSpec::default();
+    container.secrets.push(SecretReference::default());
+    container.mounts.push(Mount {
+        r#type: mount::Type::Volume.into(),
+        source: "data".into(),
+        ..Default::default()
+    });
+    let job = service_spec::Mode::GlobalJob(GlobalJob {});
+    let replicated = service_spec::Mode::Replicated(ReplicatedService { replicas: 1 });
+    let inventory = Inventory {
+        services: vec![
+            service("report", "swarmmanager.schedule", job, container.clone()),
+            service("db", "com.docker.stack.namespace", replicated, container),
+        ],
+        removed_nodes: Some(Vec::new()),
+        ..Default::default()
+    };
+    assert_eq!(
+        finding_summaries(ToEngines, &mixed_group(), &inventory),
+        [
+            "Risk: Engines would ignore the schedules of jobs: report",
+            "Note: Engines cannot change the secrets and configs of stack services: db",
+            "Note: Engines would not return tasks to their local volumes in services: db",
+        ]
+    );
+}
+
+#[test]
 fn authorization_plugins_and_tcp_listeners_are_risks() {
     let mut state = mixed_group();
     let description = node(&mut state, "e2").description.get_or_insert_default();

@@ -10,9 +10,11 @@ use swarm_manager::api::types::list_service_statuses_response::ServiceStatus;
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
+use swarm_manager::api::{task, time};
 use swarm_manager::cli::output::Row;
 use swarm_manager::docker_api::{container_of, mode_name};
 use swarm_manager::services::control::METADATA_PROGRESS;
+use swarm_manager::services::orchestrator::jobs::cron::Schedule;
 
 #[derive(serde::Serialize)]
 struct ServiceRow<'a> {
@@ -30,6 +32,9 @@ struct ServiceRow<'a> {
     update: &'static str,
     image: String,
     ports: String,
+    /// The times of a scheduled job, in RFC 3339 format. Empty if there is none.
+    last_run: String,
+    next_run: String,
     #[serde(skip)]
     args: &'a ListArgs,
 }
@@ -40,6 +45,11 @@ impl Row for ServiceRow<'_> {
         let mut replicas = format!("{}/{}", self.running, self.desired);
         if self.mode.ends_with("job") {
             replicas += &format!(" ({}/{} completed)", self.completed, self.completions);
+        }
+        for (which, time) in [("last", &self.last_run), ("next", &self.next_run)] {
+            if !time.is_empty() {
+                replicas += &format!(", {which} run {time}");
+            }
         }
         vec![
             self.args.short_id(&self.id),
@@ -84,6 +94,7 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
 
 fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> ServiceRow<'a> {
     let update = match service.update_status().state() {
+        _ if task::is_job(&service) => "",
         UpdateState::Unknown => "",
         UpdateState::Updating => "updating",
         UpdateState::Paused => "paused",
@@ -92,6 +103,9 @@ fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> Serv
         UpdateState::RollbackPaused => "rollback paused",
         UpdateState::RollbackCompleted => "rolled back",
     };
+    let schedule = task::schedule(&service).and_then(|text| Schedule::parse(text).ok());
+    let last_run = schedule.as_ref().and(service.job_status().last_execution);
+    let next_run = schedule.and_then(|schedule| schedule.next_after(time::now().seconds));
     let mut spec = service.spec.unwrap_or_default();
     let annotations = spec.annotations.take().unwrap_or_default();
     let ports = service.endpoint.unwrap_or_default().ports;
@@ -113,6 +127,8 @@ fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> Serv
             .map_or("", |container| &container.image)
             .to_owned(),
         ports: view::ports(ports.iter().filter(|port| is_ingress_port(port))),
+        last_run: last_run.map_or(String::new(), |at| time::rfc3339_secs(at.seconds)),
+        next_run: next_run.map_or(String::new(), time::rfc3339_secs),
         args,
     }
 }

@@ -20,6 +20,7 @@ use crate::task;
 use crate::view::{InspectArgs, ListArgs};
 use flags::{CreateFlags, UpdateFlags};
 use swarm_manager::api::defaults;
+use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
@@ -59,6 +60,16 @@ For --credential-spec and --isolation, use the docker CLI.")]
     },
     /// Revert a service to its previous spec
     Rollback {
+        service: String,
+        #[command(flatten)]
+        wait: WaitOptions,
+    },
+    /// Start a run of a job now
+    ///
+    /// This is the same as `docker service update --force`. A scheduled job keeps its schedule, and
+    /// refuses while a run is in progress.
+    #[command(after_help = "Example:\n  swarmctl service run shop_backup")]
+    Run {
         service: String,
         #[command(flatten)]
         wait: WaitOptions,
@@ -160,6 +171,21 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Rollback { service, wait } => {
             let service = roll_back(context, &service).await?;
             report_and_wait(context, &[service], &wait).await
+        }
+        Command::Run { service, wait } => {
+            let job = resolve::service(context, &service).await?;
+            ensure!(
+                is_job(&job),
+                "service {service} is not a job; restart it with `swarmctl service update --force \
+                 {service}`"
+            );
+            let force = async |_: &mut Context, spec: &mut ServiceSpec| {
+                let task = spec.task.get_or_insert_default();
+                task.force_update = task.force_update.wrapping_add(1);
+                Ok(())
+            };
+            let job = update_spec(context, &job.id, force).await?;
+            report_and_wait(context, &[job], &wait).await
         }
         Command::Scale { targets, wait } => scale(context, &targets, &wait).await,
         Command::Logs(args) => logs::run(context, args).await,

@@ -14,7 +14,7 @@ use crate::resolve;
 use swarm_manager::api::admin::service_progress::Phase;
 use swarm_manager::api::admin::{GetProgressRequest, ServiceProgress};
 use swarm_manager::api::failures::CRASH_LOOP_FAILURES;
-use swarm_manager::api::task::{is_job, monitor_period};
+use swarm_manager::api::task::{is_idle, is_job, monitor_period};
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 
@@ -63,7 +63,7 @@ impl WaitOptions {
         context: &mut Context,
         requested: &Service,
     ) -> anyhow::Result<()> {
-        if self.detach == Some(true) {
+        if self.detach == Some(true) || is_idle(requested) {
             return Ok(());
         }
         let name = resolve::service_name(requested);

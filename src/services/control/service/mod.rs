@@ -13,12 +13,14 @@ use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::network::{check_not_being_removed, has_ingress};
 use super::validate::{limits, service};
+use super::versions::base_name;
 use super::{ControlService, fetch, present, required};
 use crate::api::naming::runtime_name;
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
-use crate::api::{defaults, ids, time};
+use crate::api::{defaults, ids, task, time};
 use crate::runtime::blocking;
+use crate::services::orchestrator::jobs::schedule::set_idle;
 use crate::services::orchestrator::updater::records::delete_history;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
@@ -30,13 +32,17 @@ impl ControlService {
     ) -> ControlResult<Response<CreateServiceResponse>> {
         let spec = present(request.spec)?;
         service::check(&spec)?;
-        let service = Service {
+        let mut service = Service {
             id: ids::new_id(),
             spec_version: Some(Version::default()),
             job_status: service::is_job(&spec).then(new_job_status),
             spec: Some(spec),
             ..Default::default()
         };
+        if task::schedule(&service).is_some() {
+            service.job_status.get_or_insert_default().last_execution = None;
+            set_idle(&mut service, time::now());
+        }
         let control = self.clone();
         let write = async move {
             let endpoint = service.spec().endpoint.as_ref();
@@ -167,20 +173,21 @@ pub(super) fn check_ingress_available(tx: &Tx, spec: &ServiceSpec) -> ControlRes
     Ok(())
 }
 
-/// Checks that all referenced secrets and configs exist under the given names.
+/// Checks that all referenced secrets and configs exist under the given names, or had them
+/// before they became old versions.
 pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let container = spec.task().container();
     let mut missing = Vec::new();
     for reference in &container.secrets {
         let secret = tx.get::<Secret>(&reference.secret_id)?;
-        if secret.is_none_or(|secret| secret.spec().annotations().name != reference.secret_name) {
+        if secret.is_none_or(|secret| base_name(&*secret) != reference.secret_name) {
             missing.push(reference.secret_name.as_str());
         }
     }
     reject_missing("secret", &missing)?;
     for reference in &container.configs {
         let config = tx.get::<Config>(&reference.config_id)?;
-        if config.is_none_or(|config| config.spec().annotations().name != reference.config_name) {
+        if config.is_none_or(|config| base_name(&*config) != reference.config_name) {
             missing.push(reference.config_name.as_str());
         }
     }

@@ -10,15 +10,16 @@ use tonic::Response;
 
 use super::ports::PortClaim;
 use super::{check_ingress_available, check_networks, check_secrets_and_configs, claim_ports};
-use crate::api::time;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
+use crate::api::{task, time};
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::validate::{limits, service};
 use crate::services::control::{
     ControlService, fetch_for_update, known_enum, present, required, set_version,
 };
+use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, start_run};
 use crate::storage::Tx;
 
 /// A validated update request.
@@ -81,7 +82,8 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
     check_network_migration(&old, &change.spec)?;
     check_secrets_and_configs(tx, &change.spec)?;
     check_immutable_fields(&old, &change.spec)?;
-    rerun_if_job(&mut service);
+    let version = expected_version(&service, change.version);
+    let old_status = service.update_status.clone();
     if change.rollback {
         roll_back(&mut service)?;
         // Objects that the previous spec references may have been removed.
@@ -96,11 +98,20 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
             }
         }
     } else {
-        replace_spec(&mut service, change.spec, change.version);
+        replace_spec(&mut service, change.spec, version);
+    }
+    if task::schedule(&service).is_none() {
+        // Every update reruns an ordinary job.
+        start_run(&mut service, time::now());
+    } else {
+        (service.spec_version, service.update_status) = (Some(version), old_status);
+        if !change.rollback && service.spec().task().force_update > old.task().force_update {
+            force_run(tx, &mut service)?;
+        }
     }
     limits::check(tx, service.spec(), Some(&old))?;
     check_ingress_available(tx, service.spec())?;
-    set_version(&mut service, change.version);
+    set_version(&mut service, version);
     Ok(tx.update(service)?)
 }
 
@@ -131,13 +142,31 @@ fn check_immutable_fields(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult
     Ok(())
 }
 
-/// Starts a new iteration if the service is a job. Every update reruns a job.
-pub(in crate::services) fn rerun_if_job(service: &mut Service) {
-    if let Some(job) = &mut service.job_status {
-        let iteration = job.job_iteration.unwrap_or_default().index + 1;
-        job.job_iteration = Some(Version { index: iteration });
-        job.last_execution = Some(time::now());
+/// Returns the version that the stored service must have, given the one that the client has read.
+///
+/// Each run changes a scheduled job's version, which must not make a deploy fail. For such a job it
+/// is enough that the client has read the current spec, which was written after `spec_version`.
+fn expected_version(service: &Service, given: Version) -> Version {
+    let stored = service.meta().version.unwrap_or_default();
+    let before_spec = service.spec_version.unwrap_or(stored);
+    let has_read_spec = before_spec.index < given.index && given.index <= stored.index;
+    if has_read_spec && task::schedule(service).is_some() {
+        stored
+    } else {
+        given
     }
+}
+
+/// Starts a run of a scheduled job, unless one is in progress.
+fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
+    if !task::is_idle(job) && matches!(run_status(tx, job)?, RunStatus::Running) {
+        return Err(ControlError::precondition(format!(
+            "cannot run job {0}: its last run has not ended; see `docker service ps {0}`",
+            job.spec().annotations().name
+        )));
+    }
+    start_run(job, time::now());
+    Ok(())
 }
 
 /// Sets the spec, keeping the old one for rollback. Also clears the update status, so that a paused

@@ -17,6 +17,7 @@ mod secrets;
 mod service_specs;
 mod service_updates;
 mod services;
+mod stacks;
 mod statuses;
 
 use std::sync::Arc;

@@ -327,8 +327,7 @@ async fn removal_is_rejected_while_in_use() {
         let spec = spec_using(name, Some((&secret, "s1")), Some((&config, "c1")));
         services.push((env.create(spec).await.id, name));
     }
-    // Services are listed in the order of their IDs.
-    services.sort_unstable();
+    services.sort_unstable_by_key(|(_, name)| *name);
     let both = services
         .iter()
         .map(|(_, name)| *name)

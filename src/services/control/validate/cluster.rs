@@ -4,7 +4,8 @@ use crate::api::types::*;
 use crate::api::validate;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::scheduler::volumes::spec::{AFFINITY_LABEL, Affinity};
+use crate::services::control::versions::IMMUTABLE_STACK_DATA_LABEL;
+use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
 
 /// Minimum lifetime of node certificates. One hour leaves enough time for renewal.
 const CERT_EXPIRY_NANOS_MIN: i128 = 3_600 * 1_000_000_000;
@@ -29,13 +30,13 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
         )));
     }
     super::limits::max_replicas(spec)?; // Checks that the replica limit label parses.
-    if let Some(value) = spec.annotations().labels.get(AFFINITY_LABEL)
-        && value.parse::<Affinity>().is_err()
-    {
-        return Err(ControlError::InvalidArgument(format!(
-            "label {AFFINITY_LABEL}: {value:?} is not prefer, require or none"
-        )));
-    }
+    validate::choice_label(
+        spec.annotations(),
+        AFFINITY_LABEL,
+        super::labels::AFFINITIES,
+    )?;
+    let booleans = ["true", "false"];
+    validate::choice_label(spec.annotations(), IMMUTABLE_STACK_DATA_LABEL, &booleans)?;
     check_raft_ticks(spec)
 }
 

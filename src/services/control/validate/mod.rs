@@ -2,5 +2,6 @@
 
 pub(super) mod cluster;
 mod container;
+pub(super) mod labels;
 pub(super) mod limits;
 pub(super) mod service;

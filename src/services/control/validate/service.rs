@@ -6,13 +6,12 @@ use std::collections::HashSet;
 
 use prost::Message as _;
 
-use super::container;
+use super::{container, labels};
 use crate::api::network::is_ingress_port;
 use crate::api::types::*;
 use crate::api::{constraint, generic, validate};
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::known_enum;
-use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 
 /// Minimum CPU limit or reservation, in billionths of a CPU.
@@ -44,7 +43,7 @@ pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     check_mode(spec)?;
     check_update_configs(spec)?;
     check_endpoint(spec.endpoint())?;
-    validate::duration_label(Some(annotations), DELAY_MAX_LABEL)?;
+    labels::check_service(spec, is_job(spec))?;
     check_size(spec)
 }
 

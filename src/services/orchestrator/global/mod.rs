@@ -18,7 +18,7 @@ use prost::Message as _;
 use tracing::info;
 
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
-use super::jobs::slot_state;
+use super::jobs::{is_expired, slot_state};
 use super::lifecycle::{self, TaskFactory};
 use super::mode::{Pass, ServiceMode, read_node_and_tasks};
 use super::reconciler::Orchestrator;
@@ -124,7 +124,7 @@ impl ServiceMode for GlobalMode {
         let id = service_id.to_owned();
         let loaded = read(store, move |view| {
             let service = view.get::<Service>(&id)?;
-            let Some(service) = service.filter(|service| GlobalMode::owns(service)) else {
+            let Some(service) = service.filter(|service| needs_tasks(service)) else {
                 return Ok(None);
             };
             let tasks = view.find::<Task>(By::ServiceId(id))?;
@@ -162,6 +162,11 @@ impl ServiceMode for GlobalMode {
     }
 }
 
+/// Returns true for a global service, or a global job that is not waiting for its schedule.
+fn needs_tasks(service: &Service) -> bool {
+    GlobalMode::owns(service) && !task::is_idle(service)
+}
+
 /// The changes that one service needs.
 #[derive(Default)]
 struct Plan {
@@ -184,7 +189,7 @@ fn plan(
     let mut plan = Plan::default();
     let is_stale = |task: &Arc<Task>| task::is_stale_iteration(task, service);
     let (mut stale, current): (Vec<_>, _) = tasks.into_iter().partition(is_stale);
-    stale.retain(|task| task.desired_state < REMOVE);
+    stale.retain(|task| is_expired(task, service, pass.factory.cluster.as_deref()));
     plan.tasks_to_remove
         .extend(stale.iter().map(|task| task.id.clone()));
     let mut by_node = lifecycle::group_by(current, |task| task.node_id.clone());
@@ -240,7 +245,7 @@ type GlobalServices = BTreeMap<String, (Arc<Service>, NodeRequirements)>;
 fn global_services(view: &ReadTx) -> Result<GlobalServices, StoreError> {
     let mut services = GlobalServices::new();
     view.each::<Service>(By::All, |service| {
-        if GlobalMode::owns(service) {
+        if needs_tasks(service) {
             let requirements = NodeRequirements::of(service);
             services.insert(service.id.clone(), (Arc::clone(service), requirements));
         }

@@ -1,13 +1,15 @@
 //! Replicated jobs, which run a number of tasks to completion with limited concurrency.
 //!
 //! A job has one numbered *slot* per required completion, and each run of the job is an
-//! *iteration*. Each slot must complete once per iteration. [`JobProgress`] is updated
+//! *iteration*. Each slot must complete once per iteration. `JobProgress` is updated
 //! incrementally, so the cost per completion does not depend on the size of the job. Updating the
 //! service starts a new iteration and removes the tasks of the previous one.
 //!
-//! Global jobs are in [`super::global`].
+//! Global jobs are in `global`. `schedule` starts the iterations of both kinds at given times.
 
+pub mod cron;
 mod progress;
+pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +25,7 @@ use super::reconciler::Orchestrator;
 use super::stop::StopReason;
 use crate::api::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{ReplicatedJob, Service, Task};
+use crate::api::types::{Cluster, ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError};
 
@@ -75,6 +77,9 @@ impl ServiceMode for JobMode {
         let Some(Mode::ReplicatedJob(job)) = task::mode(&service) else {
             return Ok(());
         };
+        if task::is_idle(&service) {
+            return Ok(());
+        }
         let iteration = task::iteration(&service).unwrap_or_default().index;
         let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
             Some(mut progress) => {
@@ -89,15 +94,16 @@ impl ServiceMode for JobMode {
     }
 }
 
-/// Loads the progress of the current iteration, and marks other iterations' tasks for removal.
+/// Loads the progress of the current iteration, and marks expired tasks for removal.
 async fn load_iteration(
     store: &Store,
     pass: &mut Pass<JobMode>,
     service: &Arc<Service>,
 ) -> Result<JobProgress, StoreError> {
     let iteration = task::iteration(service).unwrap_or_default().index;
-    let id = service.id.clone();
-    let (mut progress, stale_task_ids) = read(store, move |view| scan(view, id, iteration)).await?;
+    let (job, cluster) = (Arc::clone(service), pass.factory.cluster.clone());
+    let scanned = read(store, move |view| scan(view, &job, cluster.as_deref()));
+    let (mut progress, stale_task_ids) = scanned.await?;
     if !stale_task_ids.is_empty() {
         info!(
             service = service.id,
@@ -117,19 +123,33 @@ async fn load_iteration(
     Ok(progress)
 }
 
-/// Builds the progress of `iteration`. Also returns the IDs of other iterations' tasks that are not
-/// yet marked for removal.
+/// Returns true if a task of another iteration must be marked for removal. A scheduled job keeps
+/// the tasks of as many runs as the cluster's history limit, the current one included.
+pub(super) fn is_expired(task: &Task, service: &Service, cluster: Option<&Cluster>) -> bool {
+    let limit = cluster.map_or(0, |cluster| {
+        cluster.spec().orchestration().task_history_retention_limit
+    });
+    let current = task::iteration(service).unwrap_or_default().index;
+    let age = current.saturating_sub(task.job_iteration.unwrap_or_default().index);
+    let is_kept = task::schedule(service).is_some()
+        && (task::is_terminal(task) || !task::is_runnable(task))
+        && !u64::try_from(limit).is_ok_and(|limit| age >= limit);
+    task.desired_state < REMOVE && !is_kept
+}
+
+/// Builds the progress of the current iteration. Also returns the IDs of the expired tasks.
 fn scan(
     view: &ReadTx,
-    service_id: String,
-    iteration: u64,
+    service: &Service,
+    cluster: Option<&Cluster>,
 ) -> Result<(JobProgress, Vec<String>), StoreError> {
+    let iteration = task::iteration(service).unwrap_or_default().index;
     let mut progress = JobProgress::new(iteration);
     let mut stale_task_ids = Vec::new();
-    view.each::<Task>(By::ServiceId(service_id), |task| {
+    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if task.job_iteration.map(|version| version.index) == Some(iteration) {
             progress.record_task(task.slot, task.desired_state, task.status().state);
-        } else if task.desired_state < REMOVE {
+        } else if is_expired(task, service, cluster) {
             stale_task_ids.push(task.id.clone());
         }
     })?;

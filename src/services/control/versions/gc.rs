@@ -1,0 +1,121 @@
+//! Deletion of the old versions of secrets and configs that are no longer used.
+//!
+//! A version is *used* by the spec and the previous spec of a service, by a task that has not
+//! terminated, and by the [`FALLBACK_LABEL`] of its current version.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Versioned, base_name, label};
+use crate::api::naming::VERSION_OF_LABEL;
+use crate::api::task::{RUNNING, data_references, is_terminal};
+use crate::api::types::{Config, Secret, Service, TaskSpec};
+use crate::services::control::validate::labels::FALLBACK_LABEL;
+use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
+use crate::storage::{
+    Action, AnyObject, By, Change, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
+};
+
+/// Time for which changes are collected before a pass.
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The control loop that deletes unused versions. Each pass examines all old versions.
+#[derive(Default)]
+pub(crate) struct VersionGc {
+    due: Option<Instant>,
+}
+
+impl Reconciler for VersionGc {
+    type Work = ();
+    type Outcome = ();
+    const NAME: &'static str = "version-gc";
+
+    fn interests(&self) -> Vec<Interest> {
+        [Table::Secret, Table::Config, Table::Service, Table::Task]
+            .map(Interest::Table)
+            .to_vec()
+    }
+
+    fn load(&mut self, _view: &ReadTx, now: Now) -> Result<(), StoreError> {
+        self.due = Some(now.instant);
+        Ok(())
+    }
+
+    fn observe(&mut self, batch: &EventBatch, now: Now) {
+        if self.due.is_none() && batch.changes.iter().any(may_release_version) {
+            self.due = Some(now.instant + BATCH_INTERVAL);
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    fn plan(&mut self, now: Now) -> Option<()> {
+        self.due.take_if(|due| *due <= now.instant).map(drop)
+    }
+
+    async fn perform(store: Store, (): ()) -> Result<(), StoreError> {
+        let secrets = read(&store, find_unused::<Secret>).await?;
+        let action = "delete an old version";
+        update_in_batches(&store, secrets, action, |tx, id| delete::<Secret>(tx, id)).await?;
+        let configs = read(&store, find_unused::<Config>).await?;
+        update_in_batches(&store, configs, action, |tx, id| delete::<Config>(tx, id)).await?;
+        Ok(())
+    }
+}
+
+fn may_release_version(change: &Change) -> bool {
+    let AnyObject::Task(task) = &change.object else {
+        return change.action != Action::Create;
+    };
+    (is_terminal(task) || change.action == Action::Remove)
+        && data_references(task.spec()).count() > 0
+}
+
+/// Returns the IDs of the unused old versions. Reads tasks only if nothing else uses a version.
+fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let mut unused = BTreeSet::new();
+    let old_versions = By::CustomPrefix {
+        index: VERSION_OF_LABEL.to_owned(),
+        value: String::new(),
+    };
+    view.try_each(old_versions, |old: Arc<T>| {
+        let current = view.find::<T>(By::Name(base_name(&*old).to_owned()))?;
+        let fallback = current
+            .first()
+            .and_then(|new| label(&**new, FALLBACK_LABEL));
+        if fallback != Some(old.id()) {
+            unused.insert(old.id().to_owned());
+        }
+        Ok::<(), StoreError>(())
+    })?;
+    let keep_references = |unused: &mut BTreeSet<String>, spec: &TaskSpec| {
+        data_references(spec).for_each(|id| _ = unused.remove(id));
+    };
+    if !unused.is_empty() {
+        view.each::<Service>(By::All, |service| {
+            keep_references(&mut unused, service.spec().task());
+            keep_references(&mut unused, service.previous_spec().task());
+        })?;
+    }
+    if !unused.is_empty() {
+        let is_live = |_: i32, observed: i32| observed <= RUNNING;
+        view.each_task_in_states(is_live, |task| keep_references(&mut unused, task.spec()))?;
+    }
+    Ok(unused.into_iter().collect())
+}
+
+/// Deletes a version that was unused, unless it has since got its name back or a service uses it.
+fn delete<T: Versioned>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+    let stored = tx.get::<T>(id)?;
+    let is_old = stored.is_some_and(|stored| label(&*stored, VERSION_OF_LABEL).is_some());
+    if is_old && tx.count::<Service>((T::REFERENCED_BY)(id.to_owned()))? == 0 {
+        tracing::info!(kind = T::TABLE.name(), id, "deleting an unused version");
+        tx.delete::<T>(id)?;
+    }
+    Ok(())
+}
