@@ -191,7 +191,8 @@ const FORWARDED_LOCAL: [&str; 7] = [
 ];
 
 /// The same for services of our extension package, on either listener.
-const FORWARDED_EXTENSIONS: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
+const FORWARDED_EXTENSIONS: [&str; 5] =
+    ["History", "RootKey", "Orchestration", "JoinTokens", "Nodes"];
 
 /// The methods of our extension package that workers may call too.
 const WORKER_EXTENSIONS: [&str; 1] = ["WithdrawNode"];

@@ -13,6 +13,10 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// It is also the key of a custom index, so that finding old versions reads no other objects.
 pub const VERSION_OF_LABEL: &str = "swarmmanager.version-of";
 
+/// The start of the ID of every `Resource` that holds history. There can be millions, so the store
+/// neither indexes nor caches them. They hold secrets, so the `Resource` APIs do not show them.
+pub const HISTORY_ID_PREFIX: &str = "history/";
+
 /// Returns true for the pseudo-image `host`, with which a task runs as a plain process on the node.
 /// The Docker CLI turns that name into `host:latest`.
 pub fn is_host_image(image: &str) -> bool {

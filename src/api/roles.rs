@@ -126,6 +126,7 @@ const LIMITS: &[(&str, Limits)] = &[
     ("Consistency", MANAGERS),
     ("Control", MANAGERS),
     ("Health", MANAGERS),
+    ("History", MANAGERS),
     ("JoinTokens", MANAGERS),
     ("Logs", MANAGERS),
     ("Migration", MANAGERS),

@@ -8,6 +8,7 @@
 pub mod calibrate;
 pub mod connect;
 pub mod explain;
+pub mod history;
 pub mod output;
 pub mod passphrase;
 pub mod progress;

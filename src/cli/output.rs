@@ -1,6 +1,7 @@
 //! Table and JSON output.
 
 use crate::api;
+use crate::storage::AnyObject;
 use clap::CommandFactory;
 use clap_complete::Shell;
 use comfy_table::{ContentArrangement, Table, presets};
@@ -145,6 +146,22 @@ pub fn message_json<M: Message>(full_name: &str, message: &M) -> anyhow::Result<
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice())?;
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     Ok(dynamic.serialize_with_options(serde_json::value::Serializer, &options)?)
+}
+
+/// Converts a stored object as [`message_json`] does.
+pub fn object_json(object: &AnyObject) -> anyhow::Result<serde_json::Value> {
+    macro_rules! json {
+        ($($kind:ident),*) => {
+            match object {
+                $(AnyObject::$kind(object) => {
+                    message_json(concat!("docker.swarmkit.v1.", stringify!($kind)), object.as_ref())
+                })*
+            }
+        };
+    }
+    json!(
+        Node, Service, Task, Network, Cluster, Secret, Config, Resource, Extension, Volume
+    )
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
 use crate::services::gossip::Rendezvous;
+use crate::services::history;
 use crate::services::keys::dek_rotation::DekRotator;
 use crate::services::keys::kek_rotation::Autolock;
 use crate::services::keys::network::KeyManager;
@@ -233,6 +234,7 @@ impl Services {
             control_loop(|_| NetworkRemover::default()),
             control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             Arc::new(OrphanSweep),
+            Arc::new(history::Retention),
             Arc::new(NodeGc(Arc::new(self.member.clone()))),
             control_loop(|term| Enforcer::new(&term.node_id)),
             control_loop(|_| Reaper::default()),

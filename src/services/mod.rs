@@ -17,6 +17,7 @@ pub mod control;
 pub(crate) mod dispatcher;
 pub mod explain;
 pub(crate) mod gossip;
+pub mod history;
 pub(crate) mod keys;
 pub mod leader;
 pub mod logbroker;

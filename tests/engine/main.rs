@@ -9,6 +9,7 @@ mod compare;
 mod docker_cli;
 mod everyday;
 mod failover;
+mod history;
 mod hosts;
 mod import;
 mod latency;

@@ -17,12 +17,14 @@ use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::watch_client::WatchClient;
 use swarm_manager::api::types::watch_request::WatchEntry;
 use swarm_manager::api::types::{
-    RestartPolicy, ServiceSpec, WatchActionKind, WatchMessage, WatchRequest,
+    ListClustersRequest, RestartPolicy, ServiceSpec, UpdateClusterRequest, WatchActionKind,
+    WatchMessage, WatchRequest,
 };
 use swarm_manager::api::{defaults, time};
 use swarm_manager::cells;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::output::{Format, Row, print_rows};
+use swarm_manager::services::history::BYTES_LABEL;
 
 const LABEL_UPDATES_PER_CYCLE: usize = 50;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -124,6 +126,7 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
     args.cluster.require_swarmd()?;
     let mut testbed = Testbed::start(&args.cluster, 1, CONVERGENCE_TIMEOUT).await?;
     services::enlarge_ingress(&testbed.control).await?;
+    limit_history(&testbed).await?;
     testbed.add_nodes(args.nodes).await?;
     let mut fixed_services = Vec::new();
     for _ in 0..args.stacks {
@@ -152,6 +155,26 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
             args.max_growth
         );
     }
+    Ok(())
+}
+
+/// Lowers the history's size limit, so that the run reaches it while it warms up.
+async fn limit_history(testbed: &Testbed) -> Result<()> {
+    let mut control = testbed.control.clone();
+    let response = control
+        .list_clusters(ListClustersRequest::default())
+        .await?;
+    let mut cluster = response.into_inner().clusters.pop().context("no cluster")?;
+    let spec = cluster.spec.get_or_insert_default();
+    let labels = &mut spec.annotations.get_or_insert_default().labels;
+    labels.insert(BYTES_LABEL.to_owned(), (8 << 20).to_string());
+    let request = UpdateClusterRequest {
+        cluster_version: cluster.meta().version,
+        cluster_id: cluster.id,
+        spec: cluster.spec,
+        rotation: None,
+    };
+    control.update_cluster(request).await?;
     Ok(())
 }
 

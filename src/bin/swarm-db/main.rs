@@ -18,8 +18,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
-    Outcome, backup, diff, export, import, inspect, log, objects, recover, renew_certs, restore,
-    stats, verify,
+    Outcome, backup, diff, export, history, import, inspect, log, objects, recover, renew_certs,
+    restore, stats, verify,
 };
 use swarm_manager::cli::output::{error_chain, print_completion};
 
@@ -30,6 +30,7 @@ Examples:
   swarm-db verify /var/lib/swarmd --index
   swarm-db ls /var/lib/swarmd service --prefix web
   swarm-db get /var/lib/swarmd service web --format yaml
+  swarm-db history /var/lib/swarmd --stack shop
   swarm-db log /var/lib/swarmd --from 1200 --limit 20
   swarm-db backup /var/lib/swarmd /var/backups/swarmd
   swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 /var/lib/swarmd
@@ -73,6 +74,8 @@ enum Command {
     Ls(objects::ListArgs),
     /// Print one object, with secrets hidden
     Get(objects::GetArgs),
+    /// List the changes that clients have made, or compare two specs
+    History(history::Args),
     /// List raft log entries
     Log(log::Args),
     /// Back up a stopped node
@@ -118,6 +121,7 @@ fn main() -> ExitCode {
         Command::Verify(args) => verify::run(&args),
         Command::Ls(args) => objects::list(&args),
         Command::Get(args) => objects::get(&args),
+        Command::History(args) => history::run(&args),
         Command::Log(args) => log::run(&args),
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => restore::run(&args),

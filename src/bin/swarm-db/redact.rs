@@ -3,7 +3,8 @@
 
 use serde_json::Value;
 
-use swarm_manager::cli::output::message_json;
+use swarm_manager::api::naming::HISTORY_ID_PREFIX;
+use swarm_manager::cli::output;
 use swarm_manager::storage::{AnyObject, Table};
 
 /// The placeholder for redacted values.
@@ -22,27 +23,19 @@ const SECRET_FIELDS: [&str; 8] = [
 
 /// Converts an object to protobuf's canonical JSON, redacted unless `show_secrets` is set.
 pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
-    macro_rules! json {
-        ($($kind:ident),*) => {
-            match object {
-                $(AnyObject::$kind(object) => {
-                    message_json(concat!("docker.swarmkit.v1.", stringify!($kind)), object.as_ref())
-                })*
-            }
-        };
-    }
-    let mut json = json!(
-        Node, Service, Task, Network, Cluster, Secret, Config, Resource, Extension, Volume
-    )?;
+    let mut json = output::object_json(object)?;
     if !show_secrets {
         let has_payload = matches!(object.table(), Table::Secret | Table::Config);
         redact(&mut json, has_payload);
+        if object.id().starts_with(HISTORY_ID_PREFIX) {
+            json["payload"] = HIDDEN.into();
+        }
     }
     Ok(json)
 }
 
 /// Redacts a value recursively. `data` fields are redacted only if `has_payload` is set.
-fn redact(value: &mut Value, has_payload: bool) {
+pub fn redact(value: &mut Value, has_payload: bool) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {

@@ -9,6 +9,7 @@ mod doctor;
 mod errors;
 mod events;
 mod explain;
+mod history;
 mod key_value;
 mod migrate;
 mod network;
@@ -109,6 +110,8 @@ enum Command {
     /// Print changes to the cluster as they are committed
     #[command(after_help = "Example:\n  swarmctl events --filter type=service")]
     Events(events::Args),
+    /// Who changed what: list, diff, restore, purge
+    History(history::Args),
     /// Unlock a locked manager
     #[command(
         after_help = "Examples:\n  swarmctl unlock\n  swarmctl unlock --unlock-key-file /run/secrets/swarm.key"
@@ -240,6 +243,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Secret(command) => data::run(context, data::Kind::Secret, command).await,
         Command::Config(command) => data::run(context, data::Kind::Config, command).await,
         Command::Events(args) => events::run(context, args).await,
+        Command::History(args) => history::run(context, args).await,
         Command::Unlock(args) => cluster::unlock::unlock(context, &args).await,
         Command::UnlockKey(args) => cluster::unlock::unlock_key(context, &args).await,
         Command::Backup(command) => cluster::backup::run(context, command).await,

@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 use crate::api::validate::Invalid;
 use crate::services::allocator::AllocError;
 use crate::services::ca::change::ChangeError;
+use crate::services::history::query::QueryError;
 use crate::services::members::METADATA_RETRY_SAFE;
 use crate::storage::{ProposeError, StoreError};
 
@@ -129,6 +130,15 @@ impl From<ChangeError> for ControlError {
                 ControlError::internal(error)
             }
             _ => ControlError::invalid(error.to_string()),
+        }
+    }
+}
+
+impl From<QueryError> for ControlError {
+    fn from(error: QueryError) -> Self {
+        match error {
+            QueryError::Unanswerable(reason) => ControlError::FailedPrecondition(reason),
+            QueryError::Store(error) => ControlError::Store(error),
         }
     }
 }

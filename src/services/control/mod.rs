@@ -16,6 +16,7 @@ mod cluster;
 mod config;
 mod direct;
 pub mod error;
+mod history;
 mod join_tokens;
 mod list;
 mod lookup;
@@ -39,21 +40,23 @@ use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use crate::api::admin::Actor;
+use crate::api::admin::history_server::HistoryServer;
 use crate::api::admin::join_tokens_server::JoinTokensServer;
 use crate::api::admin::nodes_server::NodesServer;
+use crate::api::admin::{Actor, HistoryRecord};
 use crate::api::types::control_server::ControlServer;
 use crate::api::types::{
     ListConfigsRequest, ListNetworksRequest, ListNodesRequest, ListSecretsRequest,
-    ListServicesRequest, ListTasksRequest, Version,
+    ListServicesRequest, ListTasksRequest, NodeRole, Version,
 };
 use crate::identity::SecurityConfig;
 use crate::identity::auth::actor;
 use crate::services::allocator::Allocator;
-use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
+use crate::services::history::record;
+use crate::storage::{By, ProposeError, ReadTx, Store, StoreObject, Tx};
 
 pub use super::members::METADATA_READ;
-use super::members::{Group, ReadFrom};
+use super::members::{Group, ReadFrom, find_engine_manager};
 pub(crate) use direct::DirectReader;
 pub(crate) use error::{ControlError, ControlResult};
 pub(crate) use list::Scan;
@@ -62,6 +65,7 @@ pub use node::gc::DOWN_NODE_RETENTION_LABEL;
 pub(crate) use node::gc::NodeGc;
 pub(crate) use node::orphans::OrphanSweep;
 pub(crate) use node::removed::removed_node_predicate;
+pub(super) use secret::without_data;
 pub use validate::labels::FALLBACK_LABEL;
 pub use validate::limits::MAX_REPLICAS_LABEL;
 pub(crate) use validate::service::check as check_service_spec;
@@ -125,6 +129,8 @@ pub struct ControlService {
     ports: service::ports::PortIndex,
     /// The client of the request being served; see [`ControlService::acting_for`].
     actor: Arc<Actor>,
+    /// Whether that request restores objects from the history.
+    is_restoring: bool,
 }
 
 impl ControlService {
@@ -140,6 +146,7 @@ impl ControlService {
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
             actor: Arc::default(),
+            is_restoring: false,
             store,
             security,
             members,
@@ -155,6 +162,7 @@ impl ControlService {
     /// Returns the gRPC services. Requests have tonic's 4 MiB limit; responses have none.
     pub(crate) fn routes(&self) -> Routes {
         let routes = Routes::new(ControlServer::new(self.clone()))
+            .add_service(HistoryServer::new(self.clone()))
             .add_service(JoinTokensServer::new(self.clone()))
             .add_service(NodesServer::new(self.clone()));
         let routes = list::route::<ListConfigsRequest>(routes, self);
@@ -269,14 +277,29 @@ impl ControlService {
         let run = |tx: &mut Tx| -> ControlResult<R> {
             let result = f(tx)?;
             let changes = tx.changed();
-            tracing::debug!(
-                user = self.actor.user,
-                changes = changes.len(),
-                "client transaction"
-            );
+            if self.is_recording(tx)? {
+                record(tx, &self.author(), &changes)?;
+            }
             Ok(result)
         };
         self.store.update(run).await
+    }
+
+    /// Returns whether changes go into the history: only those of a client, and not while a Docker
+    /// Engine is a manager, because it would hold every record in memory.
+    fn is_recording(&self, tx: &Tx) -> ControlResult<bool> {
+        let has_engine_manager = self.options.allow_engine_managers
+            && find_engine_manager(&tx.find(By::Role(NodeRole::Manager))?).is_some();
+        Ok(!self.actor.node_id.is_empty() && !has_engine_manager)
+    }
+
+    /// Returns the fields of a history record that describe the request being served.
+    fn author(&self) -> HistoryRecord {
+        HistoryRecord {
+            actor: Some(Actor::clone(&self.actor)),
+            by_restore: self.is_restoring,
+            ..Default::default()
+        }
     }
 
     /// Deletes an object, unless `before_delete`, which runs in the same transaction, fails.

@@ -123,7 +123,7 @@ pub(super) fn check_not_being_removed(network: &Network) -> ControlResult<()> {
     Ok(())
 }
 
-fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
+pub(super) fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
     if spec.ingress && spec.attachable {
         return Err(ControlError::invalid(
             "ingress network cannot be attachable",
@@ -159,7 +159,7 @@ fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
 
 /// Stores a network. The allocator assigns its subnets later, so this first makes a trial
 /// allocation and discards the result. The client thus learns of any conflict at once.
-fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
+pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     let name = network::name(&network);
     if let Some(existing) = tx.find::<Network>(By::Name(name.to_owned()))?.pop() {
         check_not_being_removed(&existing)?;

@@ -2,7 +2,7 @@
 //! declares a kind of resource.
 //!
 //! The manager stores its own records, such as join tokens, as resources of reserved kinds (see
-//! [`records`]). These RPCs can read such records but not change them.
+//! [`records`]). These RPCs cannot change such records, nor read those of the history.
 
 use std::sync::Arc;
 
@@ -87,6 +87,9 @@ impl ControlService {
         &self,
         request: GetResourceRequest,
     ) -> ControlResult<Response<GetResourceResponse>> {
+        if request.resource_id.starts_with(naming::HISTORY_ID_PREFIX) {
+            return Err(ControlError::not_found("resource", request.resource_id));
+        }
         let respond = |resource| GetResourceResponse { resource };
         self.read_object(&request.resource_id, respond).await
     }
@@ -145,7 +148,9 @@ impl Scan for ListResourcesRequest {
             // Reserved kinds are listed only when requested explicitly.
             let kind_matches = match filters.kind.as_str() {
                 "" => !records::is_reserved(&resource.kind),
-                kind => kind == resource.kind,
+                kind => {
+                    kind == resource.kind && !resource.id.starts_with(naming::HISTORY_ID_PREFIX)
+                }
             };
             if kind_matches && labels_match(&filters.labels, &resource.annotations().labels) {
                 emit(Arc::unwrap_or_clone(resource))?;

@@ -138,7 +138,7 @@ fn check_spec(spec: &SecretSpec) -> ControlResult<()> {
     Ok(())
 }
 
-fn without_data(secret: &Secret) -> Secret {
+pub(crate) fn without_data(secret: &Secret) -> Secret {
     let spec = secret.spec.as_ref().map(|spec| SecretSpec {
         annotations: spec.annotations.clone(),
         data: Vec::new(),

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::control::{ControlResult, check_engine_promotion};
 use super::dispatcher::Dispatcher;
+use super::history;
 use super::leader::{LeaderService, Ready, Term};
 use super::members::find_engine_manager;
 use super::server::store_status;
@@ -253,6 +254,12 @@ impl Migration for MigrationService {
         _request: Request<PromoteEnginesRequest>,
     ) -> Result<Response<PromoteEnginesResponse>, Status> {
         let _guard = self.begin_role_change()?;
+        // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
+        if self.allow_engine_managers {
+            history::erase_all(&self.store)
+                .await
+                .map_err(store_status)?;
+        }
         self.store.update(|tx: &mut Tx| self.promote(tx)).await?;
         tracing::info!("promoted the paired Docker Engines");
         Ok(Response::new(PromoteEnginesResponse {}))

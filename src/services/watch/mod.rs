@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status};
 use self::filter::{Filter, action_bit};
 use crate::api::types::watch_server::{Watch, WatchServer};
 use crate::api::types::{Object, Version, WatchMessage, WatchRequest, object, watch_message};
-use crate::services::control::METADATA_APPLIED_INDEX;
+use crate::services::control::{METADATA_APPLIED_INDEX, without_data};
 use crate::storage::metrics::registered;
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Action, AnyObject, Change, RecvError, ResumeError, ResumedWatch, Store};
@@ -207,7 +207,7 @@ fn to_wire(stored: &AnyObject) -> Object {
         AnyObject::Network(object) => Wire::Network((**object).clone()),
         AnyObject::Node(object) => Wire::Node((**object).clone()),
         AnyObject::Resource(object) => Wire::Resource((**object).clone()),
-        AnyObject::Secret(object) => Wire::Secret((**object).clone()),
+        AnyObject::Secret(object) => Wire::Secret(without_data(object)),
         AnyObject::Service(object) => Wire::Service((**object).clone()),
         AnyObject::Task(object) => Wire::Task((**object).clone()),
         AnyObject::Volume(object) => Wire::Volume((**object).clone()),

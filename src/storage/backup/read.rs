@@ -48,6 +48,11 @@ impl Backup {
         &self.path
     }
 
+    /// Returns whether the backup is encrypted with a passphrase.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.cipher.is_some()
+    }
+
     pub fn header(&self) -> &BackupHeader {
         &self.header
     }

@@ -534,3 +534,32 @@ fn fuzz_backup() {
         );
     });
 }
+
+#[tokio::test]
+async fn backup_holds_no_remains_of_a_deleted_secret() {
+    use crate::api::types::Secret;
+    use crate::storage::db::ColumnFamily;
+    use crate::storage::tables::keys;
+
+    let (store, dir) = (TestStore::new(), tempfile::tempdir().unwrap());
+    let secret = Secret {
+        id: "secret".into(),
+        ..Default::default()
+    };
+    store.update(|tx| tx.create(secret)).await.unwrap();
+    let row = keys::row(Table::Secret, "secret");
+    let sealed = store.db().get(ColumnFamily::Obj, &row).unwrap().unwrap();
+    let is_held_by_a_backup = |name: &str| {
+        let backup = back_up(&store, &dir.path().join(name), None).unwrap();
+        backup.manifest.files.iter().any(|file| {
+            let bytes = fs::read(backup.path.join(&file.path)).unwrap();
+            bytes.windows(sealed.len()).any(|window| window == sealed)
+        })
+    };
+    assert!(is_held_by_a_backup("before"));
+    store
+        .update(|tx| tx.delete::<Secret>("secret"))
+        .await
+        .unwrap();
+    assert!(!is_held_by_a_backup("after"));
+}

@@ -17,7 +17,7 @@ use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
 use super::retention::PartialLock;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Db, DbOptions, active};
+use crate::storage::db::{ColumnFamily, Db, DbOptions, active};
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE};
 use crate::storage::log::LogPosition;
@@ -191,6 +191,7 @@ fn write_contents(
 ) -> Result<Backup, BackupError> {
     let partial = &plan.directory.join(name.partial().to_string());
     let checkpoint = verify_checkpoint(database, ring, observe)?;
+    drop_deleted_secrets(database, ring)?;
     let db_files = file_sizes(database)?;
     let active = active::active_text(active::FIRST_NUMBER);
     let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
@@ -262,6 +263,22 @@ fn write_contents(
         manifest,
         cipher,
     })
+}
+
+/// Rewrites the checkpoint's files of secrets and history. RocksDB keeps a deleted value until it
+/// compacts that file, and a backup holds the key to it. Skipped if the disk is too full.
+fn drop_deleted_secrets(database: &Path, ring: &DekRing) -> Result<(), BackupError> {
+    let tables = open_checkpoint(database, ring)?.table_files()?;
+    let objects = tables
+        .iter()
+        .filter(|file| file.family == ColumnFamily::Obj);
+    if let Err(error) = require_reserve(database, objects.map(|file| file.bytes).sum()) {
+        tracing::warn!(%error, "backup may hold remains of deleted secrets");
+        return Ok(());
+    }
+    let (start, end) = ([Table::Resource as u8], [Table::Secret as u8 + 1]);
+    let db = Db::open(database, ring, &DbOptions::default())?;
+    Ok(db.rewrite(ColumnFamily::Obj, &start[..]..&end[..])?)
 }
 
 /// Fails early if the backup cannot fit. An unencrypted backup on the checkpoint's device needs no

@@ -25,13 +25,15 @@ mod tests;
 pub(super) mod view;
 
 use std::fmt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    Cache, CompactOptions, DB, IteratorMode, PrefixRange, ReadOptions, WriteBatch, WriteOptions,
+    BottommostLevelCompaction, Cache, CompactOptions, DB, IteratorMode, PrefixRange, ReadOptions,
+    WriteBatch, WriteOptions,
 };
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -419,6 +421,18 @@ impl Db {
                     .compact_range_cf_opt(self.family(family), unbounded, unbounded, &options);
             }
         }
+        Ok(())
+    }
+
+    /// Rewrites the files that hold a range of keys, without the deleted and overwritten values
+    /// that no view needs.
+    pub(super) fn rewrite(&self, family: ColumnFamily, keys: Range<&[u8]>) -> Result<(), DbError> {
+        self.flush()?;
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let (start, end) = (Some(keys.start), Some(keys.end));
+        self.db
+            .compact_range_cf_opt(self.family(family), start, end, &options);
         Ok(())
     }
 

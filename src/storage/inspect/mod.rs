@@ -29,7 +29,7 @@ use super::snapshot::{self, OutgoingSnapshot};
 use super::tables::diff::diff_table;
 use super::tables::keys::Index;
 use super::tables::rows;
-use super::{AnyObject, StoreError, Table};
+use super::{AnyObject, Store, StoreError, Table};
 use lookup::{LookupError, Visitor};
 use verify::{ProgressFn, Verification};
 
@@ -145,6 +145,11 @@ impl Inspection {
     fn require_database(&self) -> Result<&Arc<Db>, StoreError> {
         let db = self.stores.db.as_ref();
         db.map_err(|error| StoreError::corrupt(error.to_string()))
+    }
+
+    /// Opens the database as a store, which can only be read.
+    pub(crate) fn store(&self) -> Result<Store, StoreError> {
+        Store::open(self.require_database()?.clone())
     }
 
     /// Returns a snapshot for export in SwarmKit's format.

@@ -506,15 +506,23 @@ fn build(
     let store = Store::open(db.clone())?;
     let put = |objects: &[(Table, Bytes)]| load_objects(&store, Action::Create, term, objects);
     let mut decoder = Decoder::default();
-    // SwarmKit sends the few `Resource` objects before the extensions they need, so defer them.
-    let mut resources = Vec::new();
+    // SwarmKit sends the few `Resource` objects before the extensions they need, so defer them
+    // until another table has followed the extensions.
+    let (mut resources, mut has_extensions, mut is_deferring) = (Vec::new(), false, true);
     while let Some(chunk) = chunks.next()? {
         if !should_continue() {
             return Err(SnapshotError::Interrupted);
         }
         let mut objects = decoder.push(&chunk)?;
+        for (table, _) in &objects {
+            is_deferring &= !has_extensions || *table == Table::Extension;
+            has_extensions |= *table == Table::Extension;
+        }
         resources.extend(objects.extract_if(.., |(table, _)| *table == Table::Resource));
         put(&objects)?;
+        if !is_deferring {
+            put(&std::mem::take(&mut resources))?;
+        }
     }
     put(&resources)?;
     let cluster = decoder.finish()?;

@@ -8,7 +8,7 @@ use foldhash::fast::RandomState;
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use crate::storage::tables::keys::Key;
+use crate::storage::tables::keys::{Key, is_history_row};
 use crate::storage::tables::{AnyObject, Table};
 
 /// Number of shards for tasks; other objects get as many. Sharding reduces lock contention.
@@ -127,7 +127,7 @@ impl ObjectCache {
         payload_bytes: usize,
         index: u64,
     ) {
-        if payload_bytes > PAYLOAD_BYTES_MAX {
+        if payload_bytes > PAYLOAD_BYTES_MAX || is_history_row(&row) {
             shard.remove(&row);
             return;
         }

@@ -406,6 +406,14 @@ impl Reader<'_> {
         Ok(entries)
     }
 
+    /// Returns whether any ID in a table starts with `id_prefix`. Decodes no object.
+    pub(crate) fn has_id_prefix(&self, table: Table, id_prefix: &str) -> Result<bool, StoreError> {
+        match self.merge_rows(table, id_prefix, |_, _| Err(None::<StoreError>)) {
+            Ok(()) => Ok(false),
+            Err(error) => error.map_or(Ok(true), Err),
+        }
+    }
+
     /// Returns the IDs in a table that start with `id_prefix`, in order.
     fn row_ids(&self, table: Table, id_prefix: &str) -> Result<Vec<Id>, StoreError> {
         let mut ids = Vec::new();
@@ -474,7 +482,10 @@ impl Reader<'_> {
 
 /// Returns false for tables that can be so large that a scan would evict the working set.
 fn scan_fills_cache(table: Table) -> bool {
-    !matches!(table, Table::Task | Table::Secret | Table::Config)
+    !matches!(
+        table,
+        Table::Task | Table::Secret | Table::Config | Table::Resource
+    )
 }
 
 /// A row produced by [`Reader::merge_rows`].

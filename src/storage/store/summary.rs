@@ -70,7 +70,7 @@ impl Summary {
 
     /// Returns false if the row is definitely absent.
     pub(crate) fn may_contain(&self, table: Table, row: &[u8]) -> bool {
-        !table.has_unique_names() || self.id_filter.may_contain(row)
+        !table.has_unique_names() || keys::is_history_row(row) || self.id_filter.may_contain(row)
     }
 
     /// Returns the cluster's task counts by state.
@@ -102,7 +102,10 @@ impl Summary {
             Action::Update => {}
         }
         dirty.counts_changed |= action != Action::Update;
-        if action == Action::Create && table.has_unique_names() {
+        if action == Action::Create
+            && table.has_unique_names()
+            && !keys::is_history_row(&change.row)
+        {
             self.id_filter.add(&change.row);
         }
         let mut node_versions = change.change.versions().filter_map(Node::from_any);

@@ -94,6 +94,19 @@ impl Tx {
         self.reader().count(T::TABLE, &by)
     }
 
+    /// Returns whether the ID of any object starts with `prefix`.
+    pub(crate) fn has_id_prefix<T: StoreObject>(&self, prefix: String) -> Result<bool, StoreError> {
+        self.reader().has_id_prefix(T::TABLE, &prefix)
+    }
+
+    /// Returns the version and time that written objects get, if the store sets them.
+    pub(crate) fn stamp(&self) -> Option<(u64, Timestamp)> {
+        match self.mode {
+            Mode::Propose(Some(Stamp { version, now })) => Some((version, now)),
+            _ => None,
+        }
+    }
+
     /// Creates an object and returns it with its version and timestamps set.
     pub fn create<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
         let mut object = Arc::new(object);
@@ -169,7 +182,22 @@ impl Tx {
                 "cannot delete extension because objects of this type exist in the data store",
             ));
         }
-        let payload = Bytes::from(old.encode());
+        // Replay needs only the ID. Without the data, the entry has room for the history's copy.
+        let mut sent = old.clone();
+        match &mut sent {
+            AnyObject::Secret(secret) => Arc::make_mut(secret)
+                .spec
+                .get_or_insert_default()
+                .data
+                .clear(),
+            AnyObject::Config(config) => Arc::make_mut(config)
+                .spec
+                .get_or_insert_default()
+                .data
+                .clear(),
+            _ => {}
+        }
+        let payload = Bytes::from(sent.encode());
         self.record(Action::Remove, old.clone(), payload, Some(old))
     }
 

@@ -30,6 +30,7 @@ use std::sync::Arc;
 
 use super::table::Table;
 use crate::api::ids::{ID_LEN, is_valid_id};
+use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::storage::crypto::seal::{INDEX_HASH_BYTES, IndexHasher};
 use crate::storage::db::ColumnFamily;
 
@@ -138,6 +139,12 @@ impl Index {
 /// Returns the key of an object's row.
 pub(crate) fn row(table: Table, id: &str) -> Vec<u8> {
     [&[table as u8], id.as_bytes()].concat()
+}
+
+/// Returns whether a row holds history; see [`HISTORY_ID_PREFIX`].
+pub(crate) fn is_history_row(row: &[u8]) -> bool {
+    let id = row.strip_prefix(&[Table::Resource as u8]);
+    id.is_some_and(|id| id.starts_with(HISTORY_ID_PREFIX.as_bytes()))
 }
 
 /// A plain index key and the offset at which its ID starts.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::keys::{Index, KeyList, put_number, put_slot, put_text};
 use super::table::Table;
-use crate::api::naming::{lower, runtime_name, task_name};
+use crate::api::naming::{HISTORY_ID_PREFIX, lower, runtime_name, task_name};
 use crate::api::types::{
     Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume,
 };
@@ -41,6 +41,9 @@ pub(crate) fn index_keys(
     id: &str,
     object: &impl Schema,
 ) -> Result<KeyList, StoreError> {
+    if table == Table::Resource && id.starts_with(HISTORY_ID_PREFIX) {
+        return Ok(KeyList::default());
+    }
     let mut keys = KeyList::preallocated();
     if let Some(name) = object.indexed_name() {
         let id_in_key = (!table.has_unique_names()).then_some(id);

@@ -2,6 +2,7 @@
 
 pub mod demo;
 pub mod explain;
+pub mod history;
 pub mod output;
 pub mod process;
 pub mod service_modes;

@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod diff;
 pub mod export;
+pub mod history;
 pub mod import;
 mod index_report;
 pub mod inspect;

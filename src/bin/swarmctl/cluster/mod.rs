@@ -28,6 +28,7 @@ use swarm_manager::raft::QuorumStatus;
 use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
 use swarm_manager::services::control::IMMUTABLE_STACK_DATA_LABEL;
 use swarm_manager::services::control::MAX_REPLICAS_LABEL;
+use swarm_manager::services::history;
 use swarm_manager::services::monitor::evaluate_status;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use swarm_manager::services::scheduler::volumes::spec::AFFINITY_LABEL;
@@ -94,6 +95,18 @@ pub struct UpdateArgs {
     /// Whether tasks return to their local volumes, unless their service says (default prefer)
     #[arg(long, value_parser = ["prefer", "require", "none"])]
     volume_affinity: Option<String>,
+    /// Specs that the history keeps per object (default 50)
+    #[arg(long)]
+    history_specs: Option<u64>,
+    /// Size of the history, above which its oldest records are deleted (default 128m)
+    #[arg(long, value_parser = swarm_manager::cli::units::parse_bytes)]
+    history_size: Option<i64>,
+    /// How long removed objects stay in the history (default 720h)
+    #[arg(long, value_parser = humantime::parse_duration)]
+    history_retention: Option<Duration>,
+    /// How long a removed secret can be restored (default 24h; 0s disables)
+    #[arg(long, value_parser = humantime::parse_duration)]
+    history_secret_retention: Option<Duration>,
     /// Validity period of node certificates, such as 2160h
     #[arg(long, value_parser = parse_duration)]
     cert_expiry: Option<prost_types::Duration>,
@@ -406,6 +419,11 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     for (label, retention) in [
         (FAILED_TASK_RETENTION_LABEL, args.failed_task_retention),
         (DOWN_NODE_RETENTION_LABEL, args.down_node_retention),
+        (history::RETENTION_LABEL, args.history_retention),
+        (
+            history::SECRET_RETENTION_LABEL,
+            args.history_secret_retention,
+        ),
     ] {
         if let Some(retention) = retention {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
@@ -413,9 +431,18 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
             labels.insert(label.to_owned(), retention);
         }
     }
-    if let Some(limit) = args.max_replicas {
-        let labels = &mut spec.annotations.get_or_insert_default().labels;
-        labels.insert(MAX_REPLICAS_LABEL.to_owned(), limit.to_string());
+    for (label, limit) in [
+        (MAX_REPLICAS_LABEL, args.max_replicas),
+        (history::SPECS_LABEL, args.history_specs),
+        (
+            history::BYTES_LABEL,
+            args.history_size.map(i64::unsigned_abs),
+        ),
+    ] {
+        if let Some(limit) = limit {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(label.to_owned(), limit.to_string());
+        }
     }
     if let Some(affinity) = &args.volume_affinity {
         let labels = &mut spec.annotations.get_or_insert_default().labels;

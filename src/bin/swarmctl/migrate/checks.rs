@@ -230,6 +230,13 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         (engine_count < swarmd_count).then(|| format!("{engine_count} instead of {swarmd_count}")),
         "Pair each swarmd manager with an Engine, or promote other Engines.",
     );
+    let is_history_dropped = state.paired_worker_engines().next().is_some();
+    findings.add(
+        Severity::Note,
+        "Docker keeps no history of changes, so it will be dropped from cluster",
+        is_history_dropped.then(|| inventory.cluster.id.clone()),
+        "The backup that is taken first keeps it; read it with `swarm-db history BACKUP`.",
+    );
     let will_be_promoted = |id: &str| state.paired_worker_engines().any(|engine| engine.id == id);
     findings.add(
         Severity::Risk,

@@ -220,12 +220,11 @@ impl Nodes for ControlService {
         &self,
         request: Request<PairEngineRequest>,
     ) -> Result<Response<PairEngineResponse>, Status> {
-        let control = self.acting_for(&request)?;
         let manager_id = Caller::of(&request)?.node_id;
         let request = request.into_inner();
         required(&request.engine_id)?;
         let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &request);
-        control.update(create).await?;
+        self.update(create).await?;
         Ok(Response::new(PairEngineResponse {}))
     }
 

@@ -32,22 +32,12 @@ impl ControlService {
     ) -> ControlResult<Response<CreateServiceResponse>> {
         let spec = present(request.spec)?;
         service::check(&spec)?;
-        let mut service = Service {
-            id: ids::new_id(),
-            spec_version: Some(Version::default()),
-            job_status: service::is_job(&spec).then(new_job_status),
-            spec: Some(spec),
-            ..Default::default()
-        };
-        if task::schedule(&service).is_some() {
-            service.job_status.get_or_insert_default().last_execution = None;
-            set_idle(&mut service, time::now());
-        }
+        let id = ids::new_id();
         let control = self.clone();
         let write = async move {
-            let endpoint = service.spec().endpoint.as_ref();
-            let claim = claim_ports(control.ports.clone(), &service.id, endpoint).await?;
-            control.transact(|tx| create(tx, service, &claim)).await
+            let endpoint = spec.endpoint.as_ref();
+            let claim = claim_ports(control.ports.clone(), &id, endpoint).await?;
+            control.transact(|tx| create(tx, id, spec, &claim)).await
         };
         let service = Some(Arc::unwrap_or_clone(self.write(write).await?));
         Ok(Response::new(CreateServiceResponse { service }))
@@ -130,7 +120,24 @@ pub(super) async fn claim_ports(
     blocking(move || ports.claim(&service_id, &endpoint.ports)).await
 }
 
-fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc<Service>> {
+/// Stores a new service with a valid spec.
+pub(super) fn create(
+    tx: &mut Tx,
+    id: String,
+    spec: ServiceSpec,
+    ports: &PortClaim,
+) -> ControlResult<Arc<Service>> {
+    let mut service = Service {
+        id,
+        spec_version: Some(Version::default()),
+        job_status: service::is_job(&spec).then(new_job_status),
+        spec: Some(spec),
+        ..Default::default()
+    };
+    if task::schedule(&service).is_some() {
+        service.job_status.get_or_insert_default().last_execution = None;
+        set_idle(&mut service, time::now());
+    }
     let spec = service.spec();
     limits::check(tx, spec, None)?;
     check_networks(tx, spec)?;

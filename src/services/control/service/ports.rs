@@ -162,15 +162,21 @@ impl StoredPorts {
 impl PortClaim {
     /// Fails if another service in this transaction's view uses one of the ports.
     pub(crate) fn check(&self, tx: &Tx) -> ControlResult<()> {
+        self.conflicts(tx)?.into_iter().try_for_each(Err)
+    }
+
+    /// Returns an error for each use of one of the ports by another service.
+    pub(crate) fn conflicts(&self, tx: &Tx) -> ControlResult<Vec<ControlError>> {
+        let mut errors = Vec::new();
         for candidate in self.candidates()? {
             let Some(candidate) = tx.get::<Service>(&candidate)? else {
                 continue;
             };
-            if let Some(conflict) = find_port_conflict(&self.ports, &candidate) {
-                return Err(in_use_error(conflict, &candidate));
-            }
+            let ports = self.ports.chunks(1);
+            let conflicts = ports.filter_map(|port| find_port_conflict(port, &candidate));
+            errors.extend(conflicts.map(|port| in_use_error(port, &candidate)));
         }
-        Ok(())
+        Ok(errors)
     }
 
     /// Returns the services that may use one of the ports. This covers every earlier write, because

@@ -23,12 +23,12 @@ use crate::services::orchestrator::jobs::schedule::{RunStatus, run_status, start
 use crate::storage::Tx;
 
 /// A validated update request.
-struct ServiceUpdate {
-    id: String,
-    version: Version,
-    spec: ServiceSpec,
+pub(crate) struct ServiceUpdate {
+    pub id: String,
+    pub version: Version,
+    pub spec: ServiceSpec,
     /// Whether to restore the previous spec instead of storing `spec`.
-    rollback: bool,
+    pub rollback: bool,
 }
 
 impl ControlService {
@@ -67,7 +67,11 @@ impl ControlService {
     }
 }
 
-fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResult<Arc<Service>> {
+pub(crate) fn update(
+    tx: &mut Tx,
+    change: ServiceUpdate,
+    ports: &PortClaim,
+) -> ControlResult<Arc<Service>> {
     check_networks(tx, &change.spec)?;
     let mut service = fetch_for_update::<Service>(tx, &change.id)?;
     let old = service.spec.clone().unwrap_or_default();

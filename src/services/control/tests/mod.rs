@@ -1,6 +1,7 @@
 //! Control API tests. They call the gRPC trait and assert the code and text that a client receives.
 
 mod clusters;
+mod history;
 mod hostile;
 mod limits;
 mod lists;

@@ -37,6 +37,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
     )?;
     let booleans = ["true", "false"];
     validate::choice_label(spec.annotations(), IMMUTABLE_STACK_DATA_LABEL, &booleans)?;
+    crate::services::history::check_settings(spec.annotations())?;
     check_raft_ticks(spec)
 }
 

@@ -14,6 +14,7 @@ use crate::api::naming::VERSION_OF_LABEL;
 use crate::api::task::{RUNNING, data_references, is_terminal};
 use crate::api::types::{Config, Secret, Service, TaskSpec};
 use crate::services::control::validate::labels::FALLBACK_LABEL;
+use crate::services::history;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::storage::{
     Action, AnyObject, By, Change, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
@@ -112,10 +113,13 @@ fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
 /// Deletes a version that was unused, unless it has since got its name back or a service uses it.
 fn delete<T: Versioned>(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let stored = tx.get::<T>(id)?;
-    let is_old = stored.is_some_and(|stored| label(&*stored, VERSION_OF_LABEL).is_some());
-    if is_old && tx.count::<Service>((T::REFERENCED_BY)(id.to_owned()))? == 0 {
+    let old = stored.filter(|stored| label(&**stored, VERSION_OF_LABEL).is_some());
+    if let Some(old) = old
+        && tx.count::<Service>((T::REFERENCED_BY)(id.to_owned()))? == 0
+    {
         tracing::info!(kind = T::TABLE.name(), id, "deleting an unused version");
         tx.delete::<T>(id)?;
+        history::retain(tx, &T::into_any(old))?;
     }
     Ok(())
 }

@@ -436,7 +436,8 @@ fn write_status(
         status.message = format!("{}; {detail}", status.message);
     }
     records::append(tx, before, &service, failed_task.as_deref(), now)?;
-    tx.update(service).map(drop)
+    let service = tx.update(service)?;
+    crate::services::history::record_rollback(tx, before, service)
 }
 
 /// Lists the nodes that a global service's update skipped because their availability is `pause`.

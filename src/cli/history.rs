@@ -1,0 +1,256 @@
+//! The parts of `swarmctl history` and `swarm-db history` that are the same.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use serde_json::Value;
+use similar::TextDiff;
+use tempfile::TempDir;
+
+use super::output::{Row, object_json, sanitize};
+use super::passphrase::PassphraseArgs;
+use super::progress::ByteProgress;
+use super::unlock::UnlockArgs;
+use crate::api::admin::{GetHistoryDiffResponse, HistoryPoint, HistoryRecord, ListHistoryRequest};
+use crate::api::time;
+use crate::cells;
+use crate::identity::NodeKey;
+use crate::services::history::{actor_text, query};
+use crate::storage::backup::{self, Backup};
+use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir};
+use crate::storage::inspect::Inspection;
+use crate::storage::store::ReadTx;
+use crate::storage::{AnyObject, RaftStoreOptions};
+
+/// The selection of changes to list.
+#[derive(clap::Args)]
+pub struct ListArgs {
+    /// NAME or KIND/NAME, where KIND is service, secret, config, network, node, cluster or token
+    pub object: Option<String>,
+    /// Only the objects of this stack
+    #[arg(long, value_name = "NAME")]
+    stack: Option<String>,
+    /// Only changes after this time, such as 2026-01-31T14:00:00Z or 2h (ago), or after this index
+    #[arg(long, value_name = "TIME", value_parser = parse_point)]
+    since: Option<HistoryPoint>,
+    /// Number of changes to show, counted from the newest
+    #[arg(long, default_value_t = 100)]
+    limit: u32,
+}
+
+impl ListArgs {
+    pub fn request(&self) -> ListHistoryRequest {
+        ListHistoryRequest {
+            object: self.object.clone().unwrap_or_default(),
+            stack: self.stack.clone().unwrap_or_default(),
+            since: self.since,
+            limit: self.limit,
+        }
+    }
+
+    /// Converts the listed records to rows, oldest first. Notes on standard error if they reach the
+    /// limit.
+    pub fn rows(&self, records: Vec<HistoryRecord>) -> Vec<ChangeRow> {
+        if records.len() == self.limit as usize {
+            eprintln!("Showing the newest {} changes; see --limit.", self.limit);
+        }
+        records.into_iter().rev().map(ChangeRow::from).collect()
+    }
+}
+
+/// The two points to compare.
+#[derive(clap::Args)]
+pub struct DiffArgs {
+    /// Index or time of the old spec (default: before the last change up to --to)
+    #[arg(long, value_name = "INDEX|TIME", value_parser = parse_point)]
+    pub from: Option<HistoryPoint>,
+    /// Index or time of the new spec (default: now)
+    #[arg(long, value_name = "INDEX|TIME", value_parser = parse_point)]
+    pub to: Option<HistoryPoint>,
+}
+
+/// Parses an index, an RFC 3339 time (UTC if it has no offset), or a duration before now.
+pub fn parse_point(text: &str) -> Result<HistoryPoint, String> {
+    if let Ok(index) = text.parse() {
+        return Ok(HistoryPoint { index, time: None });
+    }
+    let with_offset = text.parse::<jiff::Timestamp>().ok().map(SystemTime::from);
+    let time = with_offset
+        .or_else(|| humantime::parse_rfc3339_weak(text).ok())
+        .or_else(|| time::system_now().checked_sub(humantime::parse_duration(text).ok()?))
+        .ok_or(
+            "expected an index, a time such as 2026-01-31T14:00:00Z, or a duration such as 2h",
+        )?;
+    let time = Some(time::from_system(time));
+    Ok(HistoryPoint { index: 0, time })
+}
+
+/// One change in a list.
+#[derive(serde::Serialize)]
+pub struct ChangeRow {
+    index: u64,
+    time: String,
+    actor: String,
+    user: String,
+    host: String,
+    node_id: String,
+    listener: String,
+    change: String,
+    kind: String,
+    name: String,
+    id: String,
+    stack: String,
+    detail: String,
+}
+
+impl From<HistoryRecord> for ChangeRow {
+    fn from(record: HistoryRecord) -> ChangeRow {
+        let actor = record.actor.clone().unwrap_or_default();
+        let detail = [&*record.summary, "by restore"];
+        let detail = detail[..=usize::from(record.by_restore)].join(" ");
+        ChangeRow {
+            index: record.index,
+            time: time::rfc3339_secs(record.time.unwrap_or_default().seconds),
+            actor: actor_text(&record),
+            user: actor.user,
+            host: record.host,
+            node_id: actor.node_id,
+            listener: actor.listener,
+            change: record.verb,
+            kind: record.kind,
+            name: record.name,
+            id: record.object_id,
+            stack: record.stack,
+            detail: detail.trim_start().to_owned(),
+        }
+    }
+}
+
+impl Row for ChangeRow {
+    const COLUMNS: &'static [&'static str] = &[
+        "INDEX", "TIME", "ACTOR", "VIA", "CHANGE", "OBJECT", "DETAIL",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let object = format!("{}/{}", self.kind, self.name);
+        cells![
+            self.index,
+            self.time,
+            self.actor,
+            self.listener,
+            self.change,
+            object,
+            self.detail
+        ]
+    }
+}
+
+/// Renders two states as a unified diff of their specs in YAML. `redact` may edit each spec.
+pub fn diff_text(
+    states: &GetHistoryDiffResponse,
+    redact: impl Fn(&mut Value),
+) -> anyhow::Result<String> {
+    let render = |record: &Option<HistoryRecord>| -> anyhow::Result<(String, String)> {
+        let Some(record) = record else {
+            return Ok(("(none)".to_owned(), String::new()));
+        };
+        let row = ChangeRow::from(record.clone());
+        let header = row.cells().join(" ").trim_end().to_owned();
+        let Some(object) = query::object_of(record) else {
+            return Ok((header, String::new()));
+        };
+        let mut spec = object_json(&object)?["spec"].take();
+        // A list of lines makes the diff show which of them changed.
+        if let AnyObject::Config(config) = &object
+            && let Ok(text) = std::str::from_utf8(&config.spec().data)
+        {
+            spec["data"] = text.lines().collect();
+        }
+        redact(&mut spec);
+        Ok((header, serde_saphyr::to_string(&spec)?))
+    };
+    let ((old_header, old), (new_header, new)) = (render(&states.from)?, render(&states.to)?);
+    let diff = TextDiff::configure()
+        .timeout(std::time::Duration::from_secs(5))
+        .diff_lines(&old, &new);
+    let hunks = diff.unified_diff().to_string();
+    let headers = [format!("--- {old_header}"), format!("+++ {new_header}")];
+    let lines = headers.iter().map(String::as_str).chain(hunks.lines());
+    Ok(lines.map(|line| sanitize(line) + "\n").collect())
+}
+
+/// Runs `read` on the state in a backup or in the directory of a stopped manager. A sealed backup is
+/// first restored into a private temporary directory.
+pub fn read_offline<R>(
+    path: &Path,
+    unlock: &UnlockArgs,
+    passphrase: &PassphraseArgs,
+    read: impl FnOnce(&ReadTx) -> anyhow::Result<R>,
+) -> anyhow::Result<R> {
+    const KEY_FILE: &str = "certificates/swarm-node.key";
+    let (keys, temporary) = (unlock.read()?, TempDir::with_prefix("swarm-history-")?);
+    let mut path = path.to_owned();
+    if path.join(BACKUP_FILE).exists() {
+        let backup = Backup::open(&path, passphrase.read()?.as_ref())?;
+        if backup.is_sealed() {
+            let key_file = backup.read_small_file(KEY_FILE)?;
+            let key = NodeKey::parse(&key_file, KEY_FILE, "when the backup was made", &keys)?;
+            let ring = key.ring()?;
+            path = temporary.path().join("state");
+            ByteProgress::track(|observer| backup::restore(&backup, &path, &ring, observer))?
+                .commit()?;
+        }
+    }
+    let dir = StateDir::open_shared(&path)?;
+    let ring = NodeKey::read(&dir, &keys)?.ring()?;
+    let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
+    let store = inspection.store()?;
+    store.view(read)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::api::types::{Config, ConfigSpec};
+
+    #[test]
+    fn points_are_indexes_times_or_durations() {
+        let seconds = |text| parse_point(text).unwrap().time.unwrap().seconds;
+        assert_eq!(parse_point("42").unwrap().index, 42);
+        assert_eq!(seconds("1970-01-01T02:00:00+01:00"), 3600);
+        assert_eq!(seconds("1970-01-01 02:00:00"), 7200);
+        assert!(seconds("1h") < time::now().seconds - 3500);
+        assert!(parse_point("yesterday").is_err());
+    }
+
+    #[test]
+    fn diff_shows_the_changed_lines_of_a_config_without_control_characters() {
+        let state = |data: &str| {
+            let spec = Some(ConfigSpec {
+                data: data.into(),
+                ..Default::default()
+            });
+            let config = Config {
+                spec,
+                ..Default::default()
+            };
+            Some(HistoryRecord {
+                kind: "config".into(),
+                name: "\u{1b}[2J".into(),
+                object: config.encode_to_vec(),
+                ..Default::default()
+            })
+        };
+        let (from, to) = (state("same\nold\n"), state("same\nnew\n"));
+        let text = diff_text(&GetHistoryDiffResponse { from, to }, |_| {}).unwrap();
+        let changed = text
+            .lines()
+            .skip(2)
+            .filter(|line| line.starts_with(['+', '-']));
+        let changed = Vec::from_iter(changed.map(|line| line.replace(' ', "")));
+        assert_eq!(changed, ["--old", "+-new"], "{text}");
+        assert!(!text.contains('\u{1b}'));
+    }
+}

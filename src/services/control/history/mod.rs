@@ -1,0 +1,69 @@
+//! The `History` RPCs. [`crate::services::history`] stores and reads the records.
+
+mod restore;
+
+use tonic::{Request, Response, Status};
+
+use super::{ControlResult, ControlService};
+use crate::api::admin::history_server::History;
+use crate::api::admin::*;
+use crate::services::history::{self, query};
+use crate::storage::Tx;
+
+#[tonic::async_trait]
+impl History for ControlService {
+    async fn list_history(
+        &self,
+        request: Request<ListHistoryRequest>,
+    ) -> Result<Response<ListHistoryResponse>, Status> {
+        let response = self.list(move |view| {
+            let records = query::list(view, request.get_ref())?;
+            Ok(ListHistoryResponse { records })
+        });
+        Ok(response.await?)
+    }
+
+    async fn get_history_diff(
+        &self,
+        request: Request<GetHistoryDiffRequest>,
+    ) -> Result<Response<GetHistoryDiffResponse>, Status> {
+        const SHOW_SECRETS: bool = false;
+        let diff = self.list(move |view| Ok(query::diff(view, request.get_ref(), SHOW_SECRETS)?));
+        Ok(diff.await?)
+    }
+
+    async fn restore_history(
+        &self,
+        request: Request<RestoreHistoryRequest>,
+    ) -> Result<Response<RestoreHistoryResponse>, Status> {
+        let control = ControlService {
+            is_restoring: true,
+            ..self.acting_for(&request)?
+        };
+        let result = control.restore(request.into_inner()).await;
+        control.finish("restore_history", result).map(Response::new)
+    }
+
+    async fn purge_history(
+        &self,
+        request: Request<PurgeHistoryRequest>,
+    ) -> Result<Response<PurgeHistoryResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let result = control.purge(request.into_inner().object).await;
+        control.finish("purge_history", result).map(Response::new)
+    }
+}
+
+impl ControlService {
+    /// Records the purge first, so that no record is ever erased without a trace.
+    async fn purge(&self, object: String) -> ControlResult<PurgeHistoryResponse> {
+        let records = self.list(move |view| Ok(query::resolve(view, &object)?));
+        let mut records = records.await?.into_inner().into_iter();
+        let newest = records.next().unwrap_or_default();
+        let (kind, name, author) = (newest.kind.clone(), newest.name.clone(), self.author());
+        self.update(move |tx: &mut Tx| Ok(history::record_purge(tx, &author, newest)?))
+            .await?;
+        let erased_records = history::erase(&self.store, &kind, &name).await? as u64;
+        Ok(PurgeHistoryResponse { erased_records })
+    }
+}

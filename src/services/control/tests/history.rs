@@ -1,0 +1,605 @@
+//! Recording, retention, restore and purge of the history.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use prost::Message as _;
+
+use super::*;
+use crate::api::admin::history_server::History;
+use crate::api::admin::{
+    Actor, GetHistoryDiffRequest, HistoryPoint, HistoryRecord, ListHistoryRequest,
+    PurgeHistoryRequest, RestoreHistoryRequest, RestoreHistoryResponse,
+};
+use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
+use crate::api::time;
+use crate::services::history::{self, Retention, Settings, query};
+
+const VALUE: &[u8] = b"needle-value";
+const DAY: i64 = 86_400;
+
+fn by<T>(user: &str, message: T) -> Request<T> {
+    let mut actor = Actor::default();
+    (actor.user, actor.node_id) = (user.into(), "m1".into());
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(actor);
+    request
+}
+
+fn in_shop(name: &str) -> Option<Annotations> {
+    labelled(name, &[(STACK_LABEL, "shop")])
+}
+
+fn service_spec(name: &str, image: &str) -> ServiceSpec {
+    let mut spec = replicated_spec(name);
+    spec.annotations = in_shop(name);
+    container_mut(&mut spec).image = image.into();
+    spec
+}
+
+fn at(index: u64) -> Option<HistoryPoint> {
+    Some(HistoryPoint { index, time: None })
+}
+
+fn shop() -> RestoreHistoryRequest {
+    RestoreHistoryRequest {
+        stack: "shop".into(),
+        ..Default::default()
+    }
+}
+
+fn steps(response: &RestoreHistoryResponse) -> Vec<String> {
+    let steps = response.steps.iter();
+    Vec::from_iter(steps.map(|step| format!("{} {}", step.action, step.name)))
+}
+
+fn contains(bytes: &[u8], needle: &[u8]) -> bool {
+    bytes.windows(needle.len()).any(|window| window == needle)
+}
+
+/// Creates, updates or removes the service `name`.
+async fn set(
+    control: &ControlService,
+    user: &str,
+    name: &str,
+    spec: Option<ServiceSpec>,
+) -> String {
+    let stored = control
+        .store
+        .view(|tx| tx.find::<Service>(By::Name(name.into())));
+    match (stored.unwrap().pop(), spec) {
+        (None, spec) => {
+            let request = CreateServiceRequest { spec };
+            status_text(&Control::create_service(control, by(user, request)).await)
+        }
+        (Some(service), None) => {
+            let service_id = service.id.clone();
+            let request = RemoveServiceRequest { service_id };
+            status_text(&Control::remove_service(control, by(user, request)).await)
+        }
+        (Some(service), spec) => {
+            let request = UpdateServiceRequest {
+                service_id: service.id.clone(),
+                service_version: version_of(&service.meta),
+                spec,
+                ..Default::default()
+            };
+            status_text(&Control::update_service(control, by(user, request)).await)
+        }
+    }
+}
+
+impl Fixture {
+    async fn set_service(&self, name: &str, spec: Option<ServiceSpec>) {
+        assert_eq!(set(&self.control, "alice", name, spec).await, "OK");
+    }
+
+    async fn set_image(&self, name: &str, image: &str) -> u64 {
+        self.set_service(name, Some(service_spec(name, image)))
+            .await;
+        self.changes("").await.last().unwrap().index
+    }
+
+    /// Returns the records of an object, or of all, oldest first.
+    async fn changes(&self, object: &str) -> Vec<HistoryRecord> {
+        let request = ListHistoryRequest {
+            object: object.into(),
+            limit: 1000,
+            ..Default::default()
+        };
+        let response = ok(self.control.list_history(Request::new(request)).await);
+        response.records.into_iter().rev().collect()
+    }
+
+    async fn verbs(&self, object: &str) -> Vec<String> {
+        let records = self.changes(object).await.into_iter();
+        records.map(|record| record.verb).collect()
+    }
+
+    async fn undo(&self, request: RestoreHistoryRequest) -> RestoreHistoryResponse {
+        ok(self.control.restore_history(by("bob", request)).await)
+    }
+
+    fn service_specs(&self) -> BTreeMap<String, ServiceSpec> {
+        let specs = self.all::<Service>().into_iter().map(|s| s.spec().clone());
+        BTreeMap::from_iter(specs.map(|spec| (spec.annotations().name.clone(), spec)))
+    }
+
+    fn history_holds(&self, needle: &[u8]) -> bool {
+        let rows = self.all::<Resource>();
+        rows.iter()
+            .any(|row| contains(&row.encode_to_vec(), needle))
+    }
+
+    async fn sweep_after(&self, seconds: i64, labels: &[(&str, &str)]) {
+        let mut cluster = default_cluster();
+        cluster.spec.as_mut().unwrap().annotations = labelled("default", labels);
+        let (settings, now) = (Settings::of(Some(&cluster)), time::now().seconds + seconds);
+        Retention::sweep(&self.store, settings, now).await.unwrap();
+    }
+
+    /// Deploys a stack with a network, a config of the maximum size, a secret and a service.
+    async fn deploy_shop(&self) {
+        let spec = Some(NetworkSpec {
+            annotations: in_shop("net"),
+            ..Default::default()
+        });
+        let request = by("alice", CreateNetworkRequest { spec });
+        ok(Control::create_network(&self.control, request).await);
+        let spec = Some(ConfigSpec {
+            annotations: in_shop("conf"),
+            data: vec![b'x'; 1_023_999],
+            ..Default::default()
+        });
+        let request = by("alice", CreateConfigRequest { spec });
+        ok(Control::create_config(&self.control, request).await);
+        let spec = Some(SecretSpec {
+            annotations: in_shop("key"),
+            data: VALUE.into(),
+            ..Default::default()
+        });
+        let request = by("alice", CreateSecretRequest { spec });
+        ok(Control::create_secret(&self.control, request).await);
+        let mut spec = self.web_spec();
+        let registry_auth = "needle-auth".to_owned();
+        container_mut(&mut spec).pull_options = Some(container_spec::PullOptions { registry_auth });
+        self.set_service("web", Some(spec)).await;
+    }
+
+    /// Returns the spec of the stack's service, with the current IDs of the objects that it uses.
+    fn web_spec(&self) -> ServiceSpec {
+        fn id<T: StoreObject>(f: &Fixture, name: &str) -> String {
+            let found = f.store.view(|tx| tx.find::<T>(By::Name(name.into())));
+            found.unwrap()[0].id().to_owned()
+        }
+        let file = |name: &str| FileTarget {
+            name: name.into(),
+            ..Default::default()
+        };
+        let mut spec = service_spec("web", "web:1");
+        let host = port_config::PublishMode::Host;
+        spec.endpoint = spec_with_ports("web", &[port(80, host), port(81, host)]).endpoint;
+        task_mut(&mut spec).networks.push(NetworkAttachmentConfig {
+            target: id::<Network>(self, "net"),
+            ..Default::default()
+        });
+        container_mut(&mut spec).secrets.push(SecretReference {
+            secret_id: id::<Secret>(self, "key"),
+            secret_name: "key".into(),
+            target: Some(secret_reference::Target::File(file("key"))),
+        });
+        container_mut(&mut spec).configs.push(ConfigReference {
+            config_id: id::<Config>(self, "conf"),
+            config_name: "conf".into(),
+            target: Some(config_reference::Target::File(file("conf"))),
+        });
+        spec
+    }
+
+    async fn remove_shop(&self) {
+        self.set_service("web", None).await;
+        let secret_id = self.all::<Secret>()[0].id.clone();
+        let request = by("alice", RemoveSecretRequest { secret_id });
+        ok(Control::remove_secret(&self.control, request).await);
+        let config_id = self.all::<Config>()[0].id.clone();
+        let request = by("alice", RemoveConfigRequest { config_id });
+        ok(Control::remove_config(&self.control, request).await);
+        let network_id = self.all::<Network>()[0].id.clone();
+        let request = by("alice", RemoveNetworkRequest { network_id });
+        ok(Control::remove_network(&self.control, request).await);
+    }
+}
+
+#[tokio::test]
+async fn removed_stack_comes_back_even_if_the_restore_is_interrupted() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    f.remove_shop().await;
+    let (applied, dry_run) = (f.store.applied(), true);
+    let plan = f.undo(RestoreHistoryRequest { dry_run, ..shop() }).await;
+    assert_eq!(
+        steps(&plan),
+        ["create net", "create conf", "create key", "create web"]
+    );
+    assert_eq!(plan.steps[3].note, "without its registry credentials");
+    assert_eq!(f.store.applied(), applied);
+
+    for object in ["net", "secret/key"] {
+        let (object, stack) = (object.into(), String::new());
+        f.undo(RestoreHistoryRequest {
+            object,
+            stack,
+            ..shop()
+        })
+        .await;
+    }
+    let rest = f.undo(shop()).await;
+    assert_eq!(
+        steps(&rest),
+        ["keep net", "create conf", "keep key", "create web"]
+    );
+    assert_eq!(f.service_specs()["web"], f.web_spec());
+    assert_eq!(f.all::<Secret>()[0].spec().data, VALUE);
+    assert_eq!(f.all::<Config>()[0].spec().data.len(), 1_023_999);
+    let last = f.changes("web").await.pop().unwrap();
+    assert_eq!(history::actor_text(&last), "bob@m1");
+    assert!(last.by_restore);
+
+    let applied = f.store.applied();
+    assert_eq!(f.undo(shop()).await.obstacles, [""; 0]);
+    assert_eq!(f.store.applied(), applied);
+    assert!(f.store.check().unwrap().faults.is_empty());
+}
+
+#[tokio::test]
+async fn incomplete_restore_names_every_obstacle_and_changes_nothing() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    f.remove_shop().await;
+    f.sweep_after(DAY + 1, &[]).await;
+    let ingress = port_config::PublishMode::Ingress;
+    f.put([ingress_network()]).await;
+    f.create(spec_with_ports(
+        "other",
+        &[port(80, ingress), port(81, ingress)],
+    ))
+    .await;
+    let spec = Some(ConfigSpec {
+        annotations: named("conf"),
+        data: b"other".into(),
+        ..Default::default()
+    });
+    ok(Control::create_config(&f.control, by("eve", CreateConfigRequest { spec })).await);
+    let applied = f.store.applied();
+    let obstacles = f.undo(shop()).await.obstacles;
+    let expected = [
+        "secret key: its value is no longer kept",
+        "config conf: the name is taken outside its stack",
+        "service web: secret key not found",
+        "service web: port '80' is already in use by service 'other'",
+        "service web: port '81' is already in use by service 'other'",
+    ];
+    assert_eq!(obstacles.len(), expected.len(), "{obstacles:?}");
+    for (obstacle, expected) in obstacles.iter().zip(expected) {
+        assert!(obstacle.starts_with(expected), "{obstacle}");
+    }
+    assert_eq!(f.store.applied(), applied);
+}
+
+#[tokio::test]
+async fn earlier_point_brings_back_its_secret_and_prunes_only_on_request() {
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    let at = at(f.store.applied() - 1);
+    let secret = f.all::<Secret>().remove(0);
+    let request = UpdateSecretRequest {
+        secret_id: secret.id.clone(),
+        secret_version: version_of(&secret.meta),
+        spec: Some(SecretSpec {
+            data: b"second".into(),
+            ..secret.spec().clone()
+        }),
+    };
+    ok(Control::update_secret(&f.control, by("alice", request)).await);
+    f.set_service("web", Some(f.web_spec())).await;
+    f.set_image("added", "added:1").await;
+    assert_eq!(f.verbs("key").await, ["create", "update"]);
+
+    let response = f.undo(RestoreHistoryRequest { at, ..shop() }).await;
+    assert_eq!(
+        steps(&response)[2..],
+        ["update key", "update web", "keep added"]
+    );
+    assert_eq!(f.service_specs()["web"], f.web_spec());
+    let current = f.store.view(|tx| tx.find::<Secret>(By::Name("key".into())));
+    assert_eq!(current.unwrap()[0].spec().data, VALUE);
+
+    let prune = true;
+    let response = f
+        .undo(RestoreHistoryRequest {
+            at,
+            prune,
+            ..shop()
+        })
+        .await;
+    assert_eq!(steps(&response)[0], "remove added");
+    assert_eq!(Vec::from_iter(f.service_specs().into_keys()), ["web"]);
+}
+
+#[tokio::test]
+async fn object_older_than_the_history_can_go_back_to_its_first_spec() {
+    let f = Fixture::new();
+    f.create(service_spec("old", "old:1")).await;
+    f.create(service_spec("untouched", "old:1")).await;
+    let (before, at) = (f.service_specs(), at(f.store.applied() - 1));
+    f.set_image("old", "old:2").await;
+    assert_eq!(f.verbs("").await, ["existing", "update"]);
+    let prune = true;
+    f.undo(RestoreHistoryRequest {
+        at,
+        prune,
+        ..shop()
+    })
+    .await;
+    assert_eq!(f.service_specs(), before);
+}
+
+#[tokio::test]
+async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
+    for is_purged in [true, false] {
+        let f = Fixture::new();
+        f.deploy_shop().await;
+        assert!(!f.history_holds(VALUE) && !f.history_holds(b"needle-auth"));
+        f.remove_shop().await;
+        f.sweep_after(DAY - 60, &[]).await;
+        assert!(f.history_holds(VALUE));
+
+        let request = GetHistoryDiffRequest {
+            object: "key".into(),
+            ..Default::default()
+        };
+        let offline = f.store.view(|view| query::diff(view, &request, true));
+        assert!(contains(&offline.unwrap().encode_to_vec(), VALUE));
+        let diff = ok(f.control.get_history_diff(Request::new(request)).await);
+        assert!(!contains(&diff.encode_to_vec(), VALUE));
+        assert!(!contains(
+            &f.undo(RestoreHistoryRequest {
+                dry_run: true,
+                ..shop()
+            })
+            .await
+            .encode_to_vec(),
+            VALUE
+        ));
+        for row in f.all::<Resource>() {
+            let resource_id = row.id.clone();
+            let request = Request::new(GetResourceRequest { resource_id });
+            assert!(Control::get_resource(&f.control, request).await.is_err());
+        }
+        let filters = Some(list_resources_request::Filters {
+            kind: "swarmmanager.history".into(),
+            id_prefixes: vec![HISTORY_ID_PREFIX.into()],
+            ..Default::default()
+        });
+        let request = Request::new(ListResourcesRequest { filters });
+        assert!(
+            ok(Control::list_resources(&f.control, request).await)
+                .resources
+                .is_empty()
+        );
+
+        if is_purged {
+            let object = "key".to_owned();
+            ok(f.control
+                .purge_history(by("bob", PurgeHistoryRequest { object }))
+                .await);
+            assert_eq!(f.verbs("key").await, ["purge"]);
+        } else {
+            f.sweep_after(DAY + 1, &[]).await;
+            assert_eq!(f.verbs("key").await, ["create", "remove"]);
+        }
+        assert!(!f.history_holds(VALUE));
+    }
+}
+
+#[tokio::test]
+async fn cluster_and_node_changes_are_recorded_without_keys() {
+    let f = Fixture::new();
+    let mut cluster = default_cluster();
+    cluster.root_ca = Some(RootCa {
+        ca_key: b"needle-key".into(),
+        ..Default::default()
+    });
+    f.put([cluster]).await;
+    f.put([node("n1", NodeRole::Worker, node_status::State::Down)])
+        .await;
+    let request = by("alice", ());
+    let control = f.control.acting_for(&request).unwrap();
+    let change = |tx: &mut Tx| -> ControlResult<()> {
+        let mut cluster = fetch_for_update::<Cluster>(tx, "cluster")?;
+        let root = cluster.root_ca.get_or_insert_default();
+        root.join_tokens.get_or_insert_default().worker = "needle-token".into();
+        tx.update(cluster)?;
+        let mut node = fetch_for_update::<Node>(tx, "n1")?;
+        let spec = node.spec.get_or_insert_default();
+        spec.set_availability(node_spec::Availability::Drain);
+        Ok(tx.update(node).map(drop)?)
+    };
+    control.update(change).await.unwrap();
+    assert_eq!(
+        f.changes("cluster/default").await[1].summary,
+        "new join token"
+    );
+    assert_eq!(f.changes("n1").await[1].summary, "DRAIN");
+    assert!(!f.history_holds(b"needle"));
+}
+
+#[tokio::test]
+async fn limits_delete_the_oldest_records_and_restores_notice() {
+    let f = Fixture::new();
+    let first = f.set_image("gone", "gone:1").await;
+    f.set_service("gone", None).await;
+    let mut indexes = Vec::new();
+    for number in 0..6 {
+        indexes.push(f.set_image("web", &format!("web:{number}")).await);
+    }
+    f.sweep_after(0, &[(history::SPECS_LABEL, "3")]).await;
+    let kept = Vec::from_iter(f.changes("web").await.iter().map(|record| record.index));
+    assert_eq!(kept, indexes[3..]);
+    let request = RestoreHistoryRequest {
+        at: at(indexes[1]),
+        prune: true,
+        ..shop()
+    };
+    assert!(f.undo(request).await.obstacles[0].contains("no spec for that point"));
+
+    f.sweep_after(29 * DAY, &[]).await;
+    assert_eq!(f.verbs("gone").await, ["create", "remove"]);
+    f.sweep_after(31 * DAY, &[]).await;
+    assert_eq!(f.verbs("").await, ["update"; 3]);
+    let request = by(
+        "bob",
+        RestoreHistoryRequest {
+            at: at(first),
+            ..shop()
+        },
+    );
+    let refusal = status_text(&f.control.restore_history(request).await);
+    assert!(refusal.contains("complete only from index"), "{refusal}");
+
+    f.sweep_after(0, &[(history::BYTES_LABEL, "800")]).await;
+    assert_eq!(f.changes("").await[0].index, indexes[5]);
+    history::erase_all(&f.store).await.unwrap();
+    assert!(f.all::<Resource>().is_empty());
+}
+
+#[tokio::test]
+async fn nothing_is_recorded_while_an_engine_is_a_manager() {
+    let f = Fixture::with_options(ControlOptions {
+        allow_engine_managers: true,
+        ..Default::default()
+    });
+    f.set_image("web", "web:1").await;
+    let mut engine = node("e", NodeRole::Manager, node_status::State::Ready);
+    let description = engine.description.get_or_insert_default();
+    description.engine.get_or_insert_default().engine_version = "28.0.0".into();
+    f.put([engine]).await;
+    f.set_image("web", "web:2").await;
+    assert_eq!(f.verbs("").await, ["create"]);
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Operation {
+    Deploy(u8),
+    Scale(u64),
+    Force,
+    Remove,
+}
+
+impl Operation {
+    /// Returns the spec after the operation, and its verb unless it changes nothing.
+    fn apply(
+        self,
+        name: &str,
+        old: Option<&ServiceSpec>,
+    ) -> (Option<ServiceSpec>, Option<&'static str>) {
+        let Some(old) = old else {
+            return (Some(service_spec(name, "image:0")), Some("create"));
+        };
+        let mut new = old.clone();
+        let verb = match self {
+            Operation::Remove => return (None, Some("remove")),
+            Operation::Deploy(tag) => {
+                container_mut(&mut new).image = format!("image:{tag}");
+                "update"
+            }
+            Operation::Scale(replicas) => {
+                new.mode = Some(service_spec::Mode::Replicated(ReplicatedService {
+                    replicas,
+                }));
+                "scale"
+            }
+            Operation::Force => {
+                task_mut(&mut new).force_update += 1;
+                "force"
+            }
+        };
+        let verb = (new != *old).then_some(verb);
+        (Some(new), verb)
+    }
+}
+
+/// Proposes the operations of each round concurrently, one per service. Then the leader fails, and
+/// its successor commits the given number of them.
+async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
+    let f = Fixture::new();
+    let (mut specs, mut log, mut states) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for (term, (operations, committed)) in (2..).zip(rounds) {
+        f.store.hold();
+        let mut calls = Vec::new();
+        for (number, operation) in operations.into_iter().enumerate() {
+            let (name, user) = (format!("s{number}"), format!("u{term}.{number}"));
+            let (spec, verb) = operation.apply(&name, specs.get(&name));
+            if number < committed {
+                specs.remove(&name);
+                specs.extend(spec.clone().map(|spec| (name.clone(), spec)));
+                log.extend(verb.map(|verb| format!("{user}@m1 {verb} {name}")));
+                states.extend(verb.map(|_| specs.clone()));
+            }
+            let control = f.control.clone();
+            calls.push(tokio::spawn(async move {
+                set(&control, &user, &name, spec).await
+            }));
+            while f.store.proposer().held_count() <= number {
+                tokio::task::yield_now().await;
+            }
+        }
+        let mut entries = f.store.lose_leadership();
+        entries.truncate(committed);
+        f.store.proposer().add_to_history(entries.clone());
+        f.store.apply(entries).unwrap();
+        for call in calls {
+            assert_ne!(call.await.unwrap(), "OK");
+        }
+        f.store.lead(term);
+    }
+    f.store.release();
+    assert_eq!(f.service_specs(), specs);
+    let records = f.changes("").await;
+    let line = |r: &HistoryRecord| format!("{} {} {}", history::actor_text(r), r.verb, r.name);
+    assert_eq!(Vec::from_iter(records.iter().map(line)), log);
+    for (record, state) in records.iter().zip(states) {
+        if !state.is_empty() {
+            let (at, prune) = (at(record.index), true);
+            let response = f
+                .undo(RestoreHistoryRequest {
+                    at,
+                    prune,
+                    ..shop()
+                })
+                .await;
+            assert_eq!((response.obstacles, f.service_specs()), (Vec::new(), state));
+        }
+    }
+}
+
+fn rounds() -> impl Strategy<Value = Vec<(Vec<Operation>, usize)>> {
+    let operation = prop_oneof![
+        (0..3u8).prop_map(Operation::Deploy),
+        (0..3u64).prop_map(Operation::Scale),
+        Just(Operation::Force),
+        Just(Operation::Remove),
+    ];
+    let round = (prop::collection::vec(operation, 1..4), 0..5usize);
+    prop::collection::vec(round, 1..12)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn each_committed_change_is_recorded_once_across_failovers(rounds in rounds()) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(check_against_model(rounds));
+    }
+}

@@ -1,0 +1,98 @@
+//! The history of the changes that clients make; see `docs/history.md`.
+//!
+//! A [`HistoryRecord`] is written in the transaction of its change, so the two commit together or
+//! not at all. Records are valid SwarmKit `Resource` objects, but the store neither indexes nor
+//! caches them. They are found by ID alone:
+//!
+//! ```text
+//! history/o/<hash>/<complement of index>   a change; an object's changes sort newest first
+//! history/d/<hash>/<object ID>             a deleted secret or config, with its data
+//! history/horizon                          the newest record that expired with its object
+//! ```
+//!
+//! The hash covers an object's kind and name, so that its history continues when it is removed and
+//! created again. It is salted, because IDs are not encrypted on disk.
+//!
+//! The data of a secret or config never changes. It is therefore copied only when the object is
+//! deleted, into a row that can expire before the records do.
+
+pub mod query;
+mod record;
+mod retention;
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::records::{self, Record};
+use crate::api::admin::HistoryRecord;
+use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL, lower};
+use crate::api::types::{Extension, Resource};
+use crate::identity::pki::cert::sha256;
+use crate::storage::{AnyObject, By, ReadTx, StoreError};
+
+pub use query::actor_text;
+pub(crate) use query::recent;
+pub(crate) use record::{record, record_purge, record_rollback, retain};
+#[cfg(test)]
+pub(crate) use retention::Settings;
+pub use retention::{BYTES_LABEL, RETENTION_LABEL, SECRET_RETENTION_LABEL, SPECS_LABEL};
+pub(crate) use retention::{Retention, check_settings, erase, erase_all};
+
+impl Record for HistoryRecord {
+    const KIND: &'static str = "swarmmanager.history";
+    const TYPE_URL: &'static str = "type.googleapis.com/swarmmanager.v1.HistoryRecord";
+    const DESCRIPTION: &'static str = "changes that clients have made";
+}
+
+/// The ID of the extension that declares the kind of the records, and its label for the salt.
+const EXTENSION_ID: &str = "history";
+const SALT_LABEL: &str = "salt";
+/// The parts of the ID space, after [`HISTORY_ID_PREFIX`].
+const CHANGES: &str = "o/";
+const DATA: &str = "d/";
+const HORIZON_ID: &str = "history/horizon";
+
+/// The values of [`HistoryRecord::verb`].
+mod verb {
+    pub(super) const CREATE: &str = "create";
+    pub(super) const UPDATE: &str = "update";
+    pub(super) const SCALE: &str = "scale";
+    pub(super) const FORCE: &str = "force";
+    pub(super) const ROLLBACK: &str = "rollback";
+    pub(super) const REMOVE: &str = "remove";
+    pub(super) const EXISTING: &str = "existing";
+    /// Also the kind under which purges are filed, which leaves the purged object without records.
+    pub(super) const PURGE: &str = "purge";
+}
+
+/// Returns the prefix of the IDs of an object's rows in `part`, which is [`CHANGES`] or [`DATA`].
+fn id_prefix(extension: &Extension, part: &str, kind: &str, name: &str) -> String {
+    let labels = &extension.annotations().labels;
+    let salt = labels.get(SALT_LABEL).map_or("", String::as_str);
+    let digest = sha256(format!("{salt}/{kind}/{}", lower(name)).as_bytes());
+    let hash = data_encoding::HEXLOWER.encode(&digest[..16]);
+    format!("{HISTORY_ID_PREFIX}{part}{hash}/")
+}
+
+/// Calls `f` with each row whose ID starts with `prefix`, in ID order, until it breaks.
+fn scan(
+    view: &ReadTx,
+    prefix: String,
+    mut f: impl FnMut(&str, HistoryRecord) -> ControlFlow<()>,
+) -> Result<(), StoreError> {
+    let result = view.try_each(
+        By::IdPrefix(prefix),
+        |row: Arc<Resource>| match records::read(&row).map(|record| f(&row.id, record)) {
+            Some(ControlFlow::Break(())) => Err(None::<StoreError>),
+            _ => Ok(()),
+        },
+    );
+    result.err().flatten().map_or(Ok(()), Err)
+}
+
+/// Returns the stack of an object, or an empty string.
+pub(crate) fn stack_of(object: &AnyObject) -> &str {
+    let labels = object.annotations().map(|annotations| &annotations.labels);
+    let stack = labels.and_then(|labels| labels.get(STACK_LABEL));
+    stack.map_or("", String::as_str)
+}

@@ -1,0 +1,116 @@
+//! `swarmctl history` and `swarm-db history`, with backups.
+
+use std::process::Command;
+
+use crate::harness::swarmd::Swarmd;
+use crate::harness::{assert_contains, output_text, stdout};
+
+const VALUE: &str = "needle-value";
+const VALUE_BASE64: &str = "bmVlZGxlLXZhbHVl";
+
+/// Returns a function that runs a script in the node's directory and returns all of its output.
+fn shell(node: &Swarmd) -> impl Fn(&str) -> Result<String, String> + use<> {
+    let (dir, socket) = (node.dir.path().to_owned(), node.socket());
+    let (ctl, db) = (
+        env!("CARGO_BIN_EXE_swarmctl"),
+        env!("CARGO_BIN_EXE_swarm-db"),
+    );
+    move |script| {
+        let prelude = format!("ctl() {{ {ctl} \"$@\"; }}; db() {{ {db} \"$@\"; }}; exec 2>&1");
+        let mut command = Command::new("sh");
+        command.args(["-ec", &format!("{prelude}; {script}")]);
+        let output = command
+            .current_dir(&dir)
+            .env("SWARM_SOCKET", &socket)
+            .output()
+            .unwrap();
+        let text = output_text(&output);
+        stdout(output).map_err(|_| text)
+    }
+}
+
+#[test]
+fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() {
+    let mut node = Swarmd::start(&["--executor=sim"]);
+    let try_sh = shell(&node);
+    let sh = |script: &str| try_sh(script).expect(script);
+    sh(&format!(
+        "stack=com.docker.stack.namespace=shop; echo 'a long passphrase' > passphrase
+        printf {VALUE} | ctl secret create --label $stack key -
+        ctl service create -d --name web --label $stack --secret key -e A=first web:1
+        date -u +%FT%T.%NZ > between
+        ctl service update -d --env-add A=second web
+        ctl service scale -d web=3"
+    ));
+    let diff = sh("ctl history diff web --from $(cat between)");
+    let changed = diff
+        .lines()
+        .skip(2)
+        .filter(|line| line.starts_with(['+', '-']));
+    let changed = Vec::from_iter(changed.map(|line| line.replace(' ', "")));
+    assert_eq!(changed.len(), 4, "{diff}");
+    assert!(changed.contains(&"+-A=second".to_owned()), "{diff}");
+
+    sh("ctl history restore --stack shop --at $(cat between)");
+    let spec = sh("ctl service inspect web --format '{{.Spec.TaskTemplate.ContainerSpec.Env}}'");
+    assert_contains(&spec, "A=first");
+    let changes = node.ctl_json(&["history", "service/web"]);
+    let field = |key: &str| {
+        Vec::from_iter(
+            changes
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|row| row[key].clone()),
+        )
+    };
+    assert_eq!(field("change"), ["create", "update", "scale", "update"]);
+    assert_eq!(field("user")[0], sh("id -un"));
+    assert_eq!(field("listener"), ["control"; 4]);
+
+    sh(
+        "ctl backup create --dir $PWD/sealed --passphrase-file passphrase
+        ctl service rm web; ctl secret rm key
+        ctl backup create --dir $PWD/removed",
+    );
+    assert!(try_sh("ctl service rm web; ctl secret rm key").is_err());
+    let shown = sh(
+        "ctl history; ctl history --format json; ctl history diff key
+        ctl history restore --stack shop --dry-run
+        db history removed/backup-*; db history removed/backup-* key --diff
+        for id in $(db ls removed/backup-* resource | awk '/^history/ {print $1}'); do
+            db get removed/backup-* resource $id
+        done",
+    );
+    assert_contains(&shown, "swarmmanager.history");
+    assert!(
+        !shown.contains(VALUE) && !shown.contains(VALUE_BASE64),
+        "{shown}"
+    );
+    assert_contains(
+        &sh("db history removed/backup-* key --diff --show-secrets"),
+        VALUE_BASE64,
+    );
+
+    sh("ctl history purge key; ctl backup create --dir $PWD/purged");
+    assert!(!sh("db ls purged/backup-* resource").contains("history/d/"));
+    let refusal = try_sh("ctl history restore --stack shop").unwrap_err();
+    assert_contains(&refusal, "In the way: service web: secret key not found");
+
+    sh("ctl history restore --stack shop --from sealed/backup-* --passphrase-file passphrase");
+    assert_contains(&sh("ctl service inspect web"), "A=first");
+    assert!(try_sh("printf x | ctl secret create key -").is_err());
+    node.stop();
+    let state = node.state_dir().display().to_string();
+    assert_contains(
+        &sh(&format!("db get {state} secret key --show-secrets")),
+        VALUE_BASE64,
+    );
+    assert_contains(
+        &sh(&format!("db history {state} --stack shop")),
+        "by restore",
+    );
+    let log = node.read_log().join("\n");
+    assert_contains(&log, "request refused");
+    assert!(!log.contains(VALUE) && !log.contains(VALUE_BASE64));
+}

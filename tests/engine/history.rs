@@ -1,0 +1,78 @@
+//! Undoing `docker stack rm` on three pairs.
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{assert_contains, engine_available};
+
+const DEPLOY: &str = r#"
+cd "$STATE/.."
+echo needle-value > key; echo setting > conf
+cat > stack.yml <<END
+version: "3.8"
+services:
+  web:
+    image: $IMAGE
+    command: sleep 100000
+    stop_grace_period: 0s
+    environment: [A=1]
+    secrets: [key]
+    configs: [conf]
+    deploy: {placement: {constraints: [node.hostname==host2]}}
+secrets: {key: {file: key}}
+configs: {conf: {file: conf}}
+END
+docker stack deploy --resolve-image never -c stack.yml shop"#;
+
+/// Prints the specs of the stack, without the IDs that a restore changes.
+const SPECS: &str = "(docker service inspect shop_web -f '{{json .Spec}}'
+    docker secret inspect shop_key -f '{{json .Spec}}'
+    docker config inspect shop_conf -f '{{json .Spec}}'
+    docker network inspect shop_default -f '{{.Driver}} {{json .Labels}}'
+    ) | sed -E 's/\"[0-9a-z]{25}\"/ID/g'";
+const SECRET: &str = "docker exec $(docker ps -q) cat /run/secrets/key";
+
+#[test]
+fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let [mut leader, second, third] = [(); 3].map(|()| Machine::start(&lan, Setup::Pair));
+    leader.sh("docker swarm init");
+    second.join(&leader, "manager");
+    third.join(&leader, "manager");
+    leader.wait_output("swarmctl cluster status | grep -c '3 of 3 reachable'", "1");
+    second.sh(DEPLOY);
+    second.wait_output(SECRET, "needle-value");
+    let specs = second.sh(SPECS);
+
+    // Through the proxy and a follower, with a header that claims another user.
+    let socket = third.socket().display().to_string();
+    third.sh(&format!(
+        r#"cd "$STATE/.."; chmod 755 .; chmod 666 {socket}
+        mkdir -m 755 cli; echo '{{"HttpHeaders": {{"Swarm-User": "forged"}}}}' > cli/config.json
+        setpriv --reuid nobody --regid nogroup --clear-groups docker --config cli stack rm shop"#
+    ));
+    leader.power_off();
+    second.wait_output(
+        "docker network ls -q -f name=shop_default -f scope=swarm",
+        "",
+    );
+
+    let removals =
+        "swarmctl history --stack shop | awk '$5 == \"remove\" {print $3, $4, $6}' | sort";
+    let objects = [
+        "config/shop_conf",
+        "network/shop_default",
+        "secret/shop_key",
+        "service/shop_web",
+    ];
+    let expected = objects.map(|object| format!("nobody@host3 docker {object}"));
+    second.wait_output(removals, &expected.join("\n"));
+    second.wait_output("docker ps -q", "");
+
+    let plan = third.sh("swarmctl history restore --stack shop");
+    assert_contains(&plan, "create  secret   shop_key");
+    second.wait_output(SECRET, "needle-value");
+    assert_eq!(second.sh(SPECS), specs);
+}
