@@ -119,6 +119,7 @@ const LIMITS: &[(&str, Limits)] = &[
     ("ResourceAllocator/AttachNetwork", limits(16 * KIB,   256,    256,  64,      60)),
     ("ResourceAllocator/DetachNetwork", limits(KIB,        0,      256,  64,      60)),
     ("LogBroker/ListenSubscriptions",   limits(KIB,        0,      8,    16,      60)),
+    ("Nodes/WithdrawNode",              limits(KIB,        0,      1,    1,       60)),
     // One call for each log subscription, which lasts as long as its client reads.
     ("LogBroker/PublishLogs",           limits(4096 * KIB, 16_384, 1024, 100_000, u64::MAX)),
     ("Admin", MANAGERS),

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::config::ManagerConfig;
 use super::error::ManagerError;
-use super::join::{self, ADMITTED_MARKER, Admission, Joiner, Stub};
+use super::join::{self, ADMITTED_MARKER, Admission, Joiner};
 use super::probe::probe_all;
 use super::recovery::Preview;
 use super::verify::verifier;
@@ -27,6 +27,7 @@ use crate::raft::membership::start_mode::{
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
+use crate::services::server::InterimServer;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::{ballast, quarantine};
 use crate::storage::log::{Identity, RESTORED_MARKER, RaftLog};
@@ -102,17 +103,13 @@ fn announce_recovery(
     config: &ManagerConfig,
     raft_id: u64,
     end: LogEnd,
-) -> Result<Stub, ManagerError> {
+) -> Result<InterimServer, ManagerError> {
     let announcement = Capabilities {
         recovering: Some(end),
         ..capabilities(config, raft_id, 0)
     };
-    Ok(Stub::start(
-        &config.remote,
-        &config.security,
-        announcement,
-        None,
-    )?)
+    let stub = join::start_stub(&config.remote, &config.security, announcement, None);
+    Ok(stub?)
 }
 
 async fn choose_and_start(

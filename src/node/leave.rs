@@ -20,7 +20,6 @@ use tonic::{Request, Response, Status};
 
 use super::control::{get_node, update_node};
 use super::error::LeaveError;
-use super::local_server::LocalServer;
 use super::supervisor::RunningManager;
 use crate::api::admin::node_server::{Node as NodeApi, NodeServer};
 use crate::api::admin::{LeaveNodeRequest, LeaveNodeResponse, RecoverRequest, RecoverResponse};
@@ -30,6 +29,7 @@ use crate::docker_api::lifecycle::{Command, Lifecycle};
 use crate::identity::SecurityConfig;
 use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
+use crate::services::server::{InterimServer, Listener};
 
 /// Name of the socket in the state directory.
 const SOCKET: &str = "node.sock";
@@ -60,12 +60,16 @@ pub(super) fn serve(
     group: Option<u32>,
     security: Arc<SecurityConfig>,
     lifecycle: Lifecycle,
-) -> Option<LocalServer> {
+) -> Option<InterimServer> {
     let socket = ControlSocket::bind(path, group)
         .inspect_err(|error| tracing::warn!(%error, "cannot serve leave and recovery requests"))
         .ok()?;
     let routes = Routes::new(NodeServer::new(NodeService(lifecycle)));
-    Some(LocalServer::start(socket, security, routes))
+    Some(InterimServer::start(
+        Listener::Control(socket),
+        security,
+        |_| routes,
+    ))
 }
 
 struct NodeService(Lifecycle);

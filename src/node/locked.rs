@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 use super::config::NodeConfig;
+use super::ephemeral::ephemeral_credentials;
 use super::error::{LeaveError, NodeError, WrongKey};
-use super::local_server::{LocalServer, ephemeral_credentials};
 use super::refusal::{refuse_calls, refuse_peers};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
@@ -34,6 +34,7 @@ use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
+use crate::services::server::{InterimServer, Listener};
 use crate::storage::dir::files::disk_usage;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::state_dir::StateDir;
@@ -120,7 +121,7 @@ fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
 /// The control socket, remote port and monitoring ports of a locked node.
 pub(super) struct LockedServer {
     keys: mpsc::Receiver<UnlockKey>,
-    control: LocalServer,
+    control: InterimServer,
     monitoring: JoinHandle<()>,
     remote: JoinHandle<Option<()>>,
 }
@@ -141,7 +142,8 @@ impl LockedServer {
             started: Instant::now(),
             keys: sender,
         });
-        let control = LocalServer::start(socket, security, routes.add_service(collector.server()));
+        let routes = routes.add_service(collector.server());
+        let control = InterimServer::start(Listener::Control(socket), security, |_| routes);
         let binding = Listeners::bind(config.metrics, config.ui);
         let cancel = control.stopping.clone();
         let remote = tokio::spawn(

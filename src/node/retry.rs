@@ -6,11 +6,12 @@ use std::time::Duration;
 use tonic::Status;
 
 use super::config::NodeConfig;
+use super::ephemeral::ephemeral_credentials;
 use super::error::NodeError;
-use super::local_server::{LocalServer, ephemeral_credentials};
 use super::refusal::{refuse_calls, refuse_peers};
 use crate::identity::tls::connect::NotServing;
 use crate::services::server::control_socket::ControlSocket;
+use crate::services::server::{InterimServer, Listener};
 use crate::storage::dir::remedy::is_systemd_unit;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::OPEN_BYTES_MIN;
@@ -74,7 +75,7 @@ impl StartFailure {
     }
 
     /// Returns `None` if the socket cannot be served, as when it is on the full disk too.
-    fn refuse_control_calls(&self, config: &NodeConfig) -> Option<LocalServer> {
+    fn refuse_control_calls(&self, config: &NodeConfig) -> Option<InterimServer> {
         let security = ephemeral_credentials().ok()?;
         let socket = ControlSocket::bind(&config.control_socket, config.control_group).ok()?;
         let status = if self.is_disk_full {
@@ -82,6 +83,7 @@ impl StartFailure {
         } else {
             Status::failed_precondition(format!("the manager is not running: {}", self.message))
         };
-        Some(LocalServer::start(socket, security, refuse_calls(status)))
+        let (listener, routes) = (Listener::Control(socket), refuse_calls(status));
+        Some(InterimServer::start(listener, security, |_| routes))
     }
 }

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use backon::{ConstantBuilder, Retryable as _};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::watch;
@@ -15,13 +16,11 @@ use crate::agent::connect::Broker;
 use crate::agent::exec::Executor;
 use crate::agent::exec::sim::{self, Capacity, Plan};
 use crate::agent::remotes::{Remote, SharedRemotes};
-use crate::agent::{Agent, AgentConfig, AgentError};
+use crate::agent::{Agent, AgentConfig};
 use crate::api::ids;
 use crate::api::types::NodeDescription;
 use crate::api::types::node_spec::Availability;
-use crate::identity::enroll::join::{self, JoinCredential, JoinError};
-use crate::identity::enroll::token::TokenError;
-use crate::identity::tls::SecurityError;
+use crate::identity::enroll::join::{self, JoinCredential};
 use crate::identity::tls::connect::Address;
 use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
 
@@ -45,20 +44,6 @@ pub struct FleetConfig {
     pub capacity: Capacity,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub enum FleetError {
-    #[error(transparent)]
-    Token(#[from] TokenError),
-    #[error("simulated node {name} cannot join: {source}")]
-    Join { name: String, source: JoinError },
-    #[error("cannot get the root certificates of the cluster: {0}")]
-    Root(JoinError),
-    #[error("simulated node {name} cannot use its certificate: {source}")]
-    Security { name: String, source: SecurityError },
-    #[error("simulated node {name}: {source}")]
-    Agent { name: String, source: AgentError },
-}
-
 /// Running simulated nodes.
 pub struct Fleet {
     nodes: Vec<SimNode>,
@@ -76,13 +61,13 @@ impl Fleet {
     pub async fn start(
         config: FleetConfig,
         mut progress: impl FnMut(usize),
-    ) -> Result<Fleet, FleetError> {
+    ) -> anyhow::Result<Fleet> {
         let token = JoinToken::parse(&config.join_token)?;
         let clock = Clock::system();
         let manager = Address::tcp(&config.join_addr);
         let root = join::download_root(&manager, Some(&token.digest), &clock)
             .await
-            .map_err(FleetError::Root)?;
+            .context("cannot get the root certificates of the cluster")?;
         let context = JoinContext {
             config: &config,
             first_node_remotes: SharedRemotes::new([Remote::at(config.join_addr.clone())]),
@@ -134,9 +119,10 @@ struct JoinContext<'a> {
 }
 
 impl JoinContext<'_> {
-    async fn join(&self, number: usize) -> Result<SimNode, FleetError> {
+    async fn join(&self, number: usize) -> anyhow::Result<SimNode> {
         let name = format!("{}{number}", self.config.name);
-        let security = self.identity(&name).await?;
+        let failure = || format!("simulated node {name} cannot join");
+        let security = self.identity().await.with_context(failure)?;
         // Each node has its own manager list, and so must detect a failed manager by itself.
         let remotes = if number == 0 {
             self.first_node_remotes.clone()
@@ -156,8 +142,7 @@ impl JoinContext<'_> {
             description: description.subscribe(),
             fail_if_untrusted: false,
         });
-        let ready = agent.ready().await;
-        ready.map_err(|source| FleetError::Agent { name, source })?;
+        agent.ready().await.with_context(failure)?;
         Ok(SimNode {
             id,
             agent,
@@ -165,7 +150,7 @@ impl JoinContext<'_> {
         })
     }
 
-    async fn identity(&self, name: &str) -> Result<Arc<SecurityConfig>, FleetError> {
+    async fn identity(&self) -> anyhow::Result<Arc<SecurityConfig>> {
         let managers = NodeManagers::remote_only(self.first_node_remotes.clone());
         let credential = JoinCredential::Token {
             token: self.config.join_token.clone(),
@@ -175,16 +160,8 @@ impl JoinContext<'_> {
             (|| join::obtain_certificate(&managers, &self.root, &credential, &self.clock))
                 .retry(JOIN_RETRY)
                 .when(|error| !error.is_permanent())
-                .await;
-        let obtained = obtained.map_err(|source| FleetError::Join {
-            name: name.to_owned(),
-            source,
-        })?;
-        let security = SecurityConfig::in_memory(self.root.clone(), &obtained.cert_and_key);
-        let security = security.map_err(|source| FleetError::Security {
-            name: name.to_owned(),
-            source,
-        })?;
+                .await?;
+        let security = SecurityConfig::in_memory(self.root.clone(), &obtained.cert_and_key)?;
         Ok(Arc::new(security))
     }
 }

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
@@ -33,7 +32,6 @@ use crate::api::types::{
     ResolveAddressResponse, StreamRaftMessageRequest, StreamRaftMessageResponse,
     list_nodes_request,
 };
-use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::join::{JoinStage, request_kek};
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::connect::{ConnectError, connect_manager};
@@ -45,7 +43,7 @@ use crate::raft::{Handle, RaftError};
 use crate::runtime::blocking;
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::proxy::NO_LEADER;
-use crate::services::server::{self, Listener, MESSAGE_BYTES_MAX, ServeError};
+use crate::services::server::{InterimServer, Listener, MESSAGE_BYTES_MAX, ServeError};
 use crate::storage::log::{LogError, RaftLog};
 
 /// Rounds over the known managers before a join fails.
@@ -56,8 +54,6 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
 /// The timeout for asking a member for its epoch.
 const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time the stub server has to close its connections.
-const STUB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that [`JoinClient::admission_by_vote`] still gets after all rounds have failed. A
 /// leaderless Engine campaigns every 10 to 20 seconds.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -214,7 +210,7 @@ pub(crate) async fn join(
 
     let (vote_tx, votes) = mpsc::channel(1);
     let raft_id = capabilities.raft_id;
-    let stub = Stub::start(remote, security, capabilities, Some(vote_tx))?;
+    let stub = start_stub(remote, security, capabilities, Some(vote_tx))?;
     let client = JoinClient {
         security,
         advertise,
@@ -614,41 +610,25 @@ async fn epoch_of_any(security: &SecurityConfig, members: &[RaftMember]) -> Opti
         .pop()
 }
 
-/// The server on the remote port while no raft member runs. It only reports capabilities.
-pub(super) struct Stub {
-    serving: JoinHandle<()>,
-    stop: CancellationToken,
-}
-
-impl Stub {
-    /// Starts serving. Vote requests are passed to `votes`.
-    pub(crate) fn start(
-        remote: &Listener,
-        security: &Arc<SecurityConfig>,
-        capabilities: Capabilities,
-        votes: Option<mpsc::Sender<Message>>,
-    ) -> Result<Stub, ServeError> {
-        let stop = CancellationToken::new();
+/// Serves the remote port while no raft member runs. It only reports capabilities, and passes vote
+/// requests to `votes`.
+pub(super) fn start_stub(
+    remote: &Listener,
+    security: &Arc<SecurityConfig>,
+    capabilities: Capabilities,
+    votes: Option<mpsc::Sender<Message>>,
+) -> Result<InterimServer, ServeError> {
+    let routes = |stop: &CancellationToken| {
         let health = HealthService::default();
         health.set_serving(RAFT, true);
         let peer = PeerService::new(move || capabilities.clone(), None, stop.clone());
         let raft = RaftServer::new(RaftStub(votes)).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let serving = tokio::spawn(server::serve(
-            remote.duplicate()?,
-            security.clone(),
-            Arc::new(Authorizer::new(security.clone(), |_| Ok(false))),
-            None,
-            Routes::new(health.server())
-                .add_service(peer.server())
-                .add_service(raft),
-            stop.clone(),
-        ));
-        Ok(Stub { serving, stop })
-    }
-
-    pub(crate) async fn stop(self) {
-        server::shutdown(self.serving, &self.stop, STUB_SHUTDOWN_TIMEOUT).await;
-    }
+        Routes::new(health.server())
+            .add_service(peer.server())
+            .add_service(raft)
+    };
+    let listener = remote.duplicate()?;
+    Ok(InterimServer::start(listener, security.clone(), routes))
 }
 
 /// The `Raft` service of a node that is not a member yet. It passes vote requests to
@@ -729,7 +709,7 @@ mod tests {
     #[tokio::test]
     async fn join_is_cancelled_on_shutdown() {
         let node = TestCluster::new().node("node", Role::Manager);
-        let remote = server::bind_remote("127.0.0.1:0".parse().unwrap());
+        let remote = crate::services::server::bind_remote("127.0.0.1:0".parse().unwrap());
         let remote = remote.await.unwrap();
         // Accepts connections and never responds.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -29,9 +29,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::ephemeral::ephemeral_credentials;
 use super::error::{LeaveError, NodeError};
 use super::leave;
-use super::local_server::ephemeral_credentials;
 use super::locked::{self, LockedServer};
 use super::retry::StartFailure;
 use super::running::checked_identity;
@@ -439,7 +439,8 @@ impl Daemon {
         let waited = cancel.run_until_cancelled(launch.wait_for_manager()).await;
         waited.context("the join was cancelled")??;
         launch.settings.apply(&mut launch.config, &self.state_dir);
-        self.check_free_space()?;
+        // A worker needs the space too, because it may be promoted at any time.
+        ballast::require_space(&self.state_dir, OPEN_BYTES_MIN)?;
         let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
         // During a migration a Docker Engine may lead. It knows nothing of pairs, and would
         // schedule containers on this `swarmd` node.
@@ -505,24 +506,6 @@ impl Daemon {
             send_error(reply, start_error(&error, is_recovery));
         }
         Ok(next)
-    }
-
-    /// Fails if the disk is too full to start the node. RocksDB may abort the process if it runs
-    /// out of space while it opens a database, and a worker may be promoted at any time.
-    fn check_free_space(&self) -> anyhow::Result<()> {
-        let free_bytes = || self.state_dir.free_bytes().unwrap_or(u64::MAX);
-        if free_bytes() < OPEN_BYTES_MIN {
-            ballast::release(&self.state_dir);
-        }
-        let free = free_bytes();
-        ensure!(
-            free >= OPEN_BYTES_MIN,
-            "{} MiB are free at {} and {} MiB are needed; free some space",
-            free >> 20,
-            self.state_dir.path().display(),
-            OPEN_BYTES_MIN >> 20
-        );
-        Ok(())
     }
 
     /// Rejects commands until a forced leave, and returns its reply channel, or `None` on shutdown.

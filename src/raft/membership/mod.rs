@@ -32,27 +32,6 @@ pub struct Members {
     removed: BTreeSet<u64>,
 }
 
-/// The effect of a committed configuration change.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum ChangeOutcome {
-    AddedVoter(RaftMember),
-    AddedLearner(RaftMember),
-    Promoted(RaftMember),
-    AddressChanged(RaftMember),
-    Removed(u64),
-    Unchanged,
-}
-
-impl ChangeOutcome {
-    /// Returns whether the set of voters or learners changed.
-    pub(crate) fn changes_configuration(&self) -> bool {
-        !matches!(
-            self,
-            ChangeOutcome::AddressChanged(_) | ChangeOutcome::Unchanged
-        )
-    }
-}
-
 impl From<&Membership> for Members {
     fn from(stored: &Membership) -> Members {
         Members {
@@ -169,50 +148,38 @@ impl Members {
         Ok(Some(self.to_membership()))
     }
 
-    /// Applies a committed change, idempotently. `Add` adds a voter or promotes a learner.
-    pub(crate) fn apply_change(
-        &mut self,
-        kind: ChangeKind,
-        change: &raftpb::ConfChange,
-    ) -> ChangeOutcome {
+    /// Applies a committed change, idempotently. `Add` adds a voter or promotes a learner. Returns
+    /// whether the set of voters or learners changed.
+    pub(crate) fn apply_change(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> bool {
         let raft_id = change.node_id();
         if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {
-            return ChangeOutcome::Unchanged;
+            return false;
         }
         if kind == ChangeKind::Remove {
             self.removed.insert(raft_id);
             self.learners.remove(&raft_id);
-            let removed = self.members.remove(&raft_id);
-            return removed.map_or(ChangeOutcome::Unchanged, |_| {
-                ChangeOutcome::Removed(raft_id)
-            });
+            return self.members.remove(&raft_id).is_some();
         }
         let Ok(member) = RaftMember::decode(change.context()) else {
-            return ChangeOutcome::Unchanged;
+            return false;
         };
         let member = RaftMember {
             raft_id,
             status: None,
             ..member
         };
-        let outcome = match (self.members.get(&raft_id), kind) {
-            (None, ChangeKind::Add) => ChangeOutcome::AddedVoter,
-            (None, ChangeKind::AddLearner) => {
-                self.learners.insert(raft_id);
-                ChangeOutcome::AddedLearner
-            }
+        let is_reconfigured = match (self.members.get(&raft_id), kind) {
+            (None, ChangeKind::Add) => true,
+            (None, ChangeKind::AddLearner) => self.learners.insert(raft_id),
             (Some(_), ChangeKind::Add) if self.is_learner(raft_id) => {
-                self.learners.remove(&raft_id);
-                ChangeOutcome::Promoted
+                self.learners.remove(&raft_id)
             }
-            // A raft ID never moves to another node.
-            (Some(old), _) if old.node_id == member.node_id && *old != member => {
-                ChangeOutcome::AddressChanged
-            }
-            _ => return ChangeOutcome::Unchanged,
+            // Only the address changes: a raft ID never moves to another node.
+            (Some(old), _) if old.node_id == member.node_id => false,
+            _ => return false,
         };
-        self.members.insert(raft_id, member.clone());
-        outcome(member)
+        self.members.insert(raft_id, member);
+        is_reconfigured
     }
 }
 
@@ -349,22 +316,22 @@ mod tests {
     fn changes_are_idempotent() {
         let (old, moved) = (member(1, "n", "a:1"), member(1, "n", "b:1"));
         let mut members = Members::default();
-        for (kind, member, outcome) in [
-            (Update, &old, ChangeOutcome::Unchanged),
-            (AddLearner, &old, ChangeOutcome::AddedLearner(old.clone())),
-            (Update, &moved, ChangeOutcome::AddressChanged(moved.clone())),
-            (Add, &moved, ChangeOutcome::Promoted(moved.clone())),
-            (AddLearner, &moved, ChangeOutcome::Unchanged),
-            (Update, &member(1, "other", "c:1"), ChangeOutcome::Unchanged),
-            (Remove, &moved, ChangeOutcome::Removed(1)),
-            (Add, &old, ChangeOutcome::Unchanged),
+        let other = member(1, "other", "c:1");
+        // Each change, whether it reconfigures the group, and the member and its vote afterwards.
+        for (kind, member, reconfigures, stored, is_voter) in [
+            (Update, &old, false, None, false),
+            (AddLearner, &old, true, Some(&old), false),
+            (Update, &moved, false, Some(&moved), false),
+            (Add, &moved, true, Some(&moved), true),
+            (AddLearner, &moved, false, Some(&moved), true),
+            (Update, &other, false, Some(&moved), true),
+            (Remove, &moved, true, None, false),
+            (Add, &old, false, None, false),
         ] {
             let change = conf_change(0, kind, member);
-            assert_eq!(members.apply_change(kind, &change), outcome);
-            assert_eq!(
-                members.apply_change(kind, &change),
-                ChangeOutcome::Unchanged
-            );
+            assert_eq!(members.apply_change(kind, &change), reconfigures);
+            assert!(!members.apply_change(kind, &change));
+            assert_eq!((members.member(1), members.is_voter(1)), (stored, is_voter));
             assert_eq!(Members::from(&members.to_membership()), members);
         }
     }

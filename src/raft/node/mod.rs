@@ -764,19 +764,18 @@ impl<L: LogStore> Node<L> {
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<Membership, Fatal> {
         let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)
             .map_err(|error| unsupported_entry(entry, error))?;
-        let outcome = self.members.apply_change(kind, &change);
-        tracing::debug!(index = entry.index, ?outcome, "raft configuration change");
+        let is_reconfigured = self.members.apply_change(kind, &change);
         // Skip the first entry, which only adds the manager that created the cluster.
         if entry.index > 1 {
             tracing::info!(
                 index = entry.index,
                 ?kind,
                 raft_id = format!("{:x}", change.node_id()),
-                applied = outcome.changes_configuration(),
+                applied = is_reconfigured,
                 "raft membership change"
             );
         }
-        if outcome.changes_configuration()
+        if is_reconfigured
             && let Some(change) = convert::conf_change_to_raft_rs(kind, change.node_id())
         {
             let applied = self.raw.apply_conf_change(&change);

@@ -201,33 +201,16 @@ pub(crate) type NodeExists = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The `RaftMembership` service of one member.
 pub(crate) struct MembershipService {
-    member: Handle,
-    epoch: u64,
-    dial_back: Arc<dyn DialBack>,
-    node_exists: Arc<NodeExists>,
-    allow_engine_managers: bool,
+    pub(super) member: Handle,
+    pub(super) epoch: u64,
+    pub(super) dial_back: Arc<dyn DialBack>,
+    pub(super) node_exists: Arc<NodeExists>,
+    pub(super) allow_engine_managers: bool,
     /// Serializes joins and leaves, which may take several configuration changes.
-    change_lock: tokio::sync::Mutex<()>,
+    pub(super) change_lock: tokio::sync::Mutex<()>,
 }
 
 impl MembershipService {
-    pub(crate) fn new(
-        member: Handle,
-        epoch: u64,
-        dial_back: Arc<dyn DialBack>,
-        node_exists: Arc<NodeExists>,
-        allow_engine_managers: bool,
-    ) -> MembershipService {
-        MembershipService {
-            member,
-            epoch,
-            dial_back,
-            node_exists,
-            allow_engine_managers,
-            change_lock: Default::default(),
-        }
-    }
-
     /// Rejects a request that is meant for another epoch, that is, another side of a forced
     /// recovery.
     fn check_epoch<T>(&self, request: &Request<T>) -> Result<(), Status> {

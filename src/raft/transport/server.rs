@@ -115,13 +115,14 @@ impl RaftRpc {
         &self,
         node_exists: Arc<NodeExists>,
     ) -> RaftMembershipServer<MembershipService> {
-        RaftMembershipServer::new(MembershipService::new(
-            self.member.clone(),
-            self.directory.epoch().id,
-            self.dial_back.clone(),
+        RaftMembershipServer::new(MembershipService {
+            member: self.member.clone(),
+            epoch: self.directory.epoch().id,
+            dial_back: self.dial_back.clone(),
             node_exists,
-            self.allow_engine_managers,
-        ))
+            allow_engine_managers: self.allow_engine_managers,
+            change_lock: Default::default(),
+        })
     }
 
     /// Writes a streamed snapshot to the spool, a temporary file. Returns the message without data.

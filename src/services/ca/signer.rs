@@ -20,7 +20,7 @@ use crate::identity::{CaPassphrases, SecurityConfig};
 
 /// An error building a signer from the cluster object.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
+pub(crate) enum LoadError {
     #[error(transparent)]
     Root(#[from] RootCaError),
     #[error(transparent)]

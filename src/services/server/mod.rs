@@ -58,16 +58,39 @@ pub use accept::{Listener, ServeError, bind_remote};
 pub(super) const PREFIX_BYTES: usize = 5;
 /// Time for the in-flight calls of a connection that has expired or whose server stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// The same for an [`InterimServer`], which delays the start of a manager meanwhile.
+const INTERIM_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Stops the task that runs [`serve`], aborting it after `timeout`.
-pub async fn shutdown(serving: JoinHandle<()>, stop: &CancellationToken, timeout: Duration) {
-    stop.cancel();
-    let abort = serving.abort_handle();
-    if tokio::time::timeout(timeout, serving).await.is_err() {
-        abort.abort();
+/// A server for the time in which no manager runs. It has no store, so it knows of no removed
+/// nodes and forwards nothing.
+pub(crate) struct InterimServer {
+    /// Cancelled by [`InterimServer::stop`].
+    pub stopping: CancellationToken,
+    serving: JoinHandle<()>,
+}
+
+impl InterimServer {
+    /// Starts serving. `routes` gets the token that ends their streams.
+    pub(crate) fn start(
+        listener: Listener,
+        security: Arc<SecurityConfig>,
+        routes: impl FnOnce(&CancellationToken) -> Routes,
+    ) -> Self {
+        let stopping = CancellationToken::new();
+        let authorizer = Arc::new(Authorizer::new(security.clone(), |_| Ok(false)));
+        let (routes, stop) = (routes(&stopping), stopping.clone());
+        let serving = tokio::spawn(serve(listener, security, authorizer, None, routes, stop));
+        InterimServer { stopping, serving }
+    }
+
+    /// Finishes in-flight responses for a short time, and stops.
+    pub(crate) async fn stop(mut self) {
+        self.stopping.cancel();
+        let _ = tokio::time::timeout(INTERIM_DRAIN_TIMEOUT, &mut self.serving).await;
+        self.serving.abort();
     }
 }
 

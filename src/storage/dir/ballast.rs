@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::state_dir::StateDir;
+use super::state_dir::{StateDir, StateDirError};
 
 /// The name of the file in `raft/`.
 pub(super) const FILE_NAME: &str = "BALLAST";
@@ -34,7 +34,24 @@ pub(crate) fn reserve(dir: &StateDir) {
     }
 }
 
+/// Fails unless `needed` bytes are free, even after giving up the file. RocksDB and raft-engine
+/// write while they open, and may abort the process if the disk is full at that point.
+pub(crate) fn require_space(dir: &StateDir, needed: u64) -> Result<(), StateDirError> {
+    if dir.free_bytes()? < needed && release(dir) {
+        tracing::warn!("disk is full; using the space that was held for this start");
+    }
+    let free = dir.free_bytes()?;
+    if free < needed {
+        return Err(StateDirError::NoSpace {
+            path: dir.path().display().to_string(),
+            free_mib: free >> 20,
+            needed_mib: needed.div_ceil(1 << 20),
+        });
+    }
+    Ok(())
+}
+
 /// Removes the file, and returns whether there was one.
-pub(crate) fn release(dir: &StateDir) -> bool {
+pub(super) fn release(dir: &StateDir) -> bool {
     fs::remove_file(path(dir)).is_ok()
 }

@@ -72,6 +72,12 @@ pub enum StateDirError {
     Unsuitable { path: String, reason: String },
     #[error("{path} belongs to user {uid}; run the command as that user (sudo -u '#{uid}')")]
     OtherOwner { path: String, uid: u32 },
+    #[error("{free_mib} MiB are free at {path} and {needed_mib} MiB are needed; free some space")]
+    NoSpace {
+        path: String,
+        free_mib: u64,
+        needed_mib: u64,
+    },
     #[error("cannot {operation} {path}: {error}{advice}")]
     Io {
         operation: &'static str,
@@ -86,6 +92,7 @@ impl StateDirError {
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
             StateDirError::Io { error, .. } => FailureKind::of_io(error),
+            StateDirError::NoSpace { .. } => FailureKind::NoSpace,
             _ => FailureKind::Inaccessible,
         }
     }

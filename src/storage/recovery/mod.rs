@@ -72,16 +72,6 @@ pub enum OpenError {
     Log(#[from] LogError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// RocksDB and raft-engine write while they open, and cannot handle a full disk at that point.
-    #[error(
-        "cannot open the raft data in {dir}: {free_mib} MiB are free on its file system and \
-         {needed_mib} MiB are needed; nothing was changed, free some space"
-    )]
-    NoSpace {
-        dir: String,
-        free_mib: u64,
-        needed_mib: u64,
-    },
     #[error("the raft data in {dir} cannot be used: {rejection}")]
     Refused {
         dir: String,
@@ -101,9 +91,7 @@ impl OpenError {
             OpenError::Db(error) | OpenError::Snapshot(SnapshotError::Db(error)) => error.kind(),
             OpenError::Log(error) => error.kind(),
             OpenError::Snapshot(SnapshotError::Store(StoreError::Disk(kind, _))) => *kind,
-            OpenError::NoSpace { .. } | OpenError::Snapshot(SnapshotError::Full) => {
-                FailureKind::NoSpace
-            }
+            OpenError::Snapshot(SnapshotError::Full) => FailureKind::NoSpace,
             OpenError::Refused {
                 rejection: ValidationError::UnsupportedVersion { .. },
                 ..
@@ -262,18 +250,7 @@ fn drop_corrupt_entries(
 fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     let unflushed = active_database(dir)?.map_or(0, |path| total_file_bytes(&path, ".log"));
     let needed = unflushed + snapshot::space_needed_to_install(dir) + OPEN_BYTES_MIN;
-    if dir.free_bytes()? < needed && ballast::release(dir) {
-        tracing::warn!("disk is full; using the space that was held for this start");
-    }
-    let free = dir.free_bytes()?;
-    if free < needed {
-        return Err(OpenError::NoSpace {
-            dir: dir.raft().display().to_string(),
-            free_mib: free >> 20,
-            needed_mib: needed.div_ceil(1 << 20),
-        });
-    }
-    Ok(())
+    Ok(ballast::require_space(dir, needed)?)
 }
 
 /// Copies the log to a new file and removes the others, which are corrupt or hold data sealed with

@@ -73,7 +73,7 @@ impl ReadOnlyStores {
     }
 }
 
-fn open_db(
+pub(super) fn open_db(
     dir: &StateDir,
     ring: &DekRing,
     options: &RaftStoreOptions,

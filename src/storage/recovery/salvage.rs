@@ -11,11 +11,12 @@ use std::{fmt, io};
 
 use prost::Message as _;
 
-use super::{OpenError, RaftStoreOptions, RaftStores, active_database, missing_database_error};
+use super::read_only;
+use super::{OpenError, RaftStoreOptions, RaftStores};
 use crate::api::admin::Epoch;
 use crate::api::types::{Node, NodeRole};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Db, DbOptions, Rows, View, meta};
+use crate::storage::db::{Db, Rows, View, meta};
 use crate::storage::dir::files::{if_exists, remove_directory};
 use crate::storage::dir::quarantine::copy_files;
 use crate::storage::dir::state_dir::StateDir;
@@ -83,9 +84,10 @@ pub(crate) fn salvage(
     replay: impl FnOnce(&RaftLog<Overlay>, &Store, u64) -> Result<u64, String>,
 ) -> Result<Report, SalvageError> {
     let mut report = Report::default();
-    let old_db = open_database(source, ring);
+    let old_db = read_only::open_db(source, ring, &RaftStoreOptions::default());
+    let old_db = old_db.and_then(|db| Ok((db.applied()?, db)));
     let old_db = old_db.inspect_err(|error| report.faults.push(error.to_string()));
-    let applied = old_db.as_ref().map_or(LogPosition::default(), |db| db.1);
+    let applied = old_db.as_ref().map_or(LogPosition::default(), |db| db.0);
     let scratch = target.path().join("log");
     let old_log = open_log_prefix(source, &scratch, ring, applied, &mut report);
     let old_log = old_log.inspect_err(|error| report.faults.push(error.to_string()));
@@ -100,7 +102,7 @@ pub(crate) fn salvage(
     // A log that was never compacted makes up for any damage to the database.
     let is_log_complete =
         |log: &RaftLog<Overlay>| !is_foreign(log) && readable_end(log, 0) >= applied.index;
-    if let Ok((old_db, _)) = &old_db
+    if let Ok((_, old_db)) = &old_db
         && !old_log.as_ref().is_ok_and(is_log_complete)
     {
         copy_objects(&old_db.view(), &db, applied, &mut report)?;
@@ -145,14 +147,6 @@ pub(crate) fn salvage(
     log.close()?;
     remove_directory(&scratch).map_err(LogError::io("remove", &scratch))?;
     Ok(report)
-}
-
-/// Opens the source's database, and returns it with its last applied entry.
-fn open_database(dir: &StateDir, ring: &DekRing) -> Result<(Arc<Db>, LogPosition), OpenError> {
-    let path = active_database(dir)?.ok_or_else(|| missing_database_error(dir))?;
-    let db = Db::open_read_only(&path, ring, &DbOptions::default())?;
-    let applied = db.applied()?;
-    Ok((Arc::new(db), applied))
 }
 
 /// Copies the source's log files to `scratch`, and cuts them short until they open.
