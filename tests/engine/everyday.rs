@@ -396,5 +396,6 @@ fn network_of_a_global_plugin_is_refused_with_the_reason() {
     let capabilities = r#"{"Implements":["NetworkDriver"],"Scope":"global"}"#;
     let _plugin = serve_constant(&dir.path().join(format!("{name}.sock")), capabilities);
     let create = format!("docker network create -d {name} app");
-    machine.assert_fails(&create, "swarmd allocates only overlay networks");
+    let text = format!("desc = legacy plugin {name} of type NetworkDriver is not supported");
+    machine.assert_fails(&create, &text);
 }

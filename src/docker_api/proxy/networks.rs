@@ -130,8 +130,8 @@ async fn create(backends: &Backends, request: Request) -> Result<Response> {
     let field = |key: &'static str| -> Result<String> {
         Input::new(&body, call.version).field(key).decode()
     };
-    let name = field("Name")?;
-    let is_swarm = field("Driver")? == "overlay" || field("Scope")? == "swarm";
+    let (name, driver) = (field("Name")?, field("Driver")?);
+    let is_swarm = driver == "overlay" || field("Scope")? == "swarm";
 
     // Each backend rejects only duplicates of its own networks, so check the other one here.
     let lookup = format!("/networks/{}", utf8_percent_encode(&name, NON_ALPHANUMERIC));
@@ -152,12 +152,30 @@ async fn create(backends: &Backends, request: Request) -> Result<Response> {
     match decode(backends.engine.forward(request).await?).await {
         Ok(network) => Ok(created(&network)),
         // The Engine is a worker, and says so if the driver turns out to have global scope.
-        Err(error) if error.message.contains("from a worker node") => Err(Error::new(
-            StatusCode::NOT_IMPLEMENTED,
-            "cannot create a multi-host network with a plugin: swarmd allocates only overlay \
-             networks; use --driver overlay",
-        )),
+        Err(error) if error.message.contains("from a worker node") => {
+            Err(unsupported_plugin(backends, &driver).await)
+        }
         Err(error) => Err(error),
+    }
+}
+
+/// Returns the error for a multi-host network with the plugin `driver`. Docker supports managed
+/// plugins, and refuses the others with the same words.
+async fn unsupported_plugin(backends: &Backends, driver: &str) -> Error {
+    const REMEDY: &str = "swarmd allocates only overlay networks; use --driver overlay";
+    let lookup = format!(
+        "/plugins/{}/json",
+        utf8_percent_encode(driver, NON_ALPHANUMERIC)
+    );
+    match backends.engine.get(&lookup).await {
+        Ok(_) => Error::new(
+            StatusCode::NOT_IMPLEMENTED,
+            format!("cannot create a multi-host network with plugin {driver}: {REMEDY}"),
+        ),
+        Err(_) => Error::invalid(format!(
+            "rpc error: code = InvalidArgument desc = legacy plugin {driver} of type \
+             NetworkDriver is not supported in swarm mode: {REMEDY}"
+        )),
     }
 }
 
