@@ -14,7 +14,7 @@ use crate::api::types::privileges::credential_spec::Source;
 use crate::api::types::*;
 use crate::services::control::service::ports::PortClaim;
 use crate::services::control::service::update::ServiceUpdate;
-use crate::services::control::versions::{self, Intent, Versioned};
+use crate::services::control::versions::{self, Versioned};
 use crate::services::control::{
     ControlError, ControlResult, ControlService, create_named, network, service, validate,
 };
@@ -237,7 +237,8 @@ impl Step {
         }
         let version = self.check_update(&existing)?;
         existing.id().clone_into(wanted.id_mut());
-        versions::update(tx, wanted, version, Intent::Rotate).map(|_| "update")
+        let is_rotation = true;
+        versions::update(tx, wanted, version, is_rotation).map(|_| "update")
     }
 
     fn restore_service(&self, tx: &mut Tx, mut spec: ServiceSpec) -> ControlResult<&'static str> {
