@@ -69,7 +69,7 @@ impl Reconciler for VersionGc {
     }
 }
 
-fn may_release_version(change: &Change) -> bool {
+fn may_release_version(change: &Arc<Change>) -> bool {
     let AnyObject::Task(task) = &change.object else {
         return change.action != Action::Create;
     };
