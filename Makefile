@@ -55,7 +55,7 @@ test: deps-test
 
 ENGINE_TESTS = SWARM_TEST_REQUIRE_ALL=1 $(CARGO) test --locked --test engine
 # The ignored Engine tests that a script in scripts/compat runs, and the benchmark.
-RUN_ELSEWHERE = docker_cli::differential import:: overlay:: roles:: latency::
+RUN_ELSEWHERE = docker_cli::differential import:: overlay:: roles:: latency:: redeploy::
 
 test-compat:
 	@scripts/deps compat
