@@ -205,7 +205,13 @@ impl Fixture {
         let request = by("alice", RemoveConfigRequest { config_id });
         ok(Control::remove_config(&self.control, request).await);
         let network_id = self.all::<Network>()[0].id.clone();
-        let request = by("alice", RemoveNetworkRequest { network_id });
+        let request = by(
+            "alice",
+            RemoveNetworkRequest {
+                network_id,
+                ..Default::default()
+            },
+        );
         ok(Control::remove_network(&self.control, request).await);
     }
 }
