@@ -1,7 +1,6 @@
 //! The parts of `swarmctl history` and `swarm-db history` that are the same.
 
 use std::path::Path;
-use std::time::SystemTime;
 
 use serde_json::Value;
 use similar::TextDiff;
@@ -74,14 +73,11 @@ pub fn parse_point(text: &str) -> Result<HistoryPoint, String> {
     if let Ok(index) = text.parse() {
         return Ok(HistoryPoint { index, time: None });
     }
-    let with_offset = text.parse::<jiff::Timestamp>().ok().map(SystemTime::from);
-    let time = with_offset
-        .or_else(|| humantime::parse_rfc3339_weak(text).ok())
-        .or_else(|| time::system_now().checked_sub(humantime::parse_duration(text).ok()?))
-        .ok_or(
-            "expected an index, a time such as 2026-01-31T14:00:00Z, or a duration such as 2h",
-        )?;
-    let time = Some(time::from_system(time));
+    let ago = || time::system_now().checked_sub(humantime::parse_duration(text).ok()?);
+    let time = ago().map(time::from_system).or_else(|| text.parse().ok());
+    if time.is_none() {
+        return Err("expected an index, a time like 2026-01-31T14:00:00Z or an age like 2h".into());
+    }
     Ok(HistoryPoint { index: 0, time })
 }
 
