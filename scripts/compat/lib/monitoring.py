@@ -101,20 +101,45 @@ def start_cluster():
 def check_workload(page):
     page.goto("http://127.0.0.2:9324")
     create = "service create -d --name"
-    ctl(f"{create} web --replicas 72 --update-parallelism 6 --update-order start-first web:1")
-    ctl(f"{create} api --replicas 80 api:1")
+    shop, blog = (f"--label com.docker.stack.namespace={name}" for name in ("shop", "blog"))
+    rollout = "--update-parallelism 6 --update-order start-first"
+    ctl(f"{create} shop_web {shop} --replicas 72 {rollout} web:1")
+    ctl(f"{create} blog_api {blog} --replicas 80 api:1")
     expect(page.locator("#nodes .running")).to_have_count(152)
     expect(page.locator("#health")).to_have_text("healthy")
     # The trend alerts depend on the machine's disk.
     query('absent(ALERTS{subject!=""})')
 
-    ctl(f"{create} search --replicas 2 --reserve-memory 100t search:1")
-    ctl(f"{create} mailer --container-label sim.run=1s --container-label sim.exit=1 mailer:1")
-    ctl("service update -d --image web:2 --container-label-add sim.start=8s web")
+    ctl(f"{create} shop_search {shop} --replicas 2 --reserve-memory 100t search:1")
+    ctl(f"{create} shop_mailer {shop} -e PASSWORD=hunter2 -p 2525:25 mailer:1")
+    crashes = "--container-label-add sim.run=1s --container-label-add sim.exit=3"
+    ctl(f"service update -d --image mailer:2 --update-failure-action continue {crashes} shop_mailer")
+    ctl("service update -d --image web:2 --container-label-add sim.start=8s shop_web")
     expect(page.locator("#services")).to_contain_text("updating")
     expect(page.locator("#services")).to_contain_text("insufficient resources")
-    expect(page.locator("#findings")).to_contain_text("swarmctl service logs mailer")
-    expect(page.locator("#findings")).to_contain_text("swarmctl service explain search")
+    expect(page.locator("#findings")).to_contain_text("swarmctl service logs shop_mailer")
+    expect(page.locator("#findings")).to_contain_text("swarmctl service explain shop_search")
+
+
+def check_service_detail(page):
+    """Follows a stack to the error of a failing task."""
+    services, tasks = page.locator("#services"), page.locator("#tasks")
+    # A healthy stack lists its services only once it is selected.
+    expect(services).not_to_contain_text("blog_api")
+    services.get_by_role("link", name="blog", exact=True).click()
+    expect(services).to_contain_text("blog_api")
+
+    services.get_by_role("link", name="shop", exact=True).click()
+    services.get_by_role("link", name="shop_search").click()
+    expect(tasks).to_contain_text("no suitable node (insufficient resources")
+    services.get_by_role("link", name="shop_mailer").click()
+    expect(tasks.locator("tr", has=page.locator(".critical")).first).to_contain_text("exit (3)")
+    expect(page.locator("#summary")).to_contain_text("mailer:2")
+    expect(page.locator("#summary")).to_contain_text("2525 → 25/tcp")
+    expect(page.locator("#changes tr")).to_have_count(2)
+    expect(page.locator("#changes tr").first).to_contain_text("root@manager-1")
+    document = urlopen(f"http://127.0.0.2:9324/services/{page.url.split('id=')[1]}").read()
+    assert b"mailer:2" in document and b"hunter2" not in document, document
     if path := os.environ.get("SCREENSHOT"):
         page.screenshot(path=path, full_page=True)
     wait_alerts("TasksPending", "CrashLoop")
@@ -127,8 +152,8 @@ def check_queries(_page):
     for panel in json.loads(DASHBOARD.read_text())["panels"]:
         for target in panel["targets"]:
             query(target["expr"].replace("$job", "swarmd").replace("$__rate_interval", "5m"))
-    ctl("service rm search mailer web")
-    query('absent(ALERTS{subject=~"search|mailer"})')
+    ctl("service rm shop_search shop_mailer shop_web")
+    query('absent(ALERTS{subject=~"shop_.*"})')
 
 
 def check_hostile_name(page):
@@ -153,7 +178,9 @@ def check_failover(page):
     expect(leader_row).to_contain_text(re.compile(f"manager-[{survivor}{third}]"))
     expect(page.locator("#managers tr", has_text=f"manager-{old}")).to_contain_text("unreachable")
     query(f"{elections} > {before}")
+    expect(page.locator("#stale")).to_be_hidden()
     kill(f"manager-{third}")
+    expect(page.locator("#stale")).to_be_visible()
     expect(page.locator("#findings")).to_contain_text("1 of 3 reachable")
     wait_alerts("QuorumLost", "ManagerUnreachable", "ManagerDown", "NodeDown")
     kill(f"manager-{survivor}")
@@ -204,8 +231,8 @@ def main():
         page.set_default_timeout(TIMEOUT_S * 1000)
         errors = []
         page.on("pageerror", lambda error: errors.append(error))
-        checks = check_workload, check_queries, check_hostile_name, check_failover
-        for check in (*checks, check_thousand_nodes):
+        checks = check_workload, check_service_detail, check_queries, check_hostile_name
+        for check in (*checks, check_failover, check_thousand_nodes):
             print("==", check.__name__)
             check(page)
             assert not errors, errors

@@ -21,11 +21,21 @@ impl<T: Clone + Send + 'static> Cache<T> {
 
     /// Returns the value, running `compute` on the blocking pool if it has expired.
     pub(crate) async fn get(&self, compute: impl FnOnce() -> T + Send + 'static) -> T {
+        self.get_if(|_| true, compute).await
+    }
+
+    /// Like [`Cache::get`], but waits for a value to expire if `is_wanted` is false for it.
+    pub(crate) async fn get_if(
+        &self,
+        is_wanted: impl Fn(&T) -> bool,
+        compute: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         let mut entry = self.0.clone().lock_owned().await;
-        if let Some((value, expiry)) = &*entry
-            && Instant::now() < *expiry
-        {
-            return value.clone();
+        if let Some((value, expiry)) = entry.clone() {
+            if Instant::now() < expiry && is_wanted(&value) {
+                return value;
+            }
+            tokio::time::sleep(expiry.saturating_duration_since(Instant::now())).await;
         }
         // The closure owns the lock, so cancelled requests cannot start concurrent computations.
         blocking(move || {

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{Path, Request, State};
 use axum::http::uri::Authority;
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
@@ -155,6 +155,7 @@ impl IntoResponse for Unavailable {
 }
 
 const STOPPED: &str = "the manager has stopped";
+const LOCKED: &str = "locked: this node waits for its unlock key";
 
 async fn scrape(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
     let collector = collector.upgrade().ok_or(STOPPED)?;
@@ -171,7 +172,7 @@ async fn scrape(State(collector): State<Weak<Collector>>) -> Result<Response, Un
 /// Responds with 200 if healthy, or with 503 and one line per unhealthy component.
 async fn health(State(collector): State<Weak<Collector>>) -> Result<&'static str, Unavailable> {
     let sources = collector.upgrade().ok_or(STOPPED)?.sources();
-    let sources = sources.ok_or("locked: this node waits for its unlock key")?;
+    let sources = sources.ok_or(LOCKED)?;
     let unhealthy = sources.admin.liveness.unhealthy();
     if unhealthy.is_empty() {
         return Ok("ok\n");
@@ -184,6 +185,7 @@ async fn health(State(collector): State<Weak<Collector>>) -> Result<&'static str
 
 fn page_router() -> Router<Weak<Collector>> {
     let mut router = Router::new().route("/status.json", get(status));
+    router = router.route("/services/{id}", get(service_detail));
     for (path, content_type, content) in page::ASSETS {
         router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], content)));
     }
@@ -195,6 +197,21 @@ async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Un
     let (facts, tasks_by_node) = tokio::join!(collector.cluster_facts(), collector.tasks_by_node());
     let json = blocking(move || page::status(&facts, &tasks_by_node).to_string()).await;
     Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
+}
+
+async fn service_detail(
+    State(collector): State<Weak<Collector>>,
+    Path(id): Path<String>,
+) -> Result<Response, Unavailable> {
+    let collector = collector.upgrade().ok_or(STOPPED)?;
+    let (sources, wanted) = (collector.sources().ok_or(LOCKED)?, id.clone());
+    let read = move || {
+        let detail = sources.admin.store.view(|view| page::service::detail(view, &id));
+        (id, detail.map(|detail| detail.to_string()))
+    };
+    let cache = &collector.service_detail;
+    let (_, json) = cache.get_if(move |cached| cached.0 == wanted, read).await;
+    Ok(([(header::CONTENT_TYPE, "application/json")], json?).into_response())
 }
 
 /// Rejects a non-loopback Host header, to prevent DNS rebinding. Also adds security headers.

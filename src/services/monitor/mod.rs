@@ -66,6 +66,8 @@ pub(crate) struct Collector {
     manager_facts: Cache<ManagerFacts>,
     workload: Cache<Result<Arc<Workload>, StoreError>>,
     tasks_by_node: Cache<Arc<page::TasksByNode>>,
+    /// The ID and the detail document of the service that was requested last.
+    service_detail: Cache<(String, Result<String, StoreError>)>,
 }
 
 enum State {
@@ -91,6 +93,7 @@ impl Collector {
             manager_facts: Cache::new(),
             workload: Cache::new(),
             tasks_by_node: Cache::new(),
+            service_detail: Cache::new(),
         })
     }
 

@@ -450,6 +450,37 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
 }
 
 #[tokio::test]
+async fn nodes_show_current_tasks_and_the_detail_puts_failures_first() {
+    let test_store = store_with_service().await;
+    let store = test_store.store();
+    let mut failed = Task::clone(&*add_task(&store, TaskState::Failed, 1).await);
+    failed.spec.get_or_insert_default().runtime = Some(task_spec::Runtime::Container(ContainerSpec {
+        env: vec!["PASSWORD=hunter2".into()],
+        ..Default::default()
+    }));
+    store.update(|tx| tx.update(failed)).await.unwrap();
+    assert!(store.view(page::count_tasks_by_node).unwrap().is_empty());
+    for _ in 0..100 {
+        add_task(&store, TaskState::Running, 2).await;
+    }
+    let detail = |id: &str| store.view(|view| page::service::detail(view, id)).unwrap();
+    let web = detail("web");
+    assert_eq!(web["tasks"][0]["error"], "invalid variable PASSWORD=•••");
+    assert_eq!(web["tasks"].as_array().unwrap().len(), 100);
+    assert_eq!(web["total"], 101);
+    assert!(detail("missing").is_null());
+}
+
+#[test]
+fn page_is_stale_without_a_leader() {
+    let mut facts = healthy();
+    let status = |facts: &Facts| page::status(facts, &page::TasksByNode::new());
+    assert_eq!(status(&facts)["stale"], false);
+    (facts.local.status.is_leader, facts.local.status.leader_raft_id) = (false, 0);
+    assert_eq!(status(&facts)["stale"], true);
+}
+
+#[tokio::test]
 async fn failing_task_changes_exactly_two_gauges() {
     let test_store = store_with_service().await;
     let store = test_store.store();

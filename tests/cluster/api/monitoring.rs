@@ -271,7 +271,15 @@ fn doctor_reports_crash_loop_and_page_hides_credentials() {
         !page.contains("hunter2") && !page.contains("SWMTKN"),
         "{page}"
     );
+    let id = node.ctl_json(&["service", "ls"])[0]["id"].take();
+    let line = format!("GET /services/{}", id.as_str().unwrap());
+    let detail = request(&node, "ui", &line, "localhost");
+    assert!(
+        detail.contains("exit (1)") && detail.contains("create") && !detail.contains("hunter2"),
+        "{detail}"
+    );
     for (line, host, status) in [
+        ("GET /services/id", "attacker.example", 403),
         ("GET /", "127.0.0.1", 200),
         ("GET /", "attacker.example", 403),
         ("GET /status.json", "attacker.example", 403),

@@ -1,7 +1,9 @@
-//! The status page: static assets, and the JSON document that they poll.
+//! The status page: static assets, and the JSON documents that they poll.
 //!
-//! The page has no authentication, so the document contains only selected fields. It has no specs,
-//! labels or errors of failed tasks, any of which can contain credentials.
+//! The page has no authentication, so the documents contain only selected fields. They have no
+//! labels, arguments or environment, and the errors of tasks are masked where they quote the latter.
+
+pub(super) mod service;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,7 +13,8 @@ use super::checks::{self, format_duration};
 use super::facts::{Facts, Manager};
 use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
-use crate::api::task::{ASSIGNED, COMPLETE, FAILED, REJECTED, RUNNING};
+use crate::api::naming::STACK_LABEL;
+use crate::api::task::{ASSIGNED, COMPLETE, RUNNING};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
 use crate::storage::{By, ReadTx, StoreError};
@@ -55,15 +58,13 @@ pub(super) struct NodeTasks {
 pub(super) enum Phase {
     Starting,
     Stopping,
-    Failed,
     Running,
 }
 
 impl Phase {
-    /// Returns `None` for tasks that have not been assigned, or have ended without failing.
+    /// Returns `None` for tasks that have not been assigned, or have ended.
     fn of(task: &Task) -> Option<Phase> {
         match task.status().state {
-            FAILED | REJECTED => Some(Phase::Failed),
             ASSIGNED..=RUNNING if task.desired_state > COMPLETE => Some(Phase::Stopping),
             RUNNING => Some(Phase::Running),
             ASSIGNED..RUNNING => Some(Phase::Starting),
@@ -110,6 +111,8 @@ pub(super) fn status(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
         "version": local.version,
         "term": raft.term,
         "quorum": QuorumStatus::from(raft),
+        // Without a leader, this manager's copy of the store no longer follows the cluster.
+        "stale": raft.leader_raft_id == 0 || !QuorumStatus::from(raft).has_quorum(),
         "findings": Value::from_iter(findings),
         "managers": Value::from_iter(managers),
         "services": Value::from_iter(facts.workload.services.values().map(service_json)),
@@ -155,7 +158,9 @@ fn service_json(service: &ServiceFacts) -> Value {
         json!({ "state": state.as_str_name().to_lowercase(), "updated": service.scan.updated })
     });
     json!({
+        "id": service.service.id,
         "name": service.name(),
+        "stack": service.service.spec().annotations().labels.get(STACK_LABEL),
         "desired": service.progress.desired,
         "running": service.progress.running,
         "pending": Value::from_iter(pending),

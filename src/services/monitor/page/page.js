@@ -1,4 +1,5 @@
-// Polls status.json and renders it. Data enters the page only as text nodes, never as markup.
+// Polls status.json and the selected service, and renders them. Data enters the page only as text
+// nodes, never as markup. The URL's fragment selects a stack (#stack=NAME) and a service (&id=ID).
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 10000;
@@ -9,12 +10,22 @@ const ROLLOUTS = {
   rollback_started: ['warning', 'rolling back'],
   rollback_paused: ['critical', 'rollback paused'],
 };
+// Why a task that has no error waits in a state.
+const WAITS = {
+  new: 'waiting for its addresses',
+  pending: 'waiting for the scheduler',
+  assigned: 'waiting for its node to accept it',
+  preparing: 'pulling its image or creating its container',
+  starting: 'starting, or waiting for its health check',
+};
 
 const filter = document.getElementById('filter');
 const collator = new Intl.Collator(undefined, { numeric: true });
 const renderedFrom = new WeakMap();
 let nodes = [];
 let updatedAt;
+let timer;
+let latestRefresh;
 
 function el(tag, className, ...children) {
   const element = Object.assign(document.createElement(tag), { className });
@@ -25,6 +36,9 @@ function el(tag, className, ...children) {
 const badge = ([style, text]) => el('span', `badge ${style}`, text);
 const note = (...text) => el('small', '', ...text);
 const row = (...cells) => el('tr', '', ...cells.map((cell) => el('td', '', ...[cell].flat())));
+const link = (text, selection) =>
+  Object.assign(el('a', '', text), { href: `#${new URLSearchParams(selection)}` });
+const selected = (key) => new URLSearchParams(location.hash.slice(1)).get(key);
 const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
 const plural = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;
 const sorted = (items, urgency = () => 0) =>
@@ -88,7 +102,31 @@ function renderManager({ name, address, role, lag, diskFree, backup }) {
   return row([name, note(address)], badge([role, role]), lag ?? '–', disk, lastBackup);
 }
 
-function renderService({ name, running, desired, rollout, pending }) {
+const urgency = (service) => (service.rollout ? 2 : Number(service.running < service.desired));
+
+// Returns a row for each stack, followed by its services if it is selected, has a problem or is
+// the only one. Services without a stack come last.
+function serviceRows(services) {
+  const byStack = Map.groupBy(sorted(services, urgency), (service) => service.stack ?? '');
+  const stacks = [...byStack].map(([name, members]) => ({ name, members }));
+  const rank = ({ name, members }) => (name ? urgency(members[0]) : -1);
+  return sorted(stacks, rank).flatMap(({ name, members }) => {
+    if (!name && stacks.length === 1) return members;
+    const short = sum(members, (service) => service.running < service.desired);
+    const [running, desired] = ['running', 'desired'].map((key) => sum(members, (s) => s[key]));
+    const open = !name || stacks.length === 1 || name === selected('stack');
+    const heading = { name, size: members.length, short, running, desired };
+    return [heading, ...members.filter((service) => open || urgency(service))];
+  });
+}
+
+function renderStack({ name, size, short, running, desired }) {
+  const title = name ? link(name, { stack: name }) : 'No stack';
+  const status = short ? ['warning', `${short} of ${size} degraded`] : ['good', 'running'];
+  return Object.assign(row(title, `${running} / ${desired}`, badge(status)), { className: 'stack' });
+}
+
+function renderService({ id, stack, name, running, desired, rollout, pending }) {
   const status = [];
   if (rollout) {
     const bar = Object.assign(el('progress', ''), { max: desired || 1, value: rollout.updated });
@@ -102,7 +140,42 @@ function renderService({ name, running, desired, rollout, pending }) {
     const settled = desired ? ['good', 'running'] : ['muted', 'idle'];
     status.push(badge(running < desired ? ['warning', 'degraded'] : settled));
   }
-  return row(name, `${running} / ${desired}`, status);
+  return row(link(name, { stack: stack ?? '', id }), `${running} / ${desired}`, status);
+}
+
+function formatTime(seconds) {
+  const time = new Date(seconds * 1000);
+  const isToday = time.toDateString() === new Date().toDateString();
+  return isToday ? time.toLocaleTimeString() : time.toLocaleString();
+}
+
+function renderTask({ name, node, state, desired, time, error }) {
+  const failed = state === 'failed' || state === 'rejected';
+  const isCurrent = desired !== 'shutdown' && desired !== 'remove';
+  let [style, reason] = [failed ? 'critical' : 'muted', ''];
+  if (isCurrent && !failed && state !== 'complete') {
+    style = state === 'running' ? 'good' : 'busy';
+    reason = desired === 'ready' ? 'waiting for the restart delay or its predecessor' : WAITS[state];
+  }
+  return row(name, node, badge([style, state]), formatTime(time), error || reason || '');
+}
+
+function showDetail(detail) {
+  const section = document.getElementById('detail');
+  const opens = detail && section.hidden;
+  section.hidden = !detail;
+  if (!detail) return;
+  const { name, image, ports, tasks, total, changes } = detail;
+  const names = new Map(nodes.map((node) => [node.id, node.name]));
+  const named = tasks.map((task) => ({ ...task, node: names.get(task.node) ?? task.node }));
+  const summary = [['Image', image], ['Ports', ports.join(', ') || 'none']];
+  if (total > tasks.length) summary.push(['Tasks shown', `${tasks.length} of ${total}`]);
+  update('title', [name], (text) => el('span', '', text));
+  update('summary', summary, ([label, value]) => el('div', '', note(label), value));
+  update('tasks', named, renderTask);
+  update('changes', changes, ({ time, actor, verb, text }) =>
+    row(formatTime(time), actor, [verb, note(text)]));
+  if (opens) section.scrollIntoView({ block: 'nearest' });
 }
 
 function renderNode({ id, name, state, availability, tasks, total }) {
@@ -134,30 +207,45 @@ function showHealth(state) {
 function show(status) {
   const { cluster, term, servedBy, version, findings } = status;
   const about = `cluster ${cluster} · term ${term} · seen from ${servedBy} · swarmd ${version}`;
-  const urgency = (service) => (service.rollout ? 2 : service.running < service.desired);
-  nodes = sorted(status.nodes, (node) => node.state === 'down');
+  // The tasks of a down node keep their last reported state, but have been replaced.
+  const current = (node) => (node.state === 'down' ? { ...node, tasks: [], total: 0 } : node);
+  nodes = sorted(status.nodes.map(current), (node) => node.state === 'down');
+  document.body.classList.toggle('stale', status.stale);
+  document.getElementById('stale').hidden = !status.stale;
   showHealth(health(findings));
   update('about', [about], note);
   update('totals', status.managers.length ? totals(status) : [], renderTotal);
   update('findings', findings, renderFinding);
   update('managers', sorted(status.managers), renderManager);
-  update('services', sorted(status.services, urgency), renderService);
+  update('services', serviceRows(status.services), (item) =>
+    (item.id ? renderService : renderStack)(item));
   showNodes();
 }
 
+const load = (path) => fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+
+// Also runs when the selection changes, which supersedes a refresh that is in progress.
 async function refresh() {
+  clearTimeout(timer);
+  const thisRefresh = (latestRefresh = Symbol());
   try {
-    const response = await fetch('status.json', { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    show(await response.json());
+    const status = await (await load('status.json')).json();
+    const service = status.services.find(({ id }) => id === selected('id'));
+    const detail = service && (await (await load(`services/${service.id}`)).json());
+    if (thisRefresh !== latestRefresh) return;
+    show(status);
+    showDetail(detail);
     updatedAt = new Date().toLocaleTimeString();
     document.body.classList.remove('offline');
   } catch (error) {
+    if (thisRefresh !== latestRefresh) return;
     console.warn(error);
     showHealth(['critical', `manager not responding${updatedAt ? ` since ${updatedAt}` : ''}`]);
     document.body.classList.add('offline');
   }
-  setTimeout(refresh, REFRESH_MS);
+  timer = setTimeout(refresh, REFRESH_MS);
 }
 
 filter.addEventListener('input', showNodes);
+addEventListener('hashchange', refresh);
 refresh();
