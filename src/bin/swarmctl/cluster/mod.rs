@@ -413,44 +413,31 @@ fn add_tokens(mut object: Value, tokens: &JoinTokens) -> Value {
     object
 }
 
+fn text(value: Option<impl ToString>) -> Option<String> {
+    value.map(|value| value.to_string())
+}
+
 async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, &args.cluster).await?;
     let mut spec = cluster.spec.clone().unwrap_or_default();
-    for (label, retention) in [
-        (FAILED_TASK_RETENTION_LABEL, args.failed_task_retention),
-        (DOWN_NODE_RETENTION_LABEL, args.down_node_retention),
-        (history::RETENTION_LABEL, args.history_retention),
-        (
-            history::SECRET_RETENTION_LABEL,
-            args.history_secret_retention,
-        ),
+    let duration = |value: Option<Duration>| text(value.map(humantime::format_duration));
+    let secret_retention = duration(args.history_secret_retention);
+    let failed_task_retention = duration(args.failed_task_retention);
+    for (label, value) in [
+        (FAILED_TASK_RETENTION_LABEL, failed_task_retention),
+        (DOWN_NODE_RETENTION_LABEL, duration(args.down_node_retention)),
+        (history::RETENTION_LABEL, duration(args.history_retention)),
+        (history::SECRET_RETENTION_LABEL, secret_retention),
+        (history::SPECS_LABEL, text(args.history_specs)),
+        (history::BYTES_LABEL, text(args.history_size)),
+        (MAX_REPLICAS_LABEL, text(args.max_replicas)),
+        (AFFINITY_LABEL, args.volume_affinity.clone()),
+        (IMMUTABLE_STACK_DATA_LABEL, text(args.immutable_stack_data)),
     ] {
-        if let Some(retention) = retention {
+        if let Some(value) = value {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
-            let retention = humantime::format_duration(retention).to_string();
-            labels.insert(label.to_owned(), retention);
+            labels.insert(label.to_owned(), value);
         }
-    }
-    for (label, limit) in [
-        (MAX_REPLICAS_LABEL, args.max_replicas),
-        (history::SPECS_LABEL, args.history_specs),
-        (
-            history::BYTES_LABEL,
-            args.history_size.map(i64::unsigned_abs),
-        ),
-    ] {
-        if let Some(limit) = limit {
-            let labels = &mut spec.annotations.get_or_insert_default().labels;
-            labels.insert(label.to_owned(), limit.to_string());
-        }
-    }
-    if let Some(affinity) = &args.volume_affinity {
-        let labels = &mut spec.annotations.get_or_insert_default().labels;
-        labels.insert(AFFINITY_LABEL.to_owned(), affinity.clone());
-    }
-    if let Some(value) = args.immutable_stack_data {
-        let labels = &mut spec.annotations.get_or_insert_default().labels;
-        labels.insert(IMMUTABLE_STACK_DATA_LABEL.to_owned(), value.to_string());
     }
     if let Some(limit) = args.task_history_limit {
         spec.orchestration
