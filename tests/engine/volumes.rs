@@ -122,7 +122,7 @@ fn file_in_a_volume_survives_updates_redeploys_rebalancing_and_reboots() {
     wait_for_new_task(&manager, &current);
     wait(&manager, "content", &first);
 
-    let count_left = "swarmctl volume ls --format json | grep -c 'left behind' || true";
+    let count_left = "swarmctl volume ls | grep -c 'left behind' || true";
     assert_eq!(manager.sh(count_left), "1");
     manager.sh("swarmctl volume release shop_data");
     assert_eq!(manager.sh(count_left), "0");

@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::resolve::Names;
 use swarm_manager::api::admin::{ListLocalVolumesRequest, ReleaseVolumeRequest};
 use swarm_manager::cells;
-use swarm_manager::cli::output::{Row, print_line, print_rows};
+use swarm_manager::cli::output::{print_line, print_text_or_message, table};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -18,24 +18,6 @@ pub enum Command {
     Release { volume: String },
 }
 
-#[derive(serde::Serialize)]
-struct VolumeRow {
-    name: String,
-    service: String,
-    slot: u64,
-    node: String,
-    node_id: String,
-    /// `current` or `left behind`.
-    data: &'static str,
-}
-
-impl Row for VolumeRow {
-    const COLUMNS: &'static [&'static str] = &["NAME", "SERVICE", "SLOT", "NODE", "DATA"];
-    fn cells(&self) -> Vec<String> {
-        cells![self.name, self.service, self.slot, self.node, self.data]
-    }
-}
-
 pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
     if let Command::Release { volume } = command {
         let name = volume.clone();
@@ -45,20 +27,15 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
     let names = Names::load(context).await?;
     let response = context.nodes.list_local_volumes(ListLocalVolumesRequest {});
-    let mut rows = Vec::new();
-    for volume in response.await?.into_inner().volumes {
-        rows.extend(volume.copies.into_iter().map(|copy| VolumeRow {
-            name: volume.name.clone(),
-            service: copy.service,
-            slot: volume.slot,
-            node: names.node(&copy.node_id),
-            node_id: copy.node_id,
-            data: if copy.left_behind {
-                "left behind"
-            } else {
-                "current"
-            },
-        }));
-    }
-    print_rows(context.format, &rows)
+    let response = response.await?.into_inner();
+    let rows = response.volumes.iter().flat_map(|volume| {
+        volume.copies.iter().map(|copy| {
+            let (node, left) = (names.node(&copy.node_id), copy.left_behind);
+            let data = if left { "left behind" } else { "current" };
+            cells![volume.name, copy.service, volume.slot, node, data]
+        })
+    });
+    let text = table(&["NAME", "SERVICE", "SLOT", "NODE", "DATA"], rows);
+    let type_name = "swarmmanager.v1.ListLocalVolumesResponse";
+    print_text_or_message(context.format, &text, type_name, &response)
 }

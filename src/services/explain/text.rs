@@ -113,7 +113,7 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
     let first = names.first().map_or("NODE", String::as_str);
     match &group.reason {
         Reason::Volume(name) => {
-            format!("to start elsewhere without that data: swarmctl volume release {name}")
+            format!("if that data is lost or not needed: swarmctl volume release {name}")
         }
         Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),

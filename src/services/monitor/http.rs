@@ -206,7 +206,10 @@ async fn service_detail(
     let collector = collector.upgrade().ok_or(STOPPED)?;
     let (sources, wanted) = (collector.sources().ok_or(LOCKED)?, id.clone());
     let read = move || {
-        let detail = sources.admin.store.view(|view| page::service::detail(view, &id));
+        let detail = sources
+            .admin
+            .store
+            .view(|view| page::service::detail(view, &id));
         (id, detail.map(|detail| detail.to_string()))
     };
     let cache = &collector.service_detail;

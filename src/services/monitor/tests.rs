@@ -454,10 +454,11 @@ async fn nodes_show_current_tasks_and_the_detail_puts_failures_first() {
     let test_store = store_with_service().await;
     let store = test_store.store();
     let mut failed = Task::clone(&*add_task(&store, TaskState::Failed, 1).await);
-    failed.spec.get_or_insert_default().runtime = Some(task_spec::Runtime::Container(ContainerSpec {
-        env: vec!["PASSWORD=hunter2".into()],
-        ..Default::default()
-    }));
+    failed.spec.get_or_insert_default().runtime =
+        Some(task_spec::Runtime::Container(ContainerSpec {
+            env: vec!["PASSWORD=hunter2".into()],
+            ..Default::default()
+        }));
     store.update(|tx| tx.update(failed)).await.unwrap();
     assert!(store.view(page::count_tasks_by_node).unwrap().is_empty());
     for _ in 0..100 {
@@ -476,7 +477,10 @@ fn page_is_stale_without_a_leader() {
     let mut facts = healthy();
     let status = |facts: &Facts| page::status(facts, &page::TasksByNode::new());
     assert_eq!(status(&facts)["stale"], false);
-    (facts.local.status.is_leader, facts.local.status.leader_raft_id) = (false, 0);
+    (
+        facts.local.status.is_leader,
+        facts.local.status.leader_raft_id,
+    ) = (false, 0);
     assert_eq!(status(&facts)["stale"], true);
 }
 

@@ -203,14 +203,14 @@ impl State {
                 pass.request_pass_at(pass.now);
                 break;
             }
-            let Some(home) = self.volumes.home(&task_id, &requirements, &self.nodes) else {
+            let home = self.volumes.home(&task_id, &requirements, &self.nodes);
+            let Some((volume, index, node)) = home else {
                 if self.volumes.report(&task_id, None) {
                     group.explain_again(arrival);
                 }
                 continue;
             };
             group.tasks.remove(&arrival);
-            let index = home.index;
             let cause = match try_node(&self.nodes, index, &service, &requirements) {
                 Ok(placement) => {
                     self.assign(task_id, &service, index, placement, pass);
@@ -218,11 +218,8 @@ impl State {
                 }
                 Err(filter) => filter.unwrap_or(Filter::Ready).describe(/* count */ 1),
             };
-            let (volume, node) = (home.volume, node_display_name(home.node));
-            let reason = format!(
-                "{} {volume} on node {node} ({cause})",
-                Filter::Volume.text()
-            );
+            let (waiting_for, node) = (Filter::Volume.text(), node_display_name(node));
+            let reason = format!("{waiting_for} {volume} on node {node} ({cause})");
             if self.volumes.report(&task_id, Some(reason.clone())) {
                 pass.placements_left -= 1;
                 let node_id = String::new();

@@ -66,7 +66,7 @@ impl SchedulerView {
         let (state, mut requirements) = (self.state(), Requirements::of(task));
         let state = state.lock();
         let home = state.volumes.home(&task.id, &requirements, &state.nodes);
-        requirements.volume = home.map(|home| (home.volume.to_owned(), home.node.id.clone()));
+        requirements.volume = home.map(|(volume, _, node)| (volume.to_owned(), node.id.clone()));
         requirements
     }
 

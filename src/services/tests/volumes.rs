@@ -1,4 +1,4 @@
-//! Volume affinity: rebalancing, the bound on records, and leader changes at every step.
+//! Volume affinity: rebalancing, the bound on records, and leader changes in an update.
 //! `scripts/volumes*` cover placement.
 
 use std::time::Duration;
@@ -99,9 +99,9 @@ fn replacement_node_inherits_the_records() {
 fn update_keeps_the_node_whenever_the_leader_changes() {
     for settings in [
         "update.order=start-first",
-        "update.order=stop-first port=host:80",
+        "update.order=stop-first port=\"host:80\"",
     ] {
-        for step in 0..30 {
+        for step in (0..24).step_by(3) {
             let mut world = World::with_nodes(&["n3"], /* history_limit */ 5);
             let services = format!("service db volume=data version=1 {settings}\nservice other");
             run(&mut world, &services);

@@ -37,6 +37,9 @@ fn records_follow_a_replaced_node_and_go_with_a_removed_one() {
     );
     wait_output(&manager, "volume ls", "data db 1 old current");
 
+    let json = manager.ctl_json(&["volume", "ls"]);
+    assert_eq!(json["volumes"][0]["copies"][0]["service"], "db", "{json}");
+
     let _new = join("new");
     wait_output(
         &manager,

@@ -425,7 +425,10 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     let failed_task_retention = duration(args.failed_task_retention);
     for (label, value) in [
         (FAILED_TASK_RETENTION_LABEL, failed_task_retention),
-        (DOWN_NODE_RETENTION_LABEL, duration(args.down_node_retention)),
+        (
+            DOWN_NODE_RETENTION_LABEL,
+            duration(args.down_node_retention),
+        ),
         (history::RETENTION_LABEL, duration(args.history_retention)),
         (history::SECRET_RETENTION_LABEL, secret_retention),
         (history::SPECS_LABEL, text(args.history_specs)),

@@ -318,14 +318,10 @@ impl Nodes for ControlService {
         &self,
         request: Request<TransferVolumesRequest>,
     ) -> Result<Response<TransferVolumesResponse>, Status> {
-        let (from, to) = (
-            &request.get_ref().from_node_id,
-            &request.get_ref().to_node_id,
-        );
-        self.read_object(to, |_: Option<Node>| ()).await?;
-        let (edit, from) = (Edit::ReplaceNode(from.clone(), to.clone()), from.clone());
-        let on_node = move |volume: &LocalVolume| volume.copies.iter().any(|c| c.node_id == from);
-        edit_volumes(self, on_node, edit).await?;
+        let request = request.into_inner();
+        let (from, to) = (request.from_node_id, request.to_node_id);
+        self.read_object(&to, |_: Option<Node>| ()).await?;
+        edit_volumes(self, |_| true, Edit::ReplaceNode(from, to)).await?;
         Ok(Response::new(TransferVolumesResponse {}))
     }
 }

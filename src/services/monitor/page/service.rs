@@ -31,7 +31,10 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
         }
     })?;
     let ports = service.endpoint().ports.iter().map(|port| {
-        let (protocol, mode) = (port.protocol().as_str_name(), port.publish_mode().as_str_name());
+        let (protocol, mode) = (
+            port.protocol().as_str_name(),
+            port.publish_mode().as_str_name(),
+        );
         let (published, target) = (port.published_port, port.target_port);
         format!("{published} → {target}/{protocol} ({mode})").to_lowercase()
     });
@@ -68,12 +71,16 @@ fn mask(error: &str, env: &[String]) -> String {
     /// The letters and digits that an escape adds to the next word: none, `\n`, `\x00` or `\u0000`.
     const ESCAPE_LENGTHS: [usize; 4] = [0, 1, 3, 5];
     let is_separator = |c: char| !c.is_alphanumeric();
-    let values = env.iter().filter_map(|entry| Some(entry.split_once('=')?.1));
+    let values = env
+        .iter()
+        .filter_map(|entry| Some(entry.split_once('=')?.1));
     let mut hidden: HashSet<&str> = values.flat_map(|value| value.split(is_separator)).collect();
     hidden.remove("");
     let pieces = error.split_inclusive(is_separator).map(|piece| {
         let word = piece.trim_end_matches(is_separator);
-        let mut forms = ESCAPE_LENGTHS.iter().filter_map(|length| word.get(*length..));
+        let mut forms = ESCAPE_LENGTHS
+            .iter()
+            .filter_map(|length| word.get(*length..));
         if forms.any(|form| hidden.contains(form)) {
             piece.replacen(word, "•••", 1)
         } else {
@@ -89,13 +96,21 @@ mod tests {
 
     #[test]
     fn environment_values_are_masked_also_in_part_or_escaped() {
-        let env = ["URL=pg://app:hunter2@db", "KEY=first\nsecond\0third", "EMPTY=", "UNSET"];
+        let env = [
+            "URL=pg://app:hunter2@db",
+            "KEY=first\nsecond\0third",
+            "EMPTY=",
+            "UNSET",
+        ];
         let env = env.map(String::from);
         for (error, expected) in [
             ("task: non-zero exit (1)", "task: non-zero exit (1)"),
             ("bad URL=pg://app:hunter2@db", "bad URL=•••://•••:•••@•••"),
             ("password \"hunter2\" is wrong", "password \"•••\" is wrong"),
-            (r"invalid KEY=first\nsecond\x00third", r"invalid KEY=•••\•••\•••"),
+            (
+                r"invalid KEY=first\nsecond\x00third",
+                r"invalid KEY=•••\•••\•••",
+            ),
             ("überlänge → é", "überlänge → é"),
         ] {
             assert_eq!(mask(error, &env), expected);

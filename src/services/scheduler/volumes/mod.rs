@@ -26,7 +26,7 @@ use spec::{Affinity, local_volumes};
 use stored::{Edit, VolumeSlot, Write};
 
 /// Number of records above which the oldest that no task uses are dropped, until a tenth is free.
-pub(crate) const RECORDS_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
+pub(crate) const RECORDS_MAX: usize = if cfg!(test) { 10 } else { 100_000 };
 
 /// The key of the cluster's default among the IDs of services.
 pub(super) const CLUSTER: &str = "";
@@ -60,12 +60,8 @@ struct User {
     reported: Option<String>,
 }
 
-/// A node that holds a volume of a task.
-pub(super) struct Home<'a> {
-    pub volume: &'a str,
-    pub index: NodeIndex,
-    pub node: &'a Node,
-}
+/// The name of a task's volume, and a node that holds it.
+pub(super) type Home<'a> = (&'a str, NodeIndex, &'a Arc<Node>);
 
 impl Volumes {
     /// Notes the affinity of a service or of [`CLUSTER`]. Returns true if it has changed.
@@ -107,8 +103,15 @@ impl Volumes {
         if !task::is_runnable(task) || task::is_terminal(task) {
             return self.forget(&task.id);
         }
-        if !self.tasks.contains_key(task.id.as_str()) {
-            self.track(task);
+        if !self.tracks(&task.id) {
+            for name in local_volumes(task) {
+                let (task_id, volume) = (Arc::<str>::from(task.id.as_str()), (name, task.slot));
+                let user = self.tasks.entry(task_id.clone()).or_default();
+                user.service_id.clone_from(&task.service_id);
+                user.copy.service = task.service_annotations().name.clone();
+                user.volumes.push(volume.clone());
+                self.users.entry(volume).or_default().insert(task_id);
+            }
         }
         // An event that predates a tentative placement has no node.
         if let Some(user) = self.tasks.get_mut(task.id.as_str())
@@ -118,20 +121,6 @@ impl Volumes {
             user.is_running = task::observed_state(task) == RUNNING;
             let user = user.clone();
             self.record(vec![user]);
-        }
-    }
-
-    fn track(&mut self, task: &Task) {
-        let mut user = User::default();
-        for name in local_volumes(task) {
-            let users = self.users.entry((name.clone(), task.slot)).or_default();
-            users.insert(task.id.as_str().into());
-            user.volumes.push((name, task.slot));
-        }
-        if !user.volumes.is_empty() {
-            user.service_id = task.service_id.clone();
-            user.copy.service = task.service_annotations().name.clone();
-            self.tasks.insert(task.id.as_str().into(), user);
         }
     }
 
@@ -170,27 +159,23 @@ impl Volumes {
         nodes: &'a Nodes,
     ) -> Option<Home<'a>> {
         let user = self.tasks.get(task_id)?;
-        let service = user.service_id.as_str();
-        let is_worth_waiting = |home: &Home<'_>| match requirements
-            .run_filters(nodes, home.index, service)
-        {
-            Some((_, None)) => true,
-            Some((_, Some(Filter::Ready))) => {
-                !task::is_down_drained_or_removed(Some(home.node)) && !task::is_paused(home.node)
+        self.homes(user, nodes).find(|&(_, index, node)| {
+            let is_closed = task::is_down(node) || task::is_drained(node) || task::is_paused(node);
+            match requirements.run_filters(nodes, index, &user.service_id) {
+                _ if self.affinity(user) == Affinity::Require => true,
+                Some((_, Some(Filter::Ready))) => !is_closed,
+                Some((info, Some(Filter::Resource | Filter::HostPort))) => info.has_stopping_task(),
+                other => matches!(other, Some((_, None))),
             }
-            Some((info, Some(Filter::Resource | Filter::HostPort))) => info.has_stopping_task(),
-            _ => false,
-        };
-        let is_required = self.affinity(user) == Affinity::Require;
-        let mut homes = self.homes(user, nodes);
-        homes.find(|home| is_required || is_worth_waiting(home))
+        })
     }
 
     /// Notes a tentative placement. Returns a note for the task's status if it leaves its home.
     pub(super) fn place(&mut self, task_id: &str, node_id: &str, nodes: &Nodes) -> Option<String> {
         let home = self.homes(self.tasks.get(task_id)?, nodes).next();
-        let note = home.filter(|home| home.node.id != node_id).map(|home| {
-            let (volume, node) = (home.volume, node_display_name(home.node));
+        let left = home.filter(|(_, _, node)| node.id != node_id);
+        let note = left.map(|(volume, _, node)| {
+            let node = node_display_name(node);
             format!("left the data of volume {volume} on node {node}")
         });
         self.tasks.get_mut(task_id)?.copy.node_id = node_id.to_owned();
@@ -239,18 +224,13 @@ impl Volumes {
             let own = copies.iter().find(|copy| copy.service == user.copy.service);
             Some((volume, own.or(copies.first())?))
         });
-        let placed = volumes.flat_map(move |volume| {
-            let others = self.users_of(volume);
-            others.map(move |other| (volume, &other.copy))
-        });
+        let users = move |volume: &'a VolumeSlot| {
+            self.users_of(volume).map(move |user| (volume, &user.copy))
+        };
+        let placed = volumes.flat_map(users);
         recorded.chain(placed).filter_map(move |(volume, copy)| {
-            let (volume, index) = (volume.0.as_str(), nodes.find(&copy.node_id)?);
-            let node: &Node = nodes.node_and_info(index)?.0;
-            Some(Home {
-                volume,
-                index,
-                node,
-            })
+            let index = nodes.find(&copy.node_id)?;
+            Some((volume.0.as_str(), index, nodes.node_and_info(index)?.0))
         })
     }
 
