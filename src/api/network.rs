@@ -8,7 +8,9 @@ use prost_types::Any;
 
 use super::admin::NetworkStatus;
 use super::types::port_config::PublishMode;
-use super::types::{EndpointSpec, Network, PortConfig, Service};
+use super::types::{
+    EndpointSpec, Network, NetworkAttachmentConfig, PortConfig, Service, ServiceSpec,
+};
 use super::validate::Invalid;
 
 /// Name of the ingress network of a new cluster.
@@ -144,6 +146,11 @@ pub(crate) fn is_predefined(network: &Network) -> bool {
 /// required, because Engines crash on an attachment whose network lacks either.
 pub fn is_allocated(network: &Network) -> bool {
     network.driver_state.is_some() && network.ipam().driver.is_some()
+}
+
+/// Returns the networks in a service's task spec, and those in the deprecated field.
+pub(crate) fn attachments(spec: &ServiceSpec) -> impl Iterator<Item = &NetworkAttachmentConfig> {
+    spec.task().networks.iter().chain(&spec.networks)
 }
 
 /// Returns whether the port is published through the routing mesh.

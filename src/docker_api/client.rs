@@ -2,14 +2,15 @@
 
 use std::sync::{Arc, Weak};
 
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::error::{Error, Result};
+use super::redact::Redact;
 use super::state::LocalNode;
-use crate::api::admin::Actor;
+use crate::api::admin::{Actor, Scope};
 use crate::api::ids::{ID_PREFIX_LEN_MIN, is_valid_id};
 use crate::api::list::{self, Pages};
 use crate::api::pair;
@@ -18,9 +19,10 @@ use crate::api::types::control_server::Control;
 use crate::api::types::*;
 use crate::identity::auth::actor;
 use crate::services::control::{DirectReader, Scan};
-use crate::storage::{StoreObject as _, Table};
+use crate::storage::{StoreObject, Table};
 
-/// A connection to the local manager, which forwards requests to the leader.
+/// A connection to the local manager, which forwards requests to the leader. The objects that its
+/// lists and lookups return are redacted for the actor.
 pub(crate) struct Client {
     channel: Channel,
     /// Serves reads without gRPC while the local manager is the leader.
@@ -68,7 +70,7 @@ macro_rules! list_and_lookup {
                 filters: Some(filters),
                 ..Default::default()
             };
-            Ok(read!(self.$list(request))?.$many)
+            Ok(redacted(read!(self.$list(request))?.$many, &self.actor))
         }
 
         /// Finds an object by full ID, then by name, then by ID prefix. Fails with status 404 if
@@ -83,7 +85,7 @@ macro_rules! list_and_lookup {
                     ..Default::default()
                 };
                 match read!(self.$get(request)) {
-                    Ok(response) => matches.extend(response.$one),
+                    Ok(response) => matches = redacted(Vec::from_iter(response.$one), &self.actor),
                     Err(status) if status.code() == Code::NotFound => {}
                     Err(status) => return Err(status.into()),
                 }
@@ -136,11 +138,44 @@ impl Client {
             .control()
             .list_clusters(ListClustersRequest::default())
             .await?;
-        single_match(response.into_inner().clusters, "swarm", "default")
+        let clusters = redacted(response.into_inner().clusters, &self.actor);
+        single_match(clusters, "swarm", "default")
+    }
+
+    /// Returns the limits of the actor, or `None` for the role `admin`.
+    pub(crate) fn scope(&self) -> Option<&Scope> {
+        self.actor.scope.as_ref()
+    }
+
+    /// Fails with status 403 if an object is outside the stacks to which the actor is limited.
+    pub(crate) fn check_owner(&self, kind: &str, object: &Annotations) -> Result<()> {
+        let Some(scope) = self.scope() else {
+            return Ok(());
+        };
+        let checked = scope.check_owner(kind, object);
+        checked.map_err(|error| Error::forbidden(error.to_string()))
+    }
+
+    /// Returns `object` if it passes [`Client::check_owner`]. The transaction of a write checks
+    /// that too, but only after other checks, whose errors would tell whether a guess at a secret
+    /// was right.
+    pub(crate) fn owned<T: StoreObject>(&self, object: T) -> Result<T> {
+        let annotations = object.annotations().cloned().unwrap_or_default();
+        self.check_owner(T::TABLE.name(), &annotations)?;
+        Ok(object)
     }
 
     /// Lists objects page by page, in-process if this manager is the leader.
-    pub(super) async fn pages<R: Scan>(&self, request: R) -> Result<Pages<R::Object>> {
+    pub(super) async fn pages<R: Scan>(&self, request: R) -> Result<Pages<R::Object>>
+    where
+        R::Object: Redact,
+    {
+        let actor = self.actor.clone();
+        let pages = self.unredacted_pages(request).await?;
+        Ok(pages.map_ok(move |page| redacted(page, &actor)).boxed())
+    }
+
+    async fn unredacted_pages<R: Scan>(&self, request: R) -> Result<Pages<R::Object>> {
         if let Some(reader) = self.reader.upgrade()
             && let Some(pages) = reader
                 .pages(pair::merged(Request::new(request.clone())))
@@ -186,6 +221,13 @@ impl Client {
 
     list_and_lookup! { Config, config, get_config(GetConfigRequest { config_id }),
     configs, list_configs(ListConfigsRequest, list_configs_request) }
+}
+
+fn redacted<T: Redact>(mut objects: Vec<T>, actor: &Actor) -> Vec<T> {
+    if let Some(scope) = &actor.scope {
+        objects.iter_mut().for_each(|object| object.redact(scope));
+    }
+    objects
 }
 
 fn single_match<T>(mut matches: Vec<T>, kind: &str, reference: &str) -> Result<T> {

@@ -6,6 +6,7 @@
 //!
 //! Request bodies and headers are never logged: they carry secrets and registry credentials.
 
+mod access;
 mod client;
 mod error;
 mod escape;
@@ -16,6 +17,7 @@ mod listener;
 mod metrics;
 mod models;
 pub(crate) mod proxy;
+mod redact;
 mod registry;
 mod request;
 mod routes;
@@ -34,13 +36,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use error::{Error, Result};
 pub(crate) use listener::Listener;
+pub use listener::{ListenAddress, ListenerSetting, TlsFiles};
 pub use models::{NetworkResource, ToJson, container_of, mode_name};
 pub use request::ApiVersion;
 pub use state::{LocalNode, NodeState};
 
+use crate::api::admin::Scope;
 use crate::identity::origin::Origin;
 use events::EventLog;
 use lifecycle::Lifecycle;
+use proxy::Upstream;
 use request::Call;
 use routes::Context;
 
@@ -96,7 +101,20 @@ impl Api {
         }
     }
 
-    pub(crate) fn router(self) -> Router {
+    /// Returns the routes of a listener, merged with those of the paired `engine`. With a `scope`,
+    /// only its part of them is served, and no write reaches the Engine.
+    pub(crate) fn router(self, engine: Option<Upstream>, scope: Option<Scope>) -> Router {
+        let router = match engine {
+            Some(engine) => proxy::router(self, engine.read_only(scope.as_ref().map(Scope::role))),
+            None => self.unpaired_router(),
+        };
+        match scope {
+            Some(scope) => access::restrict(router, scope),
+            None => router,
+        }
+    }
+
+    fn unpaired_router(self) -> Router {
         Router::new().fallback(move |request: Request| {
             let api = self.acting_for(&request);
             async move { api.handle(request).await }

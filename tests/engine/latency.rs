@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::{TIMEOUT, engine_available, scaled, wait_for};
+use crate::harness::{TIMEOUT, engine_available, pair, scaled, wait_for};
 
 /// Returns the user and system time of a process.
 fn cpu_time(pid: u32) -> Duration {
@@ -86,7 +86,7 @@ fn populate(machine: &Machine) {
             "Name": format!("s{number}"),
             "Labels": { "com.docker.stack.namespace": format!("g{}", number / 10) },
             "Mode": { "Replicated": { "Replicas": 10 } },
-            "TaskTemplate": { "ContainerSpec": { "Image": "busybox" } },
+            "TaskTemplate": { "ContainerSpec": { "Image": "busybox", "Env": ["A=1", "B=2"] } },
         });
         let socket = machine.socket();
         machine.sh(&format!(
@@ -160,4 +160,45 @@ fn commands_on_a_large_swarm() {
         term_before,
         "the polling caused an election"
     );
+}
+
+/// Goal: `view` takes at most 1.2 times as long as `admin`.
+#[test]
+#[ignore = "a benchmark; run by make bench-docker-api"]
+fn service_list_by_role() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut machine = Machine::start(&lan, Setup::Pair);
+    let swarmd = machine.swarmd();
+    let sockets = [pair::api_socket(swarmd), swarmd.dir.path().join("view")];
+    let view = format!("--listen-docker-api={},role=view", sockets[1].display());
+    swarmd.stop();
+    swarmd.flags.push(view);
+    pair::spawn(swarmd);
+    let pid = swarmd.pid();
+    populate(&machine);
+    idle_cpu_time(pid);
+
+    // The roles take turns, so that a change in the machine's load affects both.
+    let mut times = [Vec::new(), Vec::new()];
+    for _ in 0..scaled(200) {
+        for (socket, times) in sockets.iter().zip(&mut times) {
+            let start = Instant::now();
+            machine.sh(&format!("docker -H unix://{} service ls", socket.display()));
+            times.push(start.elapsed());
+        }
+    }
+    let [admin, view] = times.map(|mut times| {
+        times.sort();
+        times[times.len() / 2]
+    });
+    let ratio = view.div_duration_f64(admin);
+    println!("service ls: admin {admin:.1?}, view {view:.1?}, ratio {ratio:.2}");
+    for (role, socket) in ["admin", "view"].into_iter().zip(&sockets) {
+        let list = requests("/services?status=true", 100);
+        let list = format!("DOCKER_HOST=unix://{}; {list}", socket.display());
+        print_latency(&format!("the request alone on {role}"), &machine, &list);
+    }
 }

@@ -4,6 +4,7 @@
 #[path = "../harness/mod.rs"]
 mod harness;
 
+mod access;
 mod attachments;
 mod compare;
 mod docker_cli;

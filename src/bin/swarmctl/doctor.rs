@@ -14,7 +14,7 @@ pub const HELP: &str = "\
 Works on any manager, even without a quorum.
 
 Exit codes:
-  0  no findings
+  0  no findings, or only notes
   1  the manager could not be reached
   4  warnings
   5  critical findings";
@@ -39,7 +39,7 @@ pub async fn run(context: &Context) -> anyhow::Result<()> {
         );
     }
     // The manager lists critical findings first.
-    match findings.first() {
+    match findings.iter().find(|finding| finding.severity != "note") {
         Some(worst) if is_critical(worst) => std::process::exit(EXIT_CRITICAL),
         Some(_) => std::process::exit(EXIT_WARNING),
         None if std::io::stdout().is_terminal() => eprintln!("No problems found."),

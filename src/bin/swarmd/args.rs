@@ -9,6 +9,7 @@ use ipnet::Ipv4Net;
 use swarm_manager::api::network::NetworkConfig;
 use swarm_manager::cli::connect::DEFAULT_SOCKET;
 use swarm_manager::cli::unlock::{self, UnlockArgs};
+use swarm_manager::docker_api::ListenerSetting;
 use swarm_manager::identity::UnlockKey;
 
 const EXAMPLES: &str = "\
@@ -186,10 +187,12 @@ pub struct NodeFlags {
     /// Group that may use the control socket
     #[arg(long)]
     pub control_group: Option<String>,
-    /// Serve the Docker Engine API on this socket, which systemd may pass in
-    #[arg(long, value_name = "PATH", help_heading = "Docker")]
-    pub listen_docker_api: Option<PathBuf>,
-    /// Group that may use the Docker API socket (default for root: docker, if it exists)
+    /// Serve the Docker Engine API on PATH or tcp://HOST:PORT; repeatable. Options follow after
+    /// commas: role=admin|deploy|view, stack=NAME and network=NAME for deploy, group=GROUP for a
+    /// path, and cacert=FILE, cert=FILE and key=FILE for TCP. systemd may pass in the first socket
+    #[arg(long, value_name = "ADDRESS[,OPTION]...", help_heading = "Docker")]
+    pub listen_docker_api: Vec<ListenerSetting>,
+    /// Group of the Docker API sockets that name none (default for root: docker, if it exists)
     #[arg(
         long,
         value_name = "GROUP",

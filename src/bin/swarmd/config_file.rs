@@ -51,7 +51,11 @@ pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
         if is_leave && setting.id != "state_dir" {
             continue;
         }
-        if let None | Some(ValueSource::DefaultValue) = flags.value_source(setting.id.as_str()) {
+        // The package passes its own listeners as flags, so those of the file are added to them.
+        let source = flags.value_source(setting.id.as_str());
+        if matches!(source, None | Some(ValueSource::DefaultValue))
+            || setting.id == "listen_docker_api"
+        {
             args.extend(setting.args.into_iter().map(OsString::from));
         }
     }
@@ -171,6 +175,15 @@ mod tests {
         assert_eq!(node.state_dir, Path::new("/flag"));
         assert_eq!(node.sim, ["c=3"]);
         assert_eq!(node.election_tick, 20);
+    }
+
+    #[test]
+    fn listeners_of_the_file_follow_those_of_the_flags() {
+        let text = "listen-docker-api = ['/b,role=view', '/c']";
+        let node = parse("--listen-docker-api /a", text).unwrap().node;
+        let listeners = node.listen_docker_api.iter();
+        let addresses = Vec::from_iter(listeners.map(|listener| listener.address.to_string()));
+        assert_eq!(addresses, ["/a", "/b", "/c"]);
     }
 
     #[test]

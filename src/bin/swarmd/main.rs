@@ -88,7 +88,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             manager,
         }) => {
             start_logging(LogLevel::default(), /* json */ false)?;
-            let socket = settings::api_socket(listen, None)?;
+            let socket = settings::api_socket(listen.into(), None)?;
             // One thread is enough to copy bytes, and keeps the process small.
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()

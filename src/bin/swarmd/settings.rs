@@ -1,5 +1,6 @@
 //! Validation of the flags, and their conversion to the configuration of the node.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use crate::args::{BackupFlags, ExecutorName, GossipMode, NodeFlags};
 use swarm_manager::agent::exec::Executor;
 use swarm_manager::agent::exec::sim::Plan;
 use swarm_manager::api::types::node_spec::Availability;
+use swarm_manager::docker_api::{ListenAddress, ListenerSetting};
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
 use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeKeys};
@@ -19,31 +21,31 @@ const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Builds the daemon's configuration. See [`api_socket`] for when this may be called.
 pub fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
-    let api_socket = |path| api_socket(path, flags.docker_api_group.as_deref());
+    let api_socket = |setting| api_socket(setting, flags.docker_api_group.as_deref());
+    let api_sockets = flags.listen_docker_api.iter().cloned().map(api_socket);
     Ok(DaemonConfig {
         wait_for_init: flags.wait_for_init,
-        api_socket: flags
-            .listen_docker_api
-            .clone()
-            .map(api_socket)
-            .transpose()?,
+        api_sockets: api_sockets.collect::<anyhow::Result<_>>()?,
         engine_socket: flags.pair_engine.clone(),
         engine_unit: flags.pair_engine_unit.clone(),
     })
 }
 
 /// Describes a Docker API socket. Must run before any thread is started, because taking the socket
-/// that systemd has passed in modifies the environment.
-pub fn api_socket(path: PathBuf, group: Option<&str>) -> anyhow::Result<ApiSocket> {
+/// that systemd has passed in modifies the environment. Only the first call gets that socket.
+pub fn api_socket(setting: ListenerSetting, group: Option<&str>) -> anyhow::Result<ApiSocket> {
+    if let ListenAddress::Tcp(_, files) = &setting.address {
+        files.check()?;
+    }
     let own_group = rustix::process::getegid().as_raw();
-    let group = match group {
+    let group = match setting.group.as_deref().or(group) {
         Some(name) => group_id(name)?,
         None if rustix::process::geteuid().is_root() => group_id("docker").unwrap_or(own_group),
         None => own_group,
     };
     let inherited = listenfd::ListenFd::from_env().take_unix_listener(0);
     Ok(ApiSocket {
-        path,
+        setting,
         group,
         inherited: inherited.context("cannot use the inherited socket")?,
     })
@@ -57,6 +59,19 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     }
     if !flags.sim.is_empty() && flags.executor != ExecutorName::Sim {
         bail!("--sim needs --executor sim");
+    }
+    let mut addresses = HashSet::new();
+    for ListenerSetting { address, scope, .. } in &flags.listen_docker_api {
+        if !addresses.insert(address.to_string()) {
+            bail!("--listen-docker-api: {address} is given twice in the flags and the file");
+        }
+        // Writes are authorized by the leader, and an Engine would allow them all.
+        if flags.allow_engine_managers && scope.as_ref().is_some_and(|s| !s.stacks.is_empty()) {
+            bail!(
+                "--listen-docker-api {address}: an Engine manager would not enforce role=deploy; \
+                 remove this listener or --allow-engine-managers"
+            );
+        }
     }
     if flags.raft_tick.is_zero() {
         bail!("--raft-tick must be longer than zero");

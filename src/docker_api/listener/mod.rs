@@ -1,23 +1,35 @@
-//! The unix socket that serves the Docker API.
+//! The Unix sockets and TLS ports that serve the Docker API.
+
+mod setting;
+mod tls;
 
 use std::convert::Infallible;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::Body;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
+pub use setting::{ListenAddress, ListenerSetting};
+pub use tls::TlsFiles;
+
 use super::{escape, metrics};
+use crate::identity::files::{PUBLIC_DIR_MODE, ensure_dir};
 use crate::identity::origin::Origin;
 use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
+use crate::storage::dir::files::parent_of;
 
 /// Maximum open connections. Further clients wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 8192;
@@ -37,11 +49,14 @@ enum Socket {
     /// Never dropped, because dropping a `ControlSocket` removes its file.
     Bound(ManuallyDrop<ControlSocket>),
     Inherited(UnixListener),
+    Tls(TcpListener, Arc<tls::Acceptor>),
 }
 
 impl Listener {
     /// Binds `path` with mode 0660 and holds it until exit. Fails if another process serves it.
+    /// A missing directory is open to all, so that the group can reach the socket.
     pub(crate) fn bind(path: &Path, group: u32) -> Result<Listener, ControlSocketError> {
+        ensure_dir(parent_of(path), PUBLIC_DIR_MODE)?;
         let socket = ControlSocket::bind(path, Some(group))?;
         Ok(Listener(Socket::Bound(ManuallyDrop::new(socket))))
     }
@@ -52,27 +67,43 @@ impl Listener {
         Ok(Listener(Socket::Inherited(UnixListener::from_std(socket)?)))
     }
 
-    /// Serves HTTP/1.1 until the future is dropped.
-    pub(crate) async fn serve(self, router: axum::Router) -> Infallible {
+    /// Binds `HOST:PORT` for clients with a certificate. Fails if one of the files is invalid.
+    pub(crate) fn bind_tls(address: &str, files: TlsFiles) -> anyhow::Result<Listener> {
+        let acceptor = Arc::new(tls::Acceptor::new(files)?);
+        let socket = std::net::TcpListener::bind(address)?;
+        socket.set_nonblocking(true)?;
+        Ok(Listener(Socket::Tls(
+            TcpListener::from_std(socket)?,
+            acceptor,
+        )))
+    }
+
+    /// Serves HTTP/1.1 until the future is dropped. `name` is the listener's name in the history.
+    pub(crate) async fn serve(self, name: String, router: Router) -> Infallible {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
-                stream = self.accept(), if connections.len() < MAX_CONNECTIONS => {
-                    connections.spawn(serve_peer(stream, router.clone()));
+                served = self.accept(&name, &router), if connections.len() < MAX_CONNECTIONS => {
+                    connections.spawn(served);
                 }
             }
         }
     }
 
-    async fn accept(&self) -> UnixStream {
+    /// Waits for a connection, and returns the future that serves it.
+    async fn accept(&self, name: &str, router: &Router) -> BoxFuture<'static, ()> {
+        let unix = |stream| serve_peer(stream, name.to_owned(), router.clone()).boxed();
         loop {
             let accepted = match &self.0 {
-                Socket::Bound(socket) => socket.accept().await,
-                Socket::Inherited(socket) => socket.accept().await.map(|(stream, _)| stream),
+                Socket::Bound(socket) => socket.accept().await.map(unix),
+                Socket::Inherited(socket) => socket.accept().await.map(|(stream, _)| unix(stream)),
+                Socket::Tls(socket, acceptor) => socket.accept().await.map(|(stream, _)| {
+                    serve_tls(stream, acceptor.clone(), name.to_owned(), router.clone()).boxed()
+                }),
             };
             match accepted {
-                Ok(stream) => return stream,
+                Ok(served) => return served,
                 Err(error) => tracing::warn!(%error, "cannot accept Docker API connection"),
             }
             tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -80,17 +111,29 @@ impl Listener {
     }
 }
 
-async fn serve_peer(stream: UnixStream, router: axum::Router) {
-    match Origin::of_peer(&stream, "docker").await {
+async fn serve_peer(stream: UnixStream, listener: String, router: Router) {
+    match Origin::of_peer(&stream, &listener).await {
         Ok(origin) => serve_connection(stream, origin, router).await,
         Err(error) => tracing::warn!(%error, "cannot identify Docker API client"),
+    }
+}
+
+async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, listener: String, router: Router) {
+    match tls.accept(stream).await {
+        Ok((stream, user)) => {
+            let mut origin = Origin::default();
+            (origin.actor.user, origin.actor.listener) = (user, listener);
+            serve_connection(stream, origin, router).await;
+        }
+        // Any host can cause this, so it must not fill the log.
+        Err(error) => tracing::debug!(%error, listener, "Docker API handshake failed"),
     }
 }
 
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     origin: Origin,
-    router: axum::Router,
+    router: Router,
 ) {
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(origin.clone());

@@ -55,7 +55,7 @@ pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Resp
 }
 
 /// Splits a body into lines, up to the first error.
-fn lines(body: Body) -> Events {
+pub(crate) fn lines(body: Body) -> Events {
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let lines = FramedRead::new(reader, LinesCodec::new_with_max_length(MAX_EVENT_BYTES));
     lines.scan((), |(), line| ready(line.ok())).boxed()

@@ -17,7 +17,9 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
 
+pub(super) use events::lines as event_lines;
 pub(crate) use upstream::Upstream;
+pub(super) use upstream::decode;
 
 use super::{Api, Result};
 use backends::Backends;

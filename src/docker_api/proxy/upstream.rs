@@ -30,6 +30,8 @@ pub(crate) struct Upstream {
     socket: PathBuf,
     /// See [`Upstream::without_starting`].
     unit: Option<String>,
+    /// See [`Upstream::read_only`].
+    role: Option<&'static str>,
 }
 
 impl Upstream {
@@ -39,6 +41,7 @@ impl Upstream {
             name: "the Docker Engine",
             socket,
             unit: None,
+            role: None,
         }
     }
 
@@ -54,6 +57,11 @@ impl Upstream {
     /// to its socket would start it again, which only a client's request may do.
     pub(crate) fn without_starting(self, unit: Option<String>) -> Upstream {
         Upstream { unit, ..self }
+    }
+
+    /// Makes writes fail with status 403 if a `role` is given, which the error then names.
+    pub(crate) fn read_only(self, role: Option<&'static str>) -> Upstream {
+        Upstream { role, ..self }
     }
 
     async fn check_started(&self, unit: &str) -> Result<()> {
@@ -94,6 +102,10 @@ impl Upstream {
 
     /// Forwards a request, streaming both bodies. A protocol upgrade becomes a byte tunnel.
     pub(super) async fn forward(&self, mut request: Request) -> Result<Response> {
+        if let Some(role) = self.role.filter(|_| !request.method().is_safe()) {
+            let message = format!("role {role} may not change the objects of {}", self.name);
+            return Err(Error::forbidden(message));
+        }
         if let Some(unit) = &self.unit {
             self.check_started(unit).await?;
         }
@@ -158,7 +170,7 @@ pub(super) fn request(method: Method, uri: &str, body: Body) -> Result<Request> 
 }
 
 /// Decodes a JSON response. A status other than 2xx becomes an error.
-pub(super) async fn decode(response: Response) -> Result<Value> {
+pub(crate) async fn decode(response: Response) -> Result<Value> {
     let status = response.status();
     let body = axum::body::to_bytes(response.into_body(), MAX_JSON_BYTES).await;
     let body =

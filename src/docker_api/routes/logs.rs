@@ -23,7 +23,7 @@ enum FrameKind {
 }
 
 pub(crate) async fn of_service(client: Client, call: &Call, reference: &str) -> Result<Response> {
-    let service = client.service(reference).await?;
+    let service = client.owned(client.service(reference).await?)?;
     let selector = LogSelector {
         service_ids: vec![service.id.clone()],
         ..Default::default()
@@ -33,6 +33,7 @@ pub(crate) async fn of_service(client: Client, call: &Call, reference: &str) -> 
 
 pub(crate) async fn of_task(client: Client, call: &Call, reference: &str) -> Result<Response> {
     let task = client.task(reference).await?;
+    client.check_owner("service", task.service_annotations())?;
     let selector = LogSelector {
         task_ids: vec![task.id.clone()],
         ..Default::default()

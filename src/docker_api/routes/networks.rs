@@ -11,7 +11,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::response::{array, created, json, no_content, retain};
-use crate::api::network::{is_ingress, is_predefined, status_request};
+use crate::api::network::{attachments, is_ingress, is_predefined, status_request};
 use crate::api::time;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
@@ -52,8 +52,7 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
         let mut pages = client.pages(ListServicesRequest::default()).await?;
         while let Some(services) = pages.try_next().await? {
             for spec in services.iter().map(Service::spec) {
-                let attachments = spec.task().networks.iter().chain(&spec.networks);
-                used_network_ids.extend(attachments.map(|attachment| attachment.target.clone()));
+                used_network_ids.extend(attachments(spec).map(|network| network.target.clone()));
             }
         }
     }
@@ -176,7 +175,8 @@ fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
 
 pub(crate) async fn remove(client: Option<Client>, reference: &str) -> Result<Response> {
     let client = client.ok_or_else(|| not_found(reference))?;
-    remove_by_id(&client, client.network(reference).await?.id).await?;
+    let network = client.owned(client.network(reference).await?)?;
+    remove_by_id(&client, network.id).await?;
     Ok(no_content())
 }
 

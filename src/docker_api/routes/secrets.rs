@@ -40,14 +40,14 @@ pub(crate) async fn update_secret(
     let request = UpdateSecretRequest {
         secret_version: Some(call.object_version("secret")?),
         spec: Some(decode_body(call)?),
-        secret_id: client.secret(reference).await?.id,
+        secret_id: client.owned(client.secret(reference).await?)?.id,
     };
     client.control().update_secret(request).await?;
     Ok(empty())
 }
 
 pub(crate) async fn remove_secret(client: Client, reference: &str) -> Result<Response> {
-    let secret_id = client.secret(reference).await?.id;
+    let secret_id = client.owned(client.secret(reference).await?)?.id;
     client
         .control()
         .remove_secret(RemoveSecretRequest { secret_id })
@@ -84,14 +84,14 @@ pub(crate) async fn update_config(
     let request = UpdateConfigRequest {
         config_version: Some(call.object_version("config")?),
         spec: Some(decode_body(call)?),
-        config_id: client.config(reference).await?.id,
+        config_id: client.owned(client.config(reference).await?)?.id,
     };
     client.control().update_config(request).await?;
     Ok(empty())
 }
 
 pub(crate) async fn remove_config(client: Client, reference: &str) -> Result<Response> {
-    let config_id = client.config(reference).await?.id;
+    let config_id = client.owned(client.config(reference).await?)?.id;
     client
         .control()
         .remove_config(RemoveConfigRequest { config_id })

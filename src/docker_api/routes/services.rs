@@ -6,6 +6,7 @@ use http::StatusCode;
 use serde_json::json;
 
 use super::response::{array, created, empty, json, retain};
+use crate::api::network::attachments;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
@@ -67,7 +68,9 @@ pub(crate) async fn inspect(client: Client, call: &Call, reference: &str) -> Res
 pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
     let mut spec = read_spec(&client, call).await?;
     set_name_if_empty(&mut spec, format!("service_{:.8}", ids::new_id()));
+    let dropped = drop_shared_alias(&client, &mut spec, &ServiceSpec::default()).await?;
     let warning = prepare_image(&mut spec, call, call.header("x-registry-auth")).await;
+    let warning = warning.or(dropped);
     let request = CreateServiceRequest { spec: Some(spec) };
     let response = client.control().create_service(request).await?;
     let id = response.into_inner().service.unwrap_or_default().id;
@@ -88,10 +91,11 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
         }
     };
     let mut spec = read_spec(&client, call).await?;
-    let service = client.service(reference).await?;
+    let service = client.owned(client.service(reference).await?)?;
     let auth = registry_auth(call, &service)?;
     let current = service.spec.unwrap_or_default();
     keep_inexpressible_fields(&mut spec, &current, call.version);
+    let dropped = drop_shared_alias(&client, &mut spec, &current).await?;
     set_name_if_empty(&mut spec, current.annotations.unwrap_or_default().name);
     // The JSON form loses some protobuf details, such as whether an empty message is present. If
     // the client sent the task template back unchanged, keep the stored one. Otherwise merely
@@ -99,7 +103,7 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     if spec.task.to_json() == current.task.to_json() {
         spec.task = current.task;
     }
-    let warning = prepare_image(&mut spec, call, &auth).await;
+    let warning = prepare_image(&mut spec, call, &auth).await.or(dropped);
     let request = UpdateServiceRequest {
         service_id: service.id,
         service_version: Some(version),
@@ -111,7 +115,7 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
 }
 
 pub(crate) async fn remove(client: Client, reference: &str) -> Result<Response> {
-    let service_id = client.service(reference).await?.id;
+    let service_id = client.owned(client.service(reference).await?)?.id;
     client
         .control()
         .remove_service(RemoveServiceRequest { service_id })
@@ -132,6 +136,41 @@ async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
         };
     }
     Ok(spec)
+}
+
+/// Removes the alias `web`, which `docker stack deploy` gives `STACK_web` on all its networks, from
+/// those outside the client's stacks, unless the `stored` spec has it. The manager would refuse it
+/// there, because it could answer for the `web` of another stack. Returns a warning if it did so.
+async fn drop_shared_alias(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    stored: &ServiceSpec,
+) -> Result<Option<String>> {
+    if client.scope().is_none() {
+        return Ok(None);
+    }
+    let name = spec.annotations().name.clone();
+    let mut warning = None;
+    let task_networks = &mut spec.task.get_or_insert_default().networks;
+    for attachment in task_networks.iter_mut().chain(&mut spec.networks) {
+        let is_new = |alias: &String| {
+            !attachments(stored).any(|a| a.target == attachment.target && a.aliases.contains(alias))
+        };
+        let is_short_name = |alias: &String| name.ends_with(&format!("_{alias}"));
+        let mut aliases = attachment.aliases.iter();
+        let Some(index) = aliases.rposition(|a| is_short_name(a) && is_new(a)) else {
+            continue;
+        };
+        let network = client.network(&attachment.target).await?;
+        let network = network.spec().annotations();
+        if client.check_owner("network", network).is_err() {
+            let (alias, network) = (attachment.aliases.remove(index), &network.name);
+            warning = Some(format!(
+                "{name} is not known as {alias} on the shared network {network}; use its full name"
+            ));
+        }
+    }
+    Ok(warning)
 }
 
 /// Copies the fields that the request's API version lacks from the stored spec.

@@ -40,7 +40,9 @@ use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Upstream};
-use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
+use crate::docker_api::{
+    Api, Error, ListenAddress, Listener, ListenerSetting, LocalNode, NodeState,
+};
 use crate::identity::UnlockKey;
 use crate::identity::enroll::join::JoinError;
 use crate::identity::enroll::start::StartError;
@@ -59,6 +61,8 @@ use status::StatusTask;
 
 /// The process exits if a graceful stop takes longer.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The name of the main Docker socket in the history. Other listeners are known by their address.
+const MAIN_LISTENER: &str = "docker";
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Settings of the process, as opposed to those of its node.
@@ -66,19 +70,19 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub struct DaemonConfig {
     /// Wait for `init` or `join` if the state directory is empty, and retry after a failure.
     pub wait_for_init: bool,
-    pub api_socket: Option<ApiSocket>,
+    pub api_sockets: Vec<ApiSocket>,
     /// The socket of the Docker Engine to pair with, so that clients see the two as one node.
     pub engine_socket: Option<PathBuf>,
     /// The systemd unit of that Engine, if a connection to its socket would start it.
     pub engine_unit: Option<String>,
 }
 
-/// The socket of the Docker API.
+/// A socket of the Docker API.
 pub struct ApiSocket {
-    pub path: PathBuf,
+    pub setting: ListenerSetting,
     /// The ID of the group that may use the socket. Ignored for an inherited socket.
     pub group: u32,
-    /// A listener on `path`, passed by the service manager.
+    /// A listener on the path in `setting`, passed by the service manager.
     pub inherited: Option<UnixListener>,
 }
 
@@ -158,7 +162,7 @@ pub struct Daemon {
     status: watch::Sender<LocalNode>,
     lifecycle: Lifecycle,
     commands: tokio::sync::Mutex<mpsc::Receiver<(Command, Reply)>>,
-    api_server: Option<AbortOnDropHandle<std::convert::Infallible>>,
+    api_servers: Vec<AbortOnDropHandle<std::convert::Infallible>>,
     pairing: Option<Pairing>,
     shutdown: CancellationToken,
 }
@@ -177,30 +181,32 @@ impl Daemon {
         }
         let (lifecycle, commands) = Lifecycle::channel();
         let engine = daemon.engine_socket.map(Upstream::engine);
-        let api_path = daemon.api_socket.as_ref().map(|socket| socket.path.clone());
-        let mut api_server = None;
-        if let Some(socket) = daemon.api_socket {
-            let listener = listen(socket, engine.iter().map(Upstream::socket))
-                .context("cannot serve the Docker API")?;
-            let api = Api::new(status.subscribe(), lifecycle.clone());
-            let router = match &engine {
-                Some(engine) => proxy::router(api, engine.clone()),
-                None => api.router(),
+        let (mut api, mut api_paths, mut api_servers) = (None, Vec::new(), Vec::new());
+        for socket in daemon.api_sockets {
+            let ListenerSetting { address, scope, .. } = socket.setting.clone();
+            let name = match address.path() {
+                Some(_) if api_servers.is_empty() && scope.is_none() => MAIN_LISTENER.into(),
+                _ => address.to_string(),
             };
-            api_server = Some(AbortOnDropHandle::new(tokio::spawn(listener.serve(router))));
+            let listener = listen(socket, engine.iter().map(Upstream::socket))
+                .with_context(|| format!("cannot serve the Docker API at {address}"))?;
+            let api = api.get_or_insert_with(|| Api::new(status.subscribe(), lifecycle.clone()));
+            let server = listener.serve(name, Api::clone(api).router(engine.clone(), scope));
+            api_servers.push(AbortOnDropHandle::new(tokio::spawn(server)));
+            api_paths.extend(address.path().map(Path::to_owned));
         }
         Ok(Daemon {
             config,
             wait_for_init: daemon.wait_for_init,
             pairing: engine.map(|engine| {
                 let engine = engine.without_starting(daemon.engine_unit);
-                Pairing::new(engine, state_dir.clone(), api_path)
+                Pairing::new(engine, state_dir.clone(), api_paths)
             }),
             state_dir,
             status,
             lifecycle,
             commands: commands.into(),
-            api_server,
+            api_servers,
             shutdown,
         })
     }
@@ -240,7 +246,7 @@ impl Daemon {
         let mut phase = self.first_phase(flag)?;
         while !self.shutdown.is_cancelled() {
             phase = match phase {
-                Phase::Inactive if self.api_server.is_some() => self.while_inactive().await,
+                Phase::Inactive if !self.api_servers.is_empty() => self.while_inactive().await,
                 Phase::Inactive | Phase::Exit => break,
                 Phase::Locked(launch, flag) => self.while_locked(*launch, flag).await?,
                 Phase::Starting(start) => self.while_starting(*start).await?,
@@ -764,9 +770,8 @@ impl Daemon {
 /// Runs `swarmd proxy`, which serves `socket` in front of an Engine and the manager paired with it.
 pub async fn run_proxy(socket: ApiSocket, engine: PathBuf, manager: PathBuf) -> anyhow::Result<()> {
     let listener = listen(socket, [engine.as_path(), manager.as_path()])?;
-    match listener
-        .serve(proxy::standalone::router(engine, manager))
-        .await {}
+    let router = proxy::standalone::router(engine, manager);
+    match listener.serve(MAIN_LISTENER.into(), router).await {}
 }
 
 /// Opens the socket. Fails if it is one of the `upstreams` that requests are forwarded to.
@@ -774,7 +779,10 @@ fn listen<'a>(
     socket: ApiSocket,
     upstreams: impl IntoIterator<Item = &'a Path>,
 ) -> anyhow::Result<Listener> {
-    let path = &socket.path;
+    let path = match &socket.setting.address {
+        ListenAddress::Unix(path) => path,
+        ListenAddress::Tcp(address, files) => return Listener::bind_tls(address, files.clone()),
+    };
     let listener = match socket.inherited {
         Some(listener) => {
             let addr = listener.local_addr()?;

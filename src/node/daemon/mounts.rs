@@ -19,15 +19,16 @@ use crate::docker_api::proxy::Upstream;
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
-/// Kills the task containers whose mount of the Docker socket or of `api_socket` is dead, if
+/// Kills the task containers whose mount of the Docker socket or of `api_sockets` is dead, if
 /// `manager` is sure to replace them. Returns the names of all other containers that mount a former
 /// socket.
 pub(crate) async fn check(
     engine: &Upstream,
-    api_socket: Option<&Path>,
+    api_sockets: &[PathBuf],
     manager: Option<Channel>,
 ) -> anyhow::Result<Vec<String>> {
-    let sockets = api_socket.into_iter().chain([Path::new(DOCKER_SOCKET)]);
+    let sockets = api_sockets.iter().map(PathBuf::as_path);
+    let sockets = sockets.chain([Path::new(DOCKER_SOCKET)]);
     let sockets: Vec<PathBuf> = sockets.flat_map(Path::canonicalize).collect();
     let mut names = Vec::new();
     let containers = engine.get("/containers/json").await?;

@@ -70,8 +70,8 @@ impl SwarmInfo {
 pub(crate) struct Pairing {
     engine: Upstream,
     state_dir: Arc<StateDir>,
-    /// The path of this process's Docker API socket.
-    api_socket: Option<PathBuf>,
+    /// The paths of this process's Docker API sockets.
+    api_sockets: Vec<PathBuf>,
     migrating: AtomicBool,
 }
 
@@ -79,12 +79,12 @@ impl Pairing {
     pub(crate) fn new(
         engine: Upstream,
         state_dir: Arc<StateDir>,
-        api_socket: Option<PathBuf>,
+        api_sockets: Vec<PathBuf>,
     ) -> Pairing {
         Pairing {
             engine,
             state_dir,
-            api_socket,
+            api_sockets,
             migrating: AtomicBool::new(false),
         }
     }
@@ -272,7 +272,7 @@ impl Pairing {
         &self,
         manager: Option<Channel>,
     ) -> anyhow::Result<Vec<String>> {
-        mounts::check(&self.engine, self.api_socket.as_deref(), manager).await
+        mounts::check(&self.engine, &self.api_sockets, manager).await
     }
 
     async fn join(

@@ -9,8 +9,9 @@
 //! [`METADATA_READ`] and [`METADATA_APPLIED_INDEX`]. Writes succeed only on the leader, and run to
 //! completion even if the client disconnects.
 //!
-//! Requests are authorized before they reach this module.
+//! Requests are authorized before they reach this module, except for the limits in [`access`].
 
+mod access;
 mod attachment;
 mod cluster;
 mod config;
@@ -276,6 +277,9 @@ impl ControlService {
     ) -> ControlResult<R> {
         let run = |tx: &mut Tx| -> ControlResult<R> {
             let result = f(tx)?;
+            if let Some(scope) = &self.actor.scope {
+                access::authorize(scope, tx)?;
+            }
             let changes = tx.changed();
             if self.is_recording(tx)? {
                 record(tx, &self.author(), &changes)?;
@@ -296,7 +300,10 @@ impl ControlService {
     /// Returns the fields of a history record that describe the request being served.
     fn author(&self) -> HistoryRecord {
         HistoryRecord {
-            actor: Some(Actor::clone(&self.actor)),
+            actor: Some(Actor {
+                scope: None,
+                ..Actor::clone(&self.actor)
+            }),
             by_restore: self.is_restoring,
             ..Default::default()
         }

@@ -80,6 +80,32 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<Finding> {
     checks.finish()
 }
 
+/// Returns a note, which is no problem by itself, if services mount the unrestricted Docker socket.
+pub(super) fn note_socket_mounts(facts: &Facts) -> Option<Finding> {
+    let services = facts.workload.services.values().filter(|facts| {
+        let mut mounts = facts.service.spec().task().container().mounts.iter();
+        mounts.any(|mount| mount.source.ends_with("/run/docker.sock"))
+    });
+    let mut names: Vec<&str> = services.map(ServiceFacts::name).collect();
+    names.sort_unstable();
+    if names.len() > FINDINGS_PER_CHECK_MAX {
+        names.splice(FINDINGS_PER_CHECK_MAX.., ["and others"]);
+    }
+    (!names.is_empty()).then(|| Finding {
+        check: "docker_socket".to_owned(),
+        severity: "note".to_owned(),
+        subject: CLUSTER.to_owned(),
+        message: format!(
+            "these services mount the Docker socket, which makes them root even with :ro: {}",
+            names.join(", ")
+        ),
+        fix: "if one only reads from a manager, mount `/run/swarmd-view` read-only instead, and \
+              point it at `/run/swarmd-view/docker.sock`"
+            .to_owned(),
+        ..Default::default()
+    })
+}
+
 /// Returns the problems that one manager's status reveals, critical ones first.
 pub fn evaluate_status(status: StatusResponse) -> Vec<Finding> {
     Checks::of_group(&status.into()).finish()

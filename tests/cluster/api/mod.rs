@@ -1,5 +1,6 @@
 //! The APIs of a running manager.
 
+pub mod access;
 pub mod agent;
 pub mod docker_api;
 #[cfg(feature = "failpoints")]

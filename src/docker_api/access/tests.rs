@@ -1,0 +1,240 @@
+//! The decisions of the roles `view` and `deploy` about every route and every field of a response.
+
+use std::collections::BTreeSet;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor};
+use regex::Regex;
+use serde_json::{Value, json};
+use tower::ServiceExt as _;
+
+use crate::api::admin::Scope;
+use crate::api::types::{Cluster, Config, Secret, Service, Task, TaskState};
+use crate::api::unknown::DESCRIPTORS;
+use crate::docker_api::models::{Swarm, ToJson};
+use crate::docker_api::proxy::decode;
+use crate::docker_api::redact::Redact;
+use crate::docker_api::{Result, access};
+use crate::identity::origin::Origin;
+
+const METHODS: [&str; 8] = [
+    "GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "get",
+];
+
+fn data_lines(name: &str) -> Vec<String> {
+    let path = format!(
+        "{}/tests/data/docker-api/{name}",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    let text = std::fs::read_to_string(path).unwrap();
+    let lines = text
+        .lines()
+        .filter(|l| !l.is_empty() && !l.starts_with('#'));
+    lines.map(str::to_owned).collect()
+}
+
+/// Returns each route of the Docker API as the least role that may use it, its method and its path.
+fn routes() -> Vec<[String; 3]> {
+    let mut routes = Vec::new();
+    for line in data_lines("roles.txt") {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let route = |path: &&str| [words[0], words[1], *path].map(str::to_owned);
+        routes.extend(words[2..].iter().map(route));
+    }
+    routes
+}
+
+fn scope(role: &str) -> Scope {
+    Scope {
+        stacks: Vec::from_iter((role == "deploy").then(|| "app".to_owned())),
+        ..Default::default()
+    }
+}
+
+/// Sends a request through a restricted listener to a handler that describes what it receives.
+async fn echo(role: &str, method: &str, uri: &str) -> Result<Value> {
+    let handler = |request: Request| async move {
+        let origin = request.extensions().get::<Origin>().unwrap();
+        assert!(origin.actor.scope.is_some() && !origin.may_delegate);
+        assert!(request.headers().is_empty());
+        json!({ "Name": request.uri().to_string(), "Action": "echo" }).to_string()
+    };
+    let request = Request::builder().method(method).uri(uri);
+    let request = request.header("upgrade", "tcp").header("swarm-user", "x");
+    let router = access::restrict(Router::new().fallback(handler), scope(role));
+    let Ok(response) = router.oneshot(request.body(Body::empty()).unwrap()).await;
+    decode(response).await
+}
+
+#[tokio::test]
+async fn every_route_and_method_has_the_listed_decision_in_every_spelling() {
+    let routes = routes();
+    let matches = |pattern: &str, path: &str| {
+        let mut pairs = pattern.split('/').zip(path.split('/'));
+        pattern.split('/').count() == path.split('/').count()
+            && pairs.all(|(expected, segment)| expected == "*" || expected == segment)
+    };
+    let paths = BTreeSet::from_iter(routes.iter().map(|[_, _, path]| path.replace('*', "x")));
+    for path in &paths {
+        let encoded: String = path.bytes().skip(1).map(|b| format!("%{b:02x}")).collect();
+        let spellings = [
+            (path.clone(), path.clone()),
+            (format!("/{encoded}?a=b"), format!("{path}?a=b")),
+            (format!("/v1.41{path}"), format!("/v1.41{path}")),
+            (
+                format!("http://host/v+01.99{path}"),
+                format!("/v1.99{path}"),
+            ),
+            // An Engine would decode this version into further segments.
+            (format!("/v1.41.%2Fexec%2Fx{path}"), format!("/v1.41{path}")),
+        ];
+        for (method, role) in METHODS
+            .into_iter()
+            .flat_map(|m| [(m, "view"), (m, "deploy")])
+        {
+            let is_allowed = routes.iter().any(|[least, listed, pattern]| {
+                (least == role || least == "view") && listed == method && matches(pattern, path)
+            });
+            for (uri, canonical) in &spellings {
+                let context = format!("{role} {method} {uri}");
+                match echo(role, method, uri).await {
+                    Ok(_) if method == "HEAD" => assert!(is_allowed, "{context}"),
+                    Ok(seen) => assert!(is_allowed && seen["Name"] == *canonical, "{context}"),
+                    Err(error) => {
+                        assert!(!is_allowed && error.status == 403, "{context}: {error}");
+                        let expected = format!("role {role} may not use {method} {path}");
+                        assert!(method == "HEAD" || error.message == expected, "{error}");
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn disguised_paths_are_forbidden() {
+    for uri in [
+        "//containers/json",
+        "/Containers/json",
+        "/info/../containers/x/export",
+        "/containers/x%2Fexport%3F/json",
+        "/containers/x/export%3F/json",
+        "/%761.41/info",
+        "/v1.41/v1.41/info",
+        "/services/x%2Flogs",
+        "/swarm/",
+    ] {
+        let error = echo("view", "GET", uri).await.unwrap_err();
+        assert_eq!(error.status, 403, "{uri}");
+    }
+    let seen = echo("view", "GET", "/services/x%252Flogs").await.unwrap();
+    assert_eq!(seen["Name"], "/services/x%252Flogs");
+}
+
+#[test]
+fn every_route_of_the_manager_is_listed() {
+    let (source, routes) = (include_str!("../routes/mod.rs"), routes());
+    let arm = Regex::new(r#"\("([A-Z]+)", \[("[^\]|]*)\]"#).unwrap();
+    assert!(arm.find_iter(source).count() > 35);
+    for captures in arm.captures_iter(source) {
+        let segments = captures[2].split(", ").map(|segment| {
+            let literal = segment.strip_prefix('"');
+            format!("/{}", literal.map_or("*", |s| s.trim_end_matches('"')))
+        });
+        let (method, path) = (&captures[1], segments.collect::<String>());
+        let is_listed = routes.iter().any(|[_, m, p]| m == method && *p == path);
+        assert!(is_listed, "add {method} {path} to roles.txt");
+    }
+}
+
+/// Returns a message in which every text is `K=<PATH>`, with the path of its field.
+fn filled(descriptor: MessageDescriptor, path: &str) -> DynamicMessage {
+    use prost_reflect::Value as Field;
+    let mut message = DynamicMessage::new(descriptor.clone());
+    // In reverse, so that the first field of a `oneof` wins.
+    for field in Vec::from_iter(descriptor.fields()).into_iter().rev() {
+        let path = format!("{path}.{}", field.name());
+        let text = format!("K=<{path}>");
+        let value = match field.kind() {
+            Kind::Message(entry) if field.is_map() => {
+                if entry.map_entry_value_field().kind() != Kind::String {
+                    continue;
+                }
+                Field::Map([(MapKey::String("key".into()), Field::String(text))].into())
+            }
+            Kind::Message(inner) => Field::Message(filled(inner, &path)),
+            Kind::String => Field::String(text),
+            Kind::Bytes => Field::Bytes(text.into()),
+            _ => continue,
+        };
+        if field.is_list() {
+            message.set_field(&field, Field::List(vec![value]));
+        } else {
+            message.set_field(&field, value);
+        }
+    }
+    message
+}
+
+fn marked<T: prost::Message + Default>(name: &str) -> T {
+    let descriptor = DESCRIPTORS.get_message_by_name(&format!("docker.swarmkit.v1.{name}"));
+    filled(descriptor.unwrap(), name).transcode_to().unwrap()
+}
+
+fn redacted<T: Redact>(mut object: T) -> T {
+    object.redact(&scope("deploy"));
+    object
+}
+
+#[test]
+fn only_the_listed_texts_of_other_stacks_are_shown() {
+    let mut task: Task = marked("Task");
+    task.status.as_mut().unwrap().state = TaskState::Failed as i32;
+    let config = redacted(marked::<Config>("Config"));
+    assert!(config.spec().data.is_empty());
+    let json = [
+        redacted(marked::<Service>("Service")).to_json(),
+        redacted(marked::<Secret>("Secret")).to_json(),
+        Swarm(redacted(marked::<Cluster>("Cluster"))).to_json(),
+        redacted(task).to_json(),
+        config.to_json(),
+    ];
+    let json = String::from_utf8(json.concat()).unwrap();
+    let json = json.replace("Service.previous_spec", "Service.spec");
+    let json = json.replace("Service.spec.task", "Task.spec");
+    let marker = Regex::new("K=<([^>]*)>").unwrap();
+    let shown = BTreeSet::from_iter(marker.captures_iter(&json).map(|c| c[1].to_owned()));
+    let listed = BTreeSet::from_iter(data_lines("shown-fields.txt"));
+    let differences = Vec::from_iter(shown.symmetric_difference(&listed));
+    assert!(
+        differences.is_empty(),
+        "redact these fields, or update shown-fields.txt: {differences:#?}"
+    );
+}
+
+#[test]
+fn errors_that_may_quote_a_spec_are_hidden() {
+    for (state, error, shown) in [
+        (TaskState::Pending, "no suitable node", "no suitable node"),
+        (
+            TaskState::Rejected,
+            "bad A=b",
+            "error hidden from this role",
+        ),
+        (
+            TaskState::Failed,
+            "task: non-zero exit (1): A=b",
+            "task: non-zero exit (1)",
+        ),
+    ] {
+        let mut task = Task::default();
+        let status = task.status.get_or_insert_default();
+        (status.state, status.err) = (state as i32, error.into());
+        assert_eq!(redacted(task).status().err, shown);
+    }
+    let mut service = Service::default();
+    service.update_status.get_or_insert_default().message = "update paused; bad A=b".into();
+    assert_eq!(redacted(service).update_status().message, "update paused");
+}

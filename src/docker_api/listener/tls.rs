@@ -1,0 +1,126 @@
+//! TLS with client certificates, from the PEM files that `dockerd --tlsverify` takes.
+//!
+//! The files are read for every connection, so a replaced certificate or CA takes effect at once.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use rustls_pki_types::pem::{self, PemObject as _};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use crate::identity::pki::cert::Certificate;
+use crate::identity::tls::connect::enable_keepalive;
+use crate::runtime::blocking;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The files of a TLS listener.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TlsFiles {
+    /// The authorities whose client certificates are accepted.
+    pub(super) cacert: PathBuf,
+    /// The server's certificate, followed by any intermediates.
+    pub(super) cert: PathBuf,
+    pub(super) key: PathBuf,
+}
+
+/// The contents of [`TlsFiles`] in the order of its fields, or the reason why one is unreadable.
+type Contents = Result<[Vec<u8>; 3], String>;
+
+impl TlsFiles {
+    /// Fails if a file is unreadable or invalid, or the key is not the certificate's.
+    pub fn check(&self) -> anyhow::Result<()> {
+        self.server_config(&self.read()).map(drop)
+    }
+
+    fn read(&self) -> Contents {
+        let read = |path: &PathBuf| crate::identity::files::read(path).map_err(|e| e.to_string());
+        Ok([read(&self.cacert)?, read(&self.cert)?, read(&self.key)?])
+    }
+
+    fn server_config(&self, contents: &Contents) -> anyhow::Result<Arc<ServerConfig>> {
+        let [cacert, cert, key] = contents.clone().map_err(anyhow::Error::msg)?;
+        let invalid = |path: &PathBuf| format!("cannot use {}", path.display());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(
+            certificates(&cacert).with_context(|| invalid(&self.cacert))?,
+        );
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+        let verifier = verifier.build().with_context(|| invalid(&self.cacert))?;
+        let chain = certificates(&cert).with_context(|| invalid(&self.cert))?;
+        let key = PrivateKeyDer::from_pem_slice(&key).with_context(|| invalid(&self.key))?;
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain, key)
+            .with_context(|| format!("{} with {}", invalid(&self.cert), self.key.display()))?;
+        Ok(Arc::new(config))
+    }
+}
+
+fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+    CertificateDer::pem_slice_iter(text).collect()
+}
+
+/// The server side of TLS handshakes.
+pub(super) struct Acceptor {
+    files: TlsFiles,
+    /// The contents that were last read, and the configuration from the last valid ones.
+    loaded: Mutex<(Contents, Arc<ServerConfig>)>,
+}
+
+impl Acceptor {
+    /// Loads the files. Fails in the cases of [`TlsFiles::check`].
+    pub(super) fn new(files: TlsFiles) -> anyhow::Result<Acceptor> {
+        let contents = files.read();
+        let config = files.server_config(&contents)?;
+        let loaded = Mutex::new((contents, config));
+        Ok(Acceptor { files, loaded })
+    }
+
+    /// Completes a handshake, and returns the stream with the common name of the client.
+    pub(super) async fn accept(
+        self: Arc<Self>,
+        stream: TcpStream,
+    ) -> io::Result<(TlsStream<TcpStream>, String)> {
+        stream.set_nodelay(true)?;
+        enable_keepalive(&stream)?;
+        let handshake = async {
+            let config = blocking(move || self.reload()).await;
+            TlsAcceptor::from(config).accept(stream).await
+        };
+        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let leaf = chain.first().ok_or(io::ErrorKind::PermissionDenied)?;
+        let leaf = Certificate::from_der(leaf).map_err(io::Error::other)?;
+        Ok((stream, leaf.common_name))
+    }
+
+    /// Returns the configuration for a new connection. Keeps the previous one while the files are
+    /// invalid, as they are between the replacements of a certificate and its key.
+    fn reload(&self) -> Arc<ServerConfig> {
+        let contents = self.files.read();
+        let mut loaded = self.loaded.lock();
+        if contents != loaded.0 {
+            match self.files.server_config(&contents) {
+                Ok(config) => loaded.1 = config,
+                Err(error) => tracing::warn!(
+                    error = format!("{error:#}"),
+                    "keeping the previous certificates of the Docker API"
+                ),
+            }
+            loaded.0 = contents;
+        }
+        loaded.1.clone()
+    }
+}

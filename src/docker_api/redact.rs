@@ -1,0 +1,117 @@
+//! The parts of the cluster's objects that the roles `view` and `deploy` do not see.
+//!
+//! Besides environment values, config data and join tokens, these are the other places where
+//! credentials tend to end up: commands, driver options, and the errors that quote them.
+
+use crate::api::admin::Scope;
+use crate::api::types::*;
+
+/// The beginning of an Engine's error for a container that has exited; `CODE)` follows.
+const EXIT_ERROR: &str = "task: non-zero exit (";
+const HIDDEN_ERROR: &str = "error hidden from this role";
+
+/// An object that a client can read.
+pub(crate) trait Redact {
+    /// Blanks what a client with `scope` may not see.
+    fn redact(&mut self, _scope: &Scope) {}
+}
+
+impl Redact for Node {}
+impl Redact for Network {}
+
+impl Redact for Cluster {
+    fn redact(&mut self, _: &Scope) {
+        self.root_ca.get_or_insert_default().join_tokens = None;
+        let spec = self.spec.get_or_insert_default();
+        if let Some(defaults) = &mut spec.task_defaults {
+            blank_options(&mut defaults.log_driver);
+        }
+        for ca in spec.ca_config.iter_mut().flat_map(|c| &mut c.external_cas) {
+            ca.url.clear();
+            ca.options.values_mut().for_each(String::clear);
+        }
+    }
+}
+
+impl Redact for Secret {
+    fn redact(&mut self, _: &Scope) {
+        blank_options(&mut self.spec.get_or_insert_default().driver);
+    }
+}
+
+impl Redact for Config {
+    fn redact(&mut self, scope: &Scope) {
+        if !scope.owns(self.spec().annotations()) {
+            self.spec.get_or_insert_default().data = Vec::new();
+        }
+    }
+}
+
+impl Redact for Service {
+    fn redact(&mut self, scope: &Scope) {
+        if scope.owns(self.spec().annotations()) {
+            return;
+        }
+        let specs = self.spec.iter_mut().chain(&mut self.previous_spec);
+        specs.flat_map(|spec| &mut spec.task).for_each(blank_task);
+        // The updater appends the error of the failed task.
+        if let Some(status) = &mut self.update_status
+            && let Some(end) = status.message.find(';')
+        {
+            status.message.truncate(end);
+        }
+    }
+}
+
+impl Redact for Task {
+    fn redact(&mut self, scope: &Scope) {
+        if scope.owns(self.service_annotations()) {
+            return;
+        }
+        self.spec.iter_mut().for_each(blank_task);
+        // The labels hold the error of the task's predecessor.
+        self.annotations.get_or_insert_default().labels.clear();
+        // Until the task is assigned, its errors come from a manager.
+        if let Some(status) = &mut self.status
+            && status.state >= TaskState::Assigned as i32
+            && !status.err.is_empty()
+        {
+            match status.err.find(')') {
+                Some(end) if status.err.starts_with(EXIT_ERROR) => status.err.truncate(end + 1),
+                _ => status.err = HIDDEN_ERROR.to_owned(),
+            }
+        }
+    }
+}
+
+fn blank_task(task: &mut TaskSpec) {
+    blank_options(&mut task.log_driver);
+    let Some(task_spec::Runtime::Container(container)) = &mut task.runtime else {
+        return;
+    };
+    container.env.iter_mut().for_each(blank_env);
+    container.command.clear();
+    container.args.clear();
+    container.pull_options = None;
+    if let Some(check) = &mut container.healthcheck {
+        check.test.clear();
+    }
+    for mount in &mut container.mounts {
+        if let Some(volume) = &mut mount.volume_options {
+            blank_options(&mut volume.driver_config);
+        }
+    }
+}
+
+/// Turns `NAME=VALUE` into `NAME=`.
+pub(super) fn blank_env(variable: &mut String) {
+    if let Some(position) = variable.find('=') {
+        variable.truncate(position + 1);
+    }
+}
+
+fn blank_options(driver: &mut Option<Driver>) {
+    if let Some(driver) = driver {
+        driver.options.values_mut().for_each(String::clear);
+    }
+}
