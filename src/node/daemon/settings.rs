@@ -104,7 +104,7 @@ pub fn adopt_address(dir: &Path, managers: &[SocketAddr]) -> anyhow::Result<Opti
         (settings.listen_addr, settings.advertise_addr) = (None, None);
         settings.data_path_addr = None;
     }
-    settings.source_addr = local.map(SocketAddr::ip);
+    settings.source_addr = local.map(SocketAddr::ip).filter(|ip| !ip.is_loopback());
     settings.restored_port = local.or(managers.first()).map(SocketAddr::port);
     settings.save(&dir)?;
     Ok(local.copied())
