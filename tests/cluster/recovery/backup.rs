@@ -492,6 +492,10 @@ fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
         failure,
     );
     // A restart repeats the command, so it does not hide the failure.
+    let shown = node.ctl(&["unlock-key"]);
+    let mut words = shown.split_whitespace();
+    let key = words.find(|word| word.starts_with("SWMKEY-")).unwrap();
+    node.flags.push(format!("--unlock-key={key}"));
     node.kill();
     node.start_and_wait_ready();
     wait_for("doctor reports it", TIMEOUT, || {
