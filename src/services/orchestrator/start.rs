@@ -19,6 +19,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
+use super::eligibility::NodeRequirements;
 use super::lifecycle::{self, SlotKey};
 use super::rebalance;
 use super::updater::{self, is_start_first};
@@ -106,12 +107,18 @@ fn blocked_until(
     now: Timestamp,
 ) -> Result<Option<StartCondition>, StoreError> {
     if updater::changes_resolution_mode(service) && updater::is_in_progress(service) {
+        let requirements = NodeRequirements::of(service);
         for other in tx.find::<Task>(By::ServiceId(service.id.clone()))? {
-            // A task that has not been told to stop by now is one that the update skips.
-            if other.endpoint().spec().mode != task.endpoint().spec().mode
-                && !task::is_runnable(&other)
-                && task::may_be_running(&other, tx.get::<Node>(&other.node_id)?.as_deref())
-            {
+            if other.endpoint().spec().mode == task.endpoint().spec().mode {
+                continue;
+            }
+            let node = tx.get::<Node>(&other.node_id)?;
+            let node = node.as_deref();
+            // A restart can precede the update's first step. The update may skip a paused node.
+            let will_stop = !task::is_runnable(&other)
+                || (updater::is_outdated(service, &other, node)
+                    && node.is_some_and(|node| requirements.can_create_on(node)));
+            if will_stop && task::may_be_running(&other, node) {
                 return Ok(Some(StartCondition::Changed(vec![other])));
             }
         }
