@@ -22,7 +22,7 @@ package:
 	cp packaging/swarmd-pair.8 $(SHARE)/man/man8
 	cp packaging/systemd/* $(STAGE)/lib/systemd/system
 	cp -r packaging/pairing packaging/monitoring packaging/swarmd.toml $(SHARE)/swarmd
-	cp -r README.md CHANGELOG.md LICENSE docs $(SHARE)/doc/swarmd
+	cp -r README.md CHANGELOG.md SECURITY.md LICENSE docs $(SHARE)/doc/swarmd
 	chmod -R u=rwX,go=rX $(STAGE)
 	gzip -9nr $(SHARE)/man
 	umask 022 && $(CARGO) deb --quiet --locked --no-build --no-strip --output dist/ >/dev/null
