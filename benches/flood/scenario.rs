@@ -45,8 +45,11 @@ pub(crate) fn run() {
     leader.start_and_wait_ready();
     let (address, token) = (leader.remote(), leader.token("manager"));
     let follower = Swarmd::start(&["--join-addr", &address, "--join-token", &token]);
+    let token = leader.token("worker");
     let runtime = Runtime::new().expect("start a runtime");
-    let _bystanders = runtime.block_on(join(&leader, 5)).expect("nodes join");
+    let _bystanders = runtime
+        .block_on(join(&leader, &token, 5))
+        .expect("nodes join");
     let mut goals_met = true;
     for (name, target) in [("leader", &leader), ("follower", &follower)] {
         println!("flooding the {name} for {FLOOD_TIME:?}");
@@ -70,7 +73,7 @@ pub(crate) fn run() {
         let join_late = async {
             tokio::time::sleep(FLOOD_TIME / 2).await;
             let started = Instant::now();
-            let joined = tokio::time::timeout(FLOOD_TIME / 2, join(target, 1)).await;
+            let joined = tokio::time::timeout(FLOOD_TIME / 2, join(target, &token, 1)).await;
             anyhow::Ok((joined??, started.elapsed()))
         };
         let ((), undisturbed, joined) = runtime
@@ -105,12 +108,12 @@ fn resident_mb(manager: &Swarmd) -> u64 {
 }
 
 /// Joins simulated nodes from 127.0.0.1.
-async fn join(manager: &Swarmd, count: usize) -> Result<Fleet> {
+async fn join(manager: &Swarmd, token: &str, count: usize) -> Result<Fleet> {
     let config = FleetConfig {
         count,
         name: new_id(),
         join_addr: manager.remote(),
-        join_token: manager.token("worker"),
+        join_token: token.to_owned(),
         plan: Default::default(),
         capacity: Default::default(),
     };

@@ -201,6 +201,28 @@ mod tests {
     }
 
     #[test]
+    fn security_guide_names_existing_tests() {
+        fn sources(dir: &std::path::Path) -> String {
+            let paths = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+            let text = |path: std::path::PathBuf| match path.extension() {
+                _ if path.is_dir() => sources(&path),
+                Some(extension) if extension == "rs" => std::fs::read_to_string(&path).unwrap(),
+                _ => String::new(),
+            };
+            paths.map(text).collect()
+        }
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+        let code = [sources(&root.join("src")), sources(&root.join("tests"))].concat();
+        let functions = code.split("fn ").filter_map(|rest| rest.split('(').next());
+        let functions: std::collections::HashSet<_> = functions.collect();
+        let guide = std::fs::read_to_string(root.join("docs/design/security.md")).unwrap();
+        let (_, table) = guide.split_once("\n## Tests\n").unwrap();
+        for name in table.split('`').skip(1).step_by(2) {
+            assert!(functions.contains(name), "{name}");
+        }
+    }
+
+    #[test]
     fn manager_methods_reject_workers_and_anonymous_callers() {
         let control = lookup("/docker.swarmkit.v1.Control/GetNode").unwrap();
         assert!(control.allows(Some(Role::Manager)));

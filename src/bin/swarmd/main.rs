@@ -156,6 +156,8 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
         .with_default_directive(level.directive().parse()?)
         .from_env_lossy()
         .add_directive("raft_engine::engine=warn".parse()?)
+        // h2 warns of each abusive connection, at a rate that the client chooses.
+        .add_directive("h2=error".parse()?)
         // raft-engine mistakes preallocated zeros for corruption; our log scan finds real cases.
         .add_directive("raft_engine::file_pipe_log::pipe_builder=error".parse()?);
     let builder = tracing_subscriber::fmt()

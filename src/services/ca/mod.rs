@@ -53,8 +53,6 @@ use crate::identity::{Caller, SecurityConfig};
 use crate::runtime::sleep_until;
 use crate::storage::{Interest, RecvError, Store, StoreError, StoreObject, Table};
 
-/// Maximum CSR size. Real ones are under 1 KiB.
-const CSR_BYTES_MAX: usize = 16 * 1024;
 /// After this many invalid tokens, an address is blocked until a minute has passed since the first.
 const GUESSES_MAX: usize = 10;
 /// `NodeCertificateStatus`, a long poll, returns this long before the client's deadline, so that
@@ -203,12 +201,6 @@ impl NodeCa for CaService {
             return Err(Status::invalid_argument(
                 "certificate signing request is missing",
             ));
-        }
-        if request.csr.len() > CSR_BYTES_MAX {
-            return Err(Status::invalid_argument(format!(
-                "certificate signing request is {} bytes, at most {CSR_BYTES_MAX} are allowed",
-                request.csr.len()
-            )));
         }
         self.check_ready()?;
         let response = if caller.role.is_some() {

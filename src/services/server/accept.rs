@@ -16,6 +16,7 @@ use super::control_socket::ControlSocket;
 use super::errors::record_refusal;
 use super::handshake_error;
 use super::quota::{Holder, Permit, Quota};
+use super::turn::in_turns;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::origin::Origin;
@@ -52,8 +53,8 @@ pub(crate) struct ConnectionLimits {
     /// `window_bytes`.
     pub stream_window_bytes: u32,
     pub window_bytes: u32,
-    /// Streams that may end in a protocol error before the connection is closed.
-    pub stream_errors: Option<usize>,
+    /// Whether the client need not take turns, and its streams may end in any number of errors.
+    pub is_trusted: bool,
     /// Time after which the client is told to reconnect.
     pub lifetime: Option<Duration>,
 }
@@ -67,7 +68,7 @@ pub(super) const MANAGER: ConnectionLimits = ConnectionLimits {
     header_bytes: 64 * 1024,
     stream_window_bytes: 256 * 1024,
     window_bytes: 16 << 20,
-    stream_errors: None,
+    is_trusted: true,
     lifetime: None,
 };
 
@@ -78,7 +79,7 @@ pub(super) const WORKER: ConnectionLimits = ConnectionLimits {
     header_bytes: 4096,
     stream_window_bytes: 64 * 1024,
     window_bytes: 4 << 20,
-    stream_errors: Some(1024),
+    is_trusted: false,
     ..MANAGER
 };
 
@@ -259,13 +260,13 @@ impl Acceptor {
         address: SocketAddr,
     ) -> io::Result<Accepted> {
         let holder = Holder::address(address.ip());
-        let _handshake_permit = acquire(&self.handshakes_by_address, Some(&holder))?;
+        let handshake_permit = acquire(&self.handshakes_by_address, Some(&holder))?;
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         let tls = TlsAcceptor::from(self.security.server_config());
         let (reader, writer) = stream.into_split();
         let stream = tokio::io::join(reader.take(HANDSHAKE_BYTES_MAX), writer);
-        let mut stream = tls.accept(stream).await?;
+        let mut stream = in_turns(handshake_permit.turns(), tls.accept(stream)).await?;
         stream.get_mut().0.reader_mut().set_limit(u64::MAX);
         let chain = stream.get_ref().1.peer_certificates().unwrap_or(&[]);
         let connection = Connection::remote(address, chain, self.close_all.child_token())

@@ -38,10 +38,12 @@ const NODES_PER_ADDRESS: usize = 64;
 /// even if it is used up. Larger ones count as one more request for each such size.
 const SMALL_MESSAGE_BYTES: usize = 16 * 1024;
 /// Limits on the larger messages in memory, in total and for one caller.
-const BUFFERED_BYTES_MAX: usize = 256 << 20;
-const BUFFERED_BYTES_PER_CALLER: usize = 16 << 20;
+const BUFFERED_BYTES_MAX: usize = 16 * BUFFERED_BYTES_PER_CALLER;
+const BUFFERED_BYTES_PER_CALLER: usize = 24 << 20;
 /// Approximate size of a decoded list item, which may take two bytes on the wire.
 const ITEM_BYTES: usize = 256;
+/// Maximum nesting of messages, as in the decoder. Only raft messages can contain themselves.
+const DEPTH_MAX: usize = 100;
 /// A caller over its rate waits for up to this many seconds, which slows a busy node down without
 /// failing its calls. Engines wait no longer for a response.
 const THROTTLE_SECS_MAX: usize = 5;
@@ -226,24 +228,38 @@ impl Messages {
                 limits.bytes
             )));
         }
-        let is_charged = self.call.holder.is_some() && length > SMALL_MESSAGE_BYTES;
-        if is_charged && !self.buffered.grow_to(length) {
-            return Err(exhausted("large requests at once"));
-        }
+        self.reserve(length)?;
         self.read(&mut message, length).await?;
-        let items = count_items(&self.call.method.request_type, &message[PREFIX_BYTES..])
-            .ok_or_else(|| Status::invalid_argument("request is not a valid protobuf message"))?;
-        // The first request of a call was charged when it started.
-        let requests = usize::from(self.call.method.auth.client_stream)
-            + (length + items.min(limits.items) * ITEM_BYTES) / SMALL_MESSAGE_BYTES;
+        let request_type = &self.call.method.request_type;
+        let items = count_items(
+            request_type,
+            &message[PREFIX_BYTES..],
+            limits.items,
+            DEPTH_MAX,
+        )
+        .ok_or_else(|| Status::invalid_argument("request is not a valid protobuf message"))?;
+        let decoded_bytes = length + items.min(limits.items) * ITEM_BYTES;
+        // The only message of a unary call was charged once when the call started.
+        let requests = usize::from(self.call.method.auth.client_stream);
+        let requests = requests + decoded_bytes / SMALL_MESSAGE_BYTES;
         self.call.throttle(requests).await?;
         if items > limits.items {
             return Err(Status::resource_exhausted(format!(
-                "request has {items} list items, at most {} are allowed",
+                "request has more than {} list items",
                 limits.items
             )));
         }
+        self.reserve(decoded_bytes)?;
         Ok(Some(message.into()))
+    }
+
+    /// Charges the memory for a message to the caller.
+    fn reserve(&mut self, bytes: usize) -> Result<(), Status> {
+        let is_charged = self.call.holder.is_some() && bytes > SMALL_MESSAGE_BYTES;
+        if is_charged && !self.buffered.grow_to(bytes) {
+            return Err(exhausted("large requests at once"));
+        }
+        Ok(())
     }
 
     async fn expect_end(&mut self) -> Result<(), Status> {
@@ -280,17 +296,23 @@ impl Messages {
 }
 
 /// Counts the items of all lists and maps in an encoded message, at any depth. Returns `None` if it
-/// is malformed. No request type contains itself, which bounds the recursion.
-fn count_items(message: &MessageDescriptor, mut bytes: &[u8]) -> Option<usize> {
+/// is malformed or nested more than `depth` levels deep. Stops once the count exceeds `max`.
+fn count_items(
+    message: &MessageDescriptor,
+    mut bytes: &[u8],
+    max: usize,
+    depth: usize,
+) -> Option<usize> {
+    let depth = depth.checked_sub(1)?;
     let mut items = 0;
-    while !bytes.is_empty() {
+    while !bytes.is_empty() && items <= max {
         let (number, value) = next_field(&mut bytes)?;
         let Some(field) = message.get_field(number) else {
             continue;
         };
         let is_item = field.is_list() || field.is_map();
         items += match field.kind() {
-            Kind::Message(inner) => usize::from(is_item) + count_items(&inner, value)?,
+            Kind::Message(inner) => usize::from(is_item) + count_items(&inner, value, max, depth)?,
             Kind::String | Kind::Bytes => usize::from(is_item),
             // A packed list has at most one number in each byte.
             _ => usize::from(is_item) * value.len(),
@@ -488,22 +510,37 @@ mod tests {
         }
         // Field 1 is a packed list of streams.
         let options = DESCRIPTORS.get_message_by_name("docker.swarmkit.v1.LogSubscriptionOptions");
-        assert_eq!(count_items(&options.unwrap(), &[0x0a, 3, 1, 1, 1]), Some(3));
+        assert_eq!(
+            count_items(&options.unwrap(), &[0x0a, 3, 1, 1, 1], 9, 1),
+            Some(3)
+        );
     }
 
     #[test]
-    fn no_request_type_contains_itself() {
-        fn check(message: &MessageDescriptor, depth: usize) {
-            assert!(depth < 20, "{}", message.full_name());
-            for field in message.fields() {
-                if let Kind::Message(inner) = field.kind() {
-                    check(&inner, depth + 1);
-                }
-            }
+    fn nesting_is_bounded() {
+        let raft = DESCRIPTORS.get_message_by_name("raftpb.Message").unwrap();
+        let responses = raft.get_field_by_name("responses").unwrap().number();
+        let mut bytes = Vec::new();
+        for depth in 0..=DEPTH_MAX {
+            let expected = (depth < DEPTH_MAX).then_some(depth);
+            assert_eq!(count_items(&raft, &bytes, usize::MAX, DEPTH_MAX), expected);
+            let inner = std::mem::take(&mut bytes);
+            prost::encoding::bytes::encode(responses, &inner, &mut bytes);
         }
-        for method in limited().methods.values() {
-            check(&method.request_type, 0);
-        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn decoded_items_count_as_memory() {
+        let (limited, caller) = (limited(), worker("w"));
+        let lines = frame(&PublishLogsMessage {
+            messages: vec![LogMessage::default(); 4096],
+            ..Default::default()
+        });
+        assert!(lines.len() < SMALL_MESSAGE_BYTES);
+        let calls = (0..BUFFERED_BYTES_PER_CALLER / (4096 * ITEM_BYTES) + 1)
+            .map(|_| start(&limited, &caller, PUBLISH, unfinished(lines.clone())));
+        let (first, ..) = futures::future::select_all(calls).await;
+        assert_eq!(code(&first.unwrap()), Code::ResourceExhausted);
     }
 
     #[tokio::test]

@@ -8,6 +8,7 @@
 //! anonymous clients have separate [`quota`]s, so none of them can lock out the others.
 //!
 //! - [`accept`], `handshake_error`: the listeners, their handshakes and handshake failures.
+//! - `turn`: fair use of the processors among clients.
 //! - [`streaming`]: the long-lived streams of agents, and paged lists.
 //! - [`control_socket`]: the socket file and its permissions.
 //! - [`health`], [`metrics`], `errors`: health checks, RPC metrics and the length of errors.
@@ -24,6 +25,7 @@ pub(crate) mod quota;
 pub(crate) mod streaming;
 #[cfg(test)]
 mod tests;
+mod turn;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,7 +33,7 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -50,6 +52,7 @@ use crate::storage::StoreError;
 use accept::ConnectionLimits;
 use limits::Limited;
 use proxy::{Proxied, Proxy};
+use turn::{StreamExecutor, in_turns};
 
 pub(crate) use crate::api::roles::MESSAGE_BYTES_MAX;
 pub use accept::{Listener, ServeError, bind_remote};
@@ -63,6 +66,8 @@ const INTERIM_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// An untrusted connection is closed after this many of its streams had a protocol error.
+const STREAM_ERRORS_MAX: usize = 1024;
 
 /// A server for the time in which no manager runs. It has no store, so it knows of no removed
 /// nodes and forwards nothing.
@@ -125,9 +130,13 @@ pub async fn serve(
             });
         connections.spawn(async move {
             let service = TowerToHyperService::new(service);
-            let (server, transport) = (http2_server(accepted.limits), accepted.transport);
-            let mut serving = pin!(server.serve_connection(TokioIo::new(transport), service));
-            let expiry = accepted.limits.lifetime.map(|life| Instant::now() + life);
+            let (limits, transport) = (accepted.limits, TokioIo::new(accepted.transport));
+            let turns = (!limits.is_trusted)
+                .then(|| accepted.permit.turns())
+                .flatten();
+            let server = http2_server(limits, StreamExecutor(turns.clone()));
+            let mut serving = pin!(server.serve_connection(transport, service));
+            let expiry = limits.lifetime.map(|life| Instant::now() + life);
             let drained = async {
                 tokio::select! {
                     result = &mut serving => return Ok(result),
@@ -137,7 +146,8 @@ pub async fn serve(
                 serving.as_mut().graceful_shutdown();
                 tokio::time::timeout(DRAIN_TIMEOUT, serving).await
             };
-            match close.run_until_cancelled(drained).await {
+            let drained = pin!(drained);
+            match close.run_until_cancelled(in_turns(turns, drained)).await {
                 Some(Ok(Err(error))) => tracing::debug!(%error, "connection failed"),
                 Some(Err(_)) => tracing::debug!("drain timed out; closing connection"),
                 _ => {}
@@ -150,8 +160,11 @@ pub async fn serve(
     connections.wait().await;
 }
 
-fn http2_server(limits: &ConnectionLimits) -> http2::Builder<TokioExecutor> {
-    let mut server = http2::Builder::new(TokioExecutor::new());
+fn http2_server(
+    limits: &ConnectionLimits,
+    executor: StreamExecutor,
+) -> http2::Builder<StreamExecutor> {
+    let mut server = http2::Builder::new(executor);
     server
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -162,7 +175,7 @@ fn http2_server(limits: &ConnectionLimits) -> http2::Builder<TokioExecutor> {
         .max_header_list_size(limits.header_bytes)
         // All calls may be cancelled together, as when the agents behind a follower time out.
         .max_pending_accept_reset_streams(limits.streams as usize)
-        .max_local_error_reset_streams(limits.stream_errors)
+        .max_local_error_reset_streams((!limits.is_trusted).then_some(STREAM_ERRORS_MAX))
         // gRPC does not use `Date`, and each new value takes a slot in the HPACK header table.
         .auto_date_header(false);
     server

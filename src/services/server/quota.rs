@@ -9,6 +9,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::turn::Turns;
 use crate::api::types::NodeRole;
 use crate::identity::Caller;
 
@@ -101,6 +102,8 @@ pub(crate) struct Quota {
 struct Usage {
     total: usize,
     by_holder: HashMap<Holder, usize>,
+    /// Only for the holders that have asked; see [`Permit::turns`].
+    turns: HashMap<Holder, Turns>,
 }
 
 impl Quota {
@@ -141,6 +144,13 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
+    /// Returns the queue that all permits of this holder share. The permit must not be empty.
+    pub(super) fn turns(&self) -> Option<Turns> {
+        let holder = self.holder.clone()?;
+        let mut usage = self.quota.usage.lock();
+        Some(usage.turns.entry(holder).or_default().clone())
+    }
+
     /// Grows the permit to `amount`. Returns false, changing nothing, if that exceeds a limit.
     pub(crate) fn grow_to(&mut self, amount: usize) -> bool {
         let increase = amount.saturating_sub(self.amount);
@@ -177,6 +187,7 @@ impl Drop for Permit {
             *holder_usage -= self.amount;
             if *holder_usage == 0 {
                 usage.by_holder.remove(holder);
+                usage.turns.remove(holder);
             }
         }
     }
@@ -202,7 +213,9 @@ mod tests {
         drop(permit);
         assert_eq!(quota.usage.lock().total, 25);
         let again = quota.try_acquire(anonymous("192.0.2.1"), 25).unwrap();
+        assert!(again.turns().is_some());
         drop((other, again));
+        assert!(quota.usage.lock().turns.is_empty());
         assert!(quota.usage.lock().by_holder.is_empty());
     }
 

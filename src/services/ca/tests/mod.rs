@@ -261,7 +261,6 @@ async fn invalid_requests_are_rejected() {
     let before = ca.store.len(Table::Node);
     for (csr, token, text) in [
         (Vec::new(), WORKER_TOKEN, "request is missing"),
-        (vec![b'x'; CSR_BYTES_MAX + 1], WORKER_TOKEN, "at most 16384"),
         (
             new_csr(),
             "",

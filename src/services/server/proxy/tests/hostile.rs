@@ -182,7 +182,7 @@ async fn anonymous_connection_holds_few_unread_responses() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_connections_are_limited_and_closed() {
-    let _clock = hold_clock();
+    let clock = hold_clock();
     let (cluster, leader, _follower) = leader_and_follower().await;
     let config = anonymous_config(&cluster);
     let mut silent = Vec::new();
@@ -194,13 +194,10 @@ async fn silent_connections_are_limited_and_closed() {
     let request = IssueNodeCertificateRequest::default();
     joining.issue_node_certificate(request).await.unwrap();
 
-    for time in [ANONYMOUS.lifetime.unwrap(), DRAIN_TIMEOUT] {
-        tokio::time::advance(time + Duration::from_secs(1)).await;
-        // A round trip lets every connection see the new time.
-        let mut client = dial_anonymously(&leader).await;
-        let request = IssueNodeCertificateRequest::default();
-        client.issue_node_certificate(request).await.unwrap();
-    }
+    drop(clock);
+    let lifetime = ANONYMOUS.lifetime.unwrap() + DRAIN_TIMEOUT;
+    tokio::time::sleep(lifetime + Duration::from_secs(1)).await;
+    let _clock = hold_clock();
     for mut stream in silent {
         let mut rest = Vec::new();
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_to_end(&mut rest));

@@ -14,7 +14,6 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService;
 use tonic::service::Routes;
-use tower::ServiceExt as _;
 
 use super::*;
 use crate::api::roles::Role;
