@@ -91,7 +91,6 @@ boot() {
     mkdir "$cgroup"
     [ -n "${SWARM_DIST:-}" ] || flags=(--bind-ro "$binaries:/build")
     # The nested Engine needs these privileges, and a data directory that is not on an overlay.
-    # shellcheck disable=SC2016
     SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network \
         unshare --mount sh -ec 'echo $$ >"$1/cgroup.procs"
             mount -t tmpfs run /run; mount --bind "${1%/*}" /sys/fs/cgroup

@@ -181,6 +181,7 @@ outages() {
         [ "$(property swarmd MainPID)" = "$manager" ]
         says 1/1 docker service ls
     }
+    # shellcheck disable=SC2317 # Called through restarts.
     freeze() {
         systemctl kill --kill-whom=main --signal=STOP swarmd
         says "did not respond" fails timeout 25 swarmctl doctor
@@ -263,7 +264,6 @@ migration() {
 
     step "so does an authorization plugin"
     mkdir -p /run/docker/plugins
-    # shellcheck disable=SC2016
     systemd-socket-activate --accept --inetd -l /run/docker/plugins/allow.sock bash -c '
         while read -r name value && [ "$value" ]; do
             [ "$name" != Content-Length: ] || length=${value%?}
