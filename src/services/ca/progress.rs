@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::rotation::Issuer;
-use crate::api::pair;
+use crate::api::{naming, pair};
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, Node};
@@ -21,6 +21,7 @@ pub struct Progress {
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct PendingNode {
     pub node_id: String,
+    /// The node's name, or its ID if it has none.
     pub hostname: String,
     /// An explanation that follows the node's name, such as "is queued for renewal".
     pub reason: String,
@@ -40,7 +41,7 @@ impl Progress {
             let mut halves = [host].into_iter().chain(swarmd);
             Some(PendingNode {
                 node_id: host.id.clone(),
-                hostname: host.description().hostname.clone(),
+                hostname: naming::node_display_name(host),
                 reason: pending_reason(halves.find(|node| Issuer::of(node) != target)?),
             })
         });

@@ -17,7 +17,7 @@ use swarm_manager::cli::output::{self, Format, print_json, print_text};
 use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::identity::pki::cert::{Certificate as X509, sha256};
 use swarm_manager::identity::pki::pem::normalize_bundle;
-use swarm_manager::services::ca::progress::{PendingNode, Progress as Rotation};
+use swarm_manager::services::ca::progress::Progress as Rotation;
 use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
 
 /// Interval for polling the progress of a rotation.
@@ -238,7 +238,7 @@ async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> 
             return print_text(&format!("The root CA is {}\n", root.ca_cert_hash));
         };
         let first_pending = rotation.pending.first();
-        let first_pending = first_pending.map_or(String::new(), pending_text);
+        let first_pending = first_pending.map_or(String::new(), |node| format!("node {} {}", node.hostname, node.reason));
         let (done, total) = (rotation.rotated() as u64, rotation.nodes as u64);
         progress.show(done, total, &first_pending);
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
@@ -249,14 +249,6 @@ async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-fn pending_text(node: &PendingNode) -> String {
-    let name = match node.hostname.as_str() {
-        "" => &node.node_id,
-        name => name,
-    };
-    format!("node {name} {}", node.reason)
 }
 
 async fn show(context: &mut Context) -> anyhow::Result<()> {
