@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 
 use swarm_manager::api::network::NetworkConfig;
+use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::cli::connect::DEFAULT_SOCKET;
 use swarm_manager::cli::unlock::{self, UnlockArgs};
 use swarm_manager::docker_api::ListenerSetting;
@@ -237,8 +238,8 @@ pub struct NodeFlags {
     #[arg(long, value_name = "KEY=VALUE", hide = true)]
     pub sim: Vec<String>,
     /// Initial availability: active, pause or drain
-    #[arg(long, default_value = "active")]
-    pub availability: String,
+    #[arg(long, default_value = "active", value_parser = availability)]
+    pub availability: Availability,
     #[command(flatten)]
     pub network: NetworkFlags,
     /// Duration of a raft tick
@@ -272,6 +273,10 @@ fn loopback_address(text: &str) -> anyhow::Result<std::net::SocketAddr> {
         "the status page has no authentication; use a loopback address and an SSH tunnel"
     );
     Ok(address)
+}
+
+fn availability(text: &str) -> Result<Availability, &'static str> {
+    Availability::from_str_name(&text.to_uppercase()).ok_or("expected active, pause or drain")
 }
 
 const NETWORK_HEADING: &str = "Networks (new cluster only)";
@@ -318,8 +323,8 @@ pub struct BackupFlags {
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration, requires = "backup_dir")]
     pub backup_interval: Duration,
     /// Number of backups to keep; older ones are deleted after a scheduled backup is verified
-    #[arg(long, default_value_t = 7, requires = "backup_dir")]
-    pub backup_keep: u32,
+    #[arg(long, default_value = "7", requires = "backup_dir")]
+    pub backup_keep: std::num::NonZeroUsize,
     /// File with the passphrase that encrypts backups; read before each backup
     #[arg(long, requires = "backup_dir")]
     pub backup_passphrase_file: Option<PathBuf>,
@@ -371,7 +376,8 @@ mod tests {
             let help = flag.get_help().unwrap().to_string();
             assert!(!help.contains("executor"), "--{name}: {help}");
             // Parse the flag alone, with the first of these values that suits it.
-            let values = ["", "=1", "=1s", "=127.0.0.1:1", "=10.0.0.0/8"].map(str::to_owned);
+            let values =
+                ["", "=1", "=1s", "=127.0.0.1:1", "=10.0.0.0/8", "=pause"].map(str::to_owned);
             let choices = flag.get_possible_values();
             let choices = choices.iter().map(|value| format!("={}", value.get_name()));
             let matches = values.into_iter().chain(choices).find_map(|value| {

@@ -14,7 +14,6 @@ mod settings;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Context as _;
@@ -23,14 +22,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use args::{Cli, Command, KeyFlags, LogLevel, NodeFlags};
+use args::{Cli, Command, KeyFlags, LogLevel};
 use swarm_manager::cli::output::{error_chain, print_completion};
-use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::daemon::{Daemon, DaemonConfig, run_proxy};
-use swarm_manager::node::{NodeConfig, NodeError, NodeKeys, offline};
+use swarm_manager::node::{NodeConfig, NodeError, offline};
 use swarm_manager::raft::RecoveryRequest;
-use swarm_manager::services::admin::backups::BackupOptions;
 use swarm_manager::spawn::raise_open_files_limit;
 use swarm_manager::storage::dir::state_dir::StateDir;
 
@@ -50,10 +47,7 @@ fn main() -> ExitCode {
     crash::arm_failpoints();
     let cli = match config_file::extend_args(std::env::args_os().collect()) {
         Ok(args) => Cli::parse_from(args),
-        Err(error) => {
-            eprintln!("Error: {error:#}");
-            return ExitCode::from(EXIT_USAGE);
-        }
+        Err(error) => return usage_error(error),
     };
     dispatch(cli).unwrap_or_else(|error| {
         eprintln!("Error: {}", error_chain(&error));
@@ -63,6 +57,12 @@ fn main() -> ExitCode {
         }
         ExitCode::FAILURE
     })
+}
+
+/// Prints an error that a restart would not resolve, and returns its exit code.
+fn usage_error(error: anyhow::Error) -> ExitCode {
+    eprintln!("Error: {}", error_chain(&error));
+    ExitCode::from(EXIT_USAGE)
 }
 
 fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
@@ -95,24 +95,9 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 .build()?;
             runtime.block_on(run_proxy(socket, engine, manager))?;
         }
-        None if cli.check_config => {
-            if let Err(error) = check_config(cli) {
-                eprintln!("Error: {}", error_chain(&error));
-                return Ok(ExitCode::from(EXIT_USAGE));
-            }
-        }
         None => return start_node(cli),
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Builds the configuration as a start does, without opening the state directory or any socket.
-fn check_config(cli: Cli) -> anyhow::Result<()> {
-    settings::validate_flags(&cli.node, &cli.backups)?;
-    settings::backup_options(cli.backups)?;
-    settings::daemon_config(&cli.node)?;
-    CaPassphrases::from_env()?;
-    settings::node_config(cli.node).map(drop)
 }
 
 /// Runs `swarmd` without a subcommand.
@@ -125,12 +110,15 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if let Err(error) = settings::validate_flags(&cli.node, &cli.backups) {
-        eprintln!("Error: {}", error_chain(&error));
-        return Ok(ExitCode::from(EXIT_USAGE));
+        return Ok(usage_error(error));
     }
-    let backups = settings::backup_options(cli.backups)?;
-    let daemon = settings::daemon_config(&cli.node)?;
-    build_runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
+    let request = cli.node.force_new_cluster.then_some(RecoveryRequest::Flag);
+    let configs = settings::load(cli.node, cli.backups, cli.keys.autolock);
+    if cli.check_config {
+        return Ok(configs.map_or_else(usage_error, |_| ExitCode::SUCCESS));
+    }
+    let (daemon, config) = configs?;
+    build_runtime()?.block_on(run_node(daemon, config, request, cli.keys))
 }
 
 /// Builds the runtime, naming its workers `net` and its blocking threads `blocking`. Tokio does not
@@ -174,20 +162,10 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
 
 async fn run_node(
     daemon: DaemonConfig,
-    flags: NodeFlags,
-    backups: BackupOptions,
+    config: NodeConfig,
+    request: Option<RecoveryRequest>,
     keys: KeyFlags,
 ) -> anyhow::Result<ExitCode> {
-    let request = flags.force_new_cluster.then_some(RecoveryRequest::Flag);
-    let config = NodeConfig {
-        backups,
-        keys: NodeKeys {
-            autolock: keys.autolock,
-            unlock_key: None,
-            ca_passphrases: Arc::new(CaPassphrases::from_env()?),
-        },
-        ..settings::node_config(flags)?
-    };
     let daemon = Daemon::new(config, daemon, shutdown_on_signal()?)?;
     let status = daemon.status();
     // The daemon is polled first, so that its sockets are bound before systemd is told it is ready.
@@ -199,10 +177,7 @@ async fn run_node(
     let has_started = !status.borrow().id.is_empty();
     match result {
         // Tell systemd not to retry: the flag would act as soon as the other managers are down.
-        Err(error) if request.is_some() && !has_started => {
-            eprintln!("Error: {}", error_chain(&error));
-            Ok(ExitCode::from(EXIT_USAGE))
-        }
+        Err(error) if request.is_some() && !has_started => Ok(usage_error(error)),
         result => result.map(|()| ExitCode::SUCCESS),
     }
 }

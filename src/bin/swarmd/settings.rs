@@ -9,8 +9,8 @@ use anyhow::{Context as _, bail};
 use crate::args::{BackupFlags, ExecutorName, GossipMode, NodeFlags};
 use swarm_manager::agent::exec::Executor;
 use swarm_manager::agent::exec::sim::Plan;
-use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::docker_api::{ListenAddress, ListenerSetting};
+use swarm_manager::identity::CaPassphrases;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
 use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeKeys};
@@ -19,16 +19,26 @@ use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 /// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Builds the daemon's configuration. See [`api_socket`] for when this may be called.
-pub fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
+/// Builds the configuration of the daemon and its node, without opening the state directory or any
+/// socket. See [`api_socket`] for when this may be called.
+pub fn load(
+    flags: NodeFlags,
+    backups: BackupFlags,
+    autolock: bool,
+) -> anyhow::Result<(DaemonConfig, NodeConfig)> {
     let api_socket = |setting| api_socket(setting, flags.docker_api_group.as_deref());
     let api_sockets = flags.listen_docker_api.iter().cloned().map(api_socket);
-    Ok(DaemonConfig {
+    let daemon = DaemonConfig {
         wait_for_init: flags.wait_for_init,
         api_sockets: api_sockets.collect::<anyhow::Result<_>>()?,
         engine_socket: flags.pair_engine.clone(),
         engine_unit: flags.pair_engine_unit.clone(),
-    })
+    };
+    let mut node = node_config(flags)?;
+    node.backups = backup_options(backups)?;
+    node.keys.autolock = autolock;
+    node.keys.ca_passphrases = CaPassphrases::from_env()?.into();
+    Ok((daemon, node))
 }
 
 /// Describes a Docker API socket. Must run before any thread is started, because taking the socket
@@ -83,10 +93,6 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
         bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
     }
-    if backups.backup_keep == 0 {
-        bail!("--backup-keep must be at least 1");
-    }
-    parse_availability(&flags.availability)?;
     flags.network.config()?;
     executor(flags).map(drop)
 }
@@ -107,7 +113,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     }
     Ok(NodeConfig {
         listen_remote,
-        availability: parse_availability(&flags.availability)?,
+        availability: flags.availability,
         network: flags.network.config()?,
         executor: executor(&flags)?,
         state_dir: flags.state_dir,
@@ -129,7 +135,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     })
 }
 
-pub fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
+fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
     let interval = flags.backup_interval;
     let absolute = |path: PathBuf| {
         std::path::absolute(&path).with_context(|| format!("cannot use {}", path.display()))
@@ -142,7 +148,7 @@ pub fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
         interval: (flags.backup_dir.is_some() && !interval.is_zero()).then_some(interval),
         directory: flags.backup_dir.map(absolute).transpose()?,
         command: flags.backup_command,
-        keep: flags.backup_keep as usize,
+        keep: flags.backup_keep.get(),
         passphrase_file: flags.backup_passphrase_file.map(absolute).transpose()?,
     })
 }
@@ -153,15 +159,6 @@ fn executor(flags: &NodeFlags) -> anyhow::Result<Executor> {
         ExecutorName::Process => Executor::Process,
         ExecutorName::Sim => Executor::Sim(Plan::with_settings(&flags.sim)?.into()),
     })
-}
-
-fn parse_availability(text: &str) -> anyhow::Result<Availability> {
-    match text {
-        "active" => Ok(Availability::Active),
-        "pause" => Ok(Availability::Pause),
-        "drain" => Ok(Availability::Drain),
-        other => bail!("invalid --availability {other:?}: active, pause or drain"),
-    }
 }
 
 /// Resolves a group name or number to its ID.

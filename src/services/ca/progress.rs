@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use super::rotation::Issuer;
-use crate::api::{naming, pair};
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, Node};
+use crate::api::{naming, pair};
 
 /// The progress of a root rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]

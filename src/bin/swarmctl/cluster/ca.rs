@@ -238,7 +238,9 @@ async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> 
             return print_text(&format!("The root CA is {}\n", root.ca_cert_hash));
         };
         let first_pending = rotation.pending.first();
-        let first_pending = first_pending.map_or(String::new(), |node| format!("node {} {}", node.hostname, node.reason));
+        let first_pending = first_pending.map_or(String::new(), |node| {
+            format!("node {} {}", node.hostname, node.reason)
+        });
         let (done, total) = (rotation.rotated() as u64, rotation.nodes as u64);
         progress.show(done, total, &first_pending);
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
