@@ -55,12 +55,9 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     warn_if_ca_passphrase_missing(backup.manifest());
     let staging =
         ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
-    let members = backup
-        .manifest()
-        .members
-        .iter()
-        .map(|member| &member.address);
-    let addresses = [&backup.manifest().address].into_iter().chain(members);
+    let manifest = backup.manifest();
+    let members = manifest.members.iter().map(|member| &member.address);
+    let addresses = [&manifest.address].into_iter().chain(members);
     let addresses = Vec::from_iter(addresses.filter_map(|address| address.parse().ok()));
     let adopted = adopt_address(staging.path(), &addresses)?;
     staging.commit()?;
