@@ -67,18 +67,22 @@ add_host() {
     tar -C "$work/image" -c . | on "$1" docker -H "unix://$3" import - busybox >/dev/null
 }
 
+# start_swarmd FLAG...
+# shellcheck disable=SC2120 # Only some scripts pass flags.
 start_swarmd() {
     spawn manager swarmd --state-dir "$work/swarmd" --wait-for-init \
-        --listen-docker-api /run/docker.sock --pair-engine /run/docker-engine.sock
+        --listen-docker-api /run/docker.sock --pair-engine /run/docker-engine.sock \
+        --listen-docker-api /run/swarmd-view/docker.sock,role=view "$@"
     # shellcheck disable=SC2034 # For the scripts that source this file.
     swarmd_pid=$!
     retry on manager docker version
 }
 
-# Creates the host "manager", where swarmd waits for `docker swarm init`.
+# add_manager FLAG...: creates the host "manager", where swarmd waits for `docker swarm init`.
+# shellcheck disable=SC2120
 add_manager() {
     add_host manager 192.0.2.1 /run/docker-engine.sock
-    start_swarmd
+    start_swarmd "$@"
 }
 
 add_worker() { add_host worker 192.0.2.2 /run/docker.sock; }

@@ -119,7 +119,8 @@ fn tcp_address(address: &str, options: &mut Options) -> anyhow::Result<ListenAdd
     let parts = address.rsplit_once(':');
     let parts = parts.filter(|(_, port)| port.parse::<u16>().is_ok());
     let (host, port) = parts.context("the address needs a port, as in tcp://0.0.0.0:2376")?;
-    let host = if host.is_empty() { "0.0.0.0" } else { host };
+    // As for an Engine.
+    let host = if host.is_empty() { "127.0.0.1" } else { host };
     let mut file = |key: &str| {
         let path = options.take_one(key)?.map(PathBuf::from);
         path.with_context(|| format!("tcp:// needs {key}=FILE: TCP is served only with TLS"))
@@ -163,7 +164,7 @@ mod tests {
         assert_eq!([stacks.join(" "), networks.join(" ")], ["a b", "n"]);
 
         let tls = parse("tcp://:2376,cacert=a,cert=b,key=c");
-        assert_eq!(tls.address.to_string(), "tcp://0.0.0.0:2376");
+        assert_eq!(tls.address.to_string(), "tcp://127.0.0.1:2376");
     }
 
     #[test]

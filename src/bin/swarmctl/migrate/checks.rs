@@ -64,7 +64,7 @@ pub struct Inventory {
     pub volumes: Vec<String>,
     /// Descriptions of the stored protobuf fields that `swarmd` does not know.
     pub unknown_fields: Vec<String>,
-    /// The TCP addresses at which this host's Engine serves the Docker API.
+    /// The TCP listeners of this host's Engine, as values of `--listen-docker-api`.
     pub tcp_listeners: Vec<String>,
     /// The IDs of all nodes whose certificates `swarmd` rejects; `None` if they were not listed.
     pub removed_nodes: Option<Vec<String>>,
@@ -185,7 +185,8 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         Severity::Risk,
         "this host's Engine would stop serving swarm commands at",
         inventory.tcp_listeners.clone(),
-        "Move its clients to DOCKER_HOST=ssh://HOST. Run this check on every manager.",
+        "Remove each listener from the Engine, and add it as printed to `listen-docker-api` in \
+         /etc/swarmd/swarmd.toml. Its clients need certificates. Run this check on every manager.",
     );
     let managers = node_names(state, is_manager);
     let has_no_margin = managers.len() < 3;

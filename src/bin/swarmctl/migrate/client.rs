@@ -119,7 +119,7 @@ impl Client {
         })
     }
 
-    /// Lists the TCP addresses in the flags and the `daemon.json` of this host's Engine, which its
+    /// Lists the TCP listeners in the flags and the `daemon.json` of this host's Engine, which its
     /// API does not report. Returns `None` if that Engine is not a manager.
     async fn tcp_listeners(&self) -> Option<Vec<String>> {
         let socket = tokio::net::UnixStream::connect(&self.engine_socket)
@@ -127,23 +127,10 @@ impl Client {
             .ok()?;
         let process = format!("/proc/{}", socket.peer_cred().ok()?.pid()?);
         let flags = std::fs::read_to_string(format!("{process}/cmdline")).ok()?;
-        let flags = flags.split(['\0', '=']);
-        let path = flags
-            .clone()
-            .skip_while(|flag| *flag != "--config-file")
-            .nth(1);
+        let path = flag_values(&flags, "--config-file").last();
         let config = std::fs::read(path.unwrap_or("/etc/docker/daemon.json")).unwrap_or_default();
-        let config: serde_json::Value = serde_json::from_slice(&config).unwrap_or_default();
-        let hosts = config["hosts"].as_array().into_iter().flatten();
-        let values = flags.clone().zip(flags.skip(1));
-        let values = values.filter_map(|(flag, value)| match flag {
-            "-H" | "--host" => Some(value),
-            _ => flag.strip_prefix("-H"),
-        });
-        let hosts = values.chain(hosts.filter_map(serde_json::Value::as_str));
-        // An address without a scheme is TCP too.
-        let is_tcp = |host: &&str| !host.starts_with("fd://") && !host.starts_with("unix://");
-        Some(hosts.filter(is_tcp).map(str::to_owned).collect())
+        let config = serde_json::from_slice(&config).unwrap_or_default();
+        Some(listener_settings(&flags, &config))
     }
 
     /// Lists the IDs of removed nodes, or returns `None` if an Engine serves the request or leads.
@@ -224,4 +211,38 @@ impl Client {
         self.control().update_node(request).await?;
         Ok(())
     }
+}
+
+/// Returns the values of a flag in a command line whose arguments end with NUL.
+fn flag_values<'a>(flags: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
+    let words = flags.split(['\0', '=']);
+    let pairs = words.clone().zip(words.skip(1));
+    pairs.filter_map(move |(flag, next)| match flag.strip_prefix(name)? {
+        "" => Some(next),
+        attached => (name == "-H").then_some(attached),
+    })
+}
+
+/// Returns the values of `--listen-docker-api` that replace the TCP listeners of an Engine with this
+/// command line and `daemon.json`.
+pub(super) fn listener_settings(flags: &str, config: &serde_json::Value) -> Vec<String> {
+    let defaults = [("cacert", "ca"), ("cert", "cert"), ("key", "key")];
+    let files = defaults.map(|(option, default)| {
+        let given = flag_values(flags, &format!("--tls{option}")).last();
+        match given.or(config[format!("tls{option}")].as_str()) {
+            Some(path) => format!("{option}={path}"),
+            None => format!("{option}=/root/.docker/{default}.pem"),
+        }
+    });
+    let hosts = config["hosts"].as_array().into_iter().flatten();
+    let hosts = hosts.filter_map(serde_json::Value::as_str);
+    let hosts = hosts.chain(flag_values(flags, "-H").chain(flag_values(flags, "--host")));
+    // An address without a scheme is TCP too.
+    let addresses = hosts.map(|host| host.trim_start_matches("tcp://"));
+    let settings = addresses.filter(|a| !a.contains("://")).map(|address| {
+        let has_port = address.contains(':') && !address.ends_with(']');
+        let port = if has_port { "" } else { ":2376" };
+        format!("tcp://{address}{port},{}", files.join(","))
+    });
+    settings.collect()
 }

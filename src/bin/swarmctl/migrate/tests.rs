@@ -339,3 +339,17 @@ fn authorization_plugins_and_tcp_listeners_are_risks() {
         ]
     );
 }
+
+#[test]
+fn engine_listeners_become_valid_settings() {
+    let flags = "dockerd -H fd:// -Htcp://0.0.0.0:2400 --host=[::1] --tlsverify --tlscacert /ca ";
+    let config = serde_json::json!({ "hosts": ["unix:///s", "tcp://"], "tlskey": "/key" });
+    let settings = super::client::listener_settings(&flags.replace(' ', "\0"), &config);
+    let files = "cacert=/ca,cert=/root/.docker/cert.pem,key=/key";
+    let expected = [":2376", "0.0.0.0:2400", "[::1]:2376"].map(|a| format!("tcp://{a},{files}"));
+    assert_eq!(settings, expected);
+    for setting in settings {
+        let parsed = setting.parse::<swarm_manager::docker_api::ListenerSetting>();
+        assert_eq!(parsed.unwrap().scope, None);
+    }
+}
