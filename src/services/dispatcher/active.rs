@@ -23,9 +23,9 @@ use super::counters::Counters;
 use super::local_path::UNLOCK_GRACE;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
-    AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, PeriodInUse, RECONNECT_TIME,
-    RECONNECT_TIME_PER_NODE, REVISION_PERIOD, REVISIONS_MAX, Settings, grace_from_label,
-    heartbeat_period, jittered_period,
+    AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, NODE_CHANGES_MAX, PeriodInUse,
+    RECONNECT_TIME, RECONNECT_TIME_PER_NODE, REVISIONS_MAX, Settings, WRITE_PERIOD,
+    grace_from_label, heartbeat_period, jittered_period,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -85,6 +85,8 @@ pub(crate) struct ActiveTerm {
     pub pacer: Pacer,
     /// Limits each node's revisions of task statuses.
     pub revisions: RateLimiter,
+    /// Limits the changes that each node makes to itself by resuming its session.
+    pub node_changes: RateLimiter,
     /// Limits concurrent registrations.
     pub registration_permits: Arc<Semaphore>,
     /// Limits the blocking threads that assignment streams use.
@@ -120,7 +122,8 @@ impl ActiveTerm {
             assignment_load_permits: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
             registration_permits: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
-            revisions: RateLimiter::new(REVISIONS_MAX, REVISION_PERIOD),
+            revisions: RateLimiter::new(REVISIONS_MAX, WRITE_PERIOD),
+            node_changes: RateLimiter::new(NODE_CHANGES_MAX, WRITE_PERIOD),
             settings,
             registry,
             writer,

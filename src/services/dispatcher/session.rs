@@ -27,6 +27,7 @@ use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
 use crate::identity::Caller;
 use crate::services::node_limits::truncate_description;
+use crate::services::server::quota::Holder;
 use crate::storage::{Action, EventBatch, Interest, RecvError, Store, Subscription, Table};
 
 /// Starts a session stream.
@@ -306,10 +307,16 @@ impl ActiveTerm {
             description: registration.description.clone(),
             ..NodeUpdate::ready()
         };
-        let changes_node = updated_node(&node, &update).is_some();
-        let (request_number, is_resuming) = self.admit(&registration, changes_node)?;
-        if registration.is_truncated && changes_node {
-            tracing::warn!(node_id, "node description is too large; truncated it");
+        let (request_number, is_resuming) = self.admit(&registration)?;
+        if updated_node(&node, &update).is_some() {
+            let holder = Some(Holder::Node(node_id.to_owned()));
+            if is_resuming && self.node_changes.blocked_until(&holder).is_some() {
+                return Err(DispatcherError::TooManyRegistrations(node_id.to_owned()));
+            }
+            self.node_changes.charge(&holder, 1);
+            if registration.is_truncated {
+                tracing::warn!(node_id, "node description is too large; truncated it");
+            }
         }
         // If two processes share the node's identity, the stored address and description are kept.
         if let Some(duplicate_host) = self.duplicate_host(&registration).filter(|_| !is_resuming) {
@@ -338,12 +345,8 @@ impl ActiveTerm {
 
     /// Applies the rate limit to a request and extends the node's deadline. Returns the request's
     /// sequence number and whether it resumes the current session. A resuming request is exempt
-    /// from the rate limit unless it changes the stored node.
-    fn admit(
-        &self,
-        registration: &Registration,
-        changes_node: bool,
-    ) -> Result<(u64, bool), DispatcherError> {
+    /// from this limit.
+    fn admit(&self, registration: &Registration) -> Result<(u64, bool), DispatcherError> {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let period = self.settings.rate_limit_period;
         let node_id = registration.node_id.as_str();
@@ -352,7 +355,7 @@ impl ActiveTerm {
             let is_resuming = registry
                 .heartbeat(node_id, &registration.session_id, deadline)
                 .is_ok();
-            if !is_resuming || changes_node {
+            if !is_resuming {
                 registry
                     .admit(node_id, Instant::now(), period, deadline)
                     .inspect_err(|_| self.counters.registrations_refused.add(1))?;

@@ -35,7 +35,10 @@ pub(crate) const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 /// The most task statuses that a node may revise in a period without advancing their states, as an
 /// Engine does for all its tasks after a restart.
 pub(crate) const REVISIONS_MAX: usize = 2_000;
-pub(crate) const REVISION_PERIOD: Duration = Duration::from_secs(60);
+/// The most changes of a node's description or address in a period. A root CA rotation takes three.
+pub(crate) const NODE_CHANGES_MAX: usize = 20;
+/// The period of [`REVISIONS_MAX`] and [`NODE_CHANGES_MAX`].
+pub(crate) const WRITE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Number of heartbeat periods without a heartbeat after which a node is marked down.
 pub(crate) const GRACE_PERIODS: u32 = 3;

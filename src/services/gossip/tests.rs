@@ -322,7 +322,7 @@ fn key_holder_cannot_inflate_the_state_that_is_sent() {
     let now = Instant::now();
     let mut member = Swim::new(addr(1), now);
     // The largest announcements that are accepted are among these.
-    for (number, padding) in (0..wire::MEMBERS_MAX).zip([0, 48, 64, 1200].into_iter().cycle()) {
+    for (number, padding) in (0..12_000).zip([0, 48, 64, 1200].into_iter().cycle()) {
         let node_name = format!("{number:032}");
         let alive = Alive {
             incarnation: u32::MAX,

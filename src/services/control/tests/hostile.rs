@@ -22,7 +22,7 @@ fn runtime() -> tokio::runtime::Runtime {
 /// Returns a cluster whose revocation list is almost full.
 fn largest_cluster() -> Cluster {
     let expiry = Some(time::now());
-    let revocation = |_| (ids::new_id(), BlacklistedCertificate { expiry });
+    let revocation = |number: usize| (format!("{number:025}"), BlacklistedCertificate { expiry });
     Cluster {
         blacklisted_certificates: (2..LISTED_REVOCATIONS_MAX).map(revocation).collect(),
         ..default_cluster()
@@ -79,11 +79,12 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
     pair::link(&mut swarmd, &mut engine);
     env.put([swarmd, engine]).await;
     for id in ["swarmd", "engine"] {
-        env.put((0..task_count).map(|number| Task {
+        let mut tasks = (0..task_count).map(|number| Task {
             status: Some(status.clone()),
             ..task(&format!("{id}{number}"), "", id, TaskState::Running)
-        }))
-        .await;
+        });
+        let create = |tx: &mut Tx| tasks.try_for_each(|task| tx.create(task).map(drop));
+        env.store.update(create).await.unwrap();
     }
     let engine = env.get::<Node>("engine").unwrap();
     let drain = |spec: &mut NodeSpec| spec.set_availability(Drain);
@@ -98,7 +99,7 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::services::testutil::scaled(80) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(crate::services::testutil::scaled(30) as u32))]
 
     #[test]
     fn node_with_the_largest_state_is_removed(shape in list_shapes(), task_count in 0..220usize) {

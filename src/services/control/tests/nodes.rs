@@ -448,7 +448,13 @@ async fn removal_record_is_purged_with_its_revocation() {
         let listed = cluster.blacklisted_certificates.keys();
         let listed: Vec<&str> = listed.map(String::as_str).collect();
         assert_eq!(listed, [id]);
-        let records = env.all::<Resource>();
+        let mut records = env.all::<Resource>();
+        assert!(
+            records
+                .iter()
+                .any(|record| record.id == "network-key-rotation")
+        );
+        records.retain(|record| record.kind == "swarmmanager.removed-node");
         let recorded: Vec<&str> = records.iter().map(|record| record.id.as_str()).collect();
         assert_eq!(recorded, [id]);
     }

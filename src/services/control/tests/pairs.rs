@@ -151,7 +151,9 @@ async fn node_update_cannot_forge_or_drop_a_pair() {
 async fn merged_update_sends_the_role_to_swarmd_atomically() {
     let env = paired_cluster().await;
     let roles = || ["m1", "e1"].map(|id| stored_spec(&env, id).desired_role());
-    let stale_demotion = update_request(&env, "e1", NodeSpec::default());
+    let mut paused = NodeSpec::default();
+    paused.set_availability(node_spec::Availability::Pause);
+    let stale_demotion = update_request(&env, "e1", paused);
     for role in [Manager, Worker, Manager] {
         let spec = NodeSpec {
             desired_role: role as i32,

@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 
-use super::settings::REVISIONS_MAX;
+use super::settings::{NODE_CHANGES_MAX, REVISIONS_MAX, WRITE_PERIOD};
 use super::*;
 use crate::services::node_limits::NAME_BYTES_MAX;
 use crate::services::node_limits::tests::{
@@ -58,7 +58,7 @@ async fn resuming_with_new_descriptions_is_rate_limited() {
     let harness = Harness::leading(Settings::default(), NODES).await;
     let (session_id, _feed) = harness.register("n1").await;
     let before = harness.log_entry_count();
-    for attempt in 0..200 {
+    for attempt in 0..3 * NODE_CHANGES_MAX {
         let description = description_of(&format!("host{attempt}"));
         if let Err(status) = harness.session("n1", &session_id, description).await {
             assert_eq!(status.code(), Code::Unavailable);
@@ -67,8 +67,16 @@ async fn resuming_with_new_descriptions_is_rate_limited() {
         harness.session("n1", &session_id, None).await.unwrap();
         tokio::time::sleep(millis(100)).await;
     }
-    // Three in each of three periods, less the first registration.
-    assert_eq!(harness.log_entry_count() - before, 8);
+    // The first registration counts too.
+    assert_eq!(harness.log_entry_count() - before, NODE_CHANGES_MAX - 1);
+    for _ in 0..WRITE_PERIOD.as_secs() {
+        harness.heartbeat("n1", &session_id).await.unwrap();
+        tokio::time::sleep(seconds(1)).await;
+    }
+    let resumed = harness
+        .session("n1", &session_id, description_of("later"))
+        .await;
+    assert_eq!(next(&mut resumed.unwrap()).await.session_id, session_id);
 }
 
 #[tokio::test(start_paused = true)]

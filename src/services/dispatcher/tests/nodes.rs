@@ -264,7 +264,7 @@ async fn resumed_session_keeps_id_and_skips_rate_limit() {
     let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let first = harness.session("n1", "", description_of("old")).await;
     let session_id = next(&mut first.unwrap()).await.session_id;
-    for number in 0..20 {
+    for number in 0..10 {
         let hostname = format!("host-{number}");
         let mut feed = harness
             .session("n1", &session_id, description_of(&hostname))
@@ -276,7 +276,7 @@ async fn resumed_session_keeps_id_and_skips_rate_limit() {
         assert_eq!(description.hostname, hostname);
     }
     let description = harness.get::<Node>("n1").description.clone();
-    assert_eq!(description, description_of("host-19"));
+    assert_eq!(description, description_of("host-9"));
     let report = harness.dispatcher.node_report("n1").unwrap();
     assert!(report.registered);
     assert_eq!(report.sessions.len(), 1);
