@@ -6,13 +6,12 @@ use serde_json::Value;
 use similar::TextDiff;
 use tempfile::TempDir;
 
-use super::output::{Row, object_json, sanitize};
+use super::output::{message_json, object_json, sanitize, table};
 use super::passphrase::PassphraseArgs;
 use super::progress::ByteProgress;
 use super::unlock::UnlockArgs;
-use crate::api::admin::{GetHistoryDiffResponse, HistoryPoint, HistoryRecord, ListHistoryRequest};
+use crate::api::admin::*;
 use crate::api::time;
-use crate::cells;
 use crate::identity::NodeKey;
 use crate::services::history::{actor_text, query};
 use crate::storage::backup::{self, Backup};
@@ -21,11 +20,15 @@ use crate::storage::inspect::Inspection;
 use crate::storage::store::ReadTx;
 use crate::storage::{AnyObject, RaftStoreOptions};
 
+const COLUMNS: [&str; 7] = [
+    "INDEX", "TIME", "ACTOR", "VIA", "CHANGE", "OBJECT", "DETAIL",
+];
+
 /// The selection of changes to list.
 #[derive(clap::Args)]
 pub struct ListArgs {
     /// NAME or KIND/NAME, where KIND is service, secret, config, network, node, cluster or token
-    pub object: Option<String>,
+    object: Option<String>,
     /// Only the objects of this stack
     #[arg(long, value_name = "NAME")]
     stack: Option<String>,
@@ -47,13 +50,19 @@ impl ListArgs {
         }
     }
 
-    /// Converts the listed records to rows, oldest first. Notes on standard error if they reach the
-    /// limit.
-    pub fn rows(&self, records: Vec<HistoryRecord>) -> Vec<ChangeRow> {
+    /// Renders the listed records, oldest first, as a table and as JSON. Notes on standard error if
+    /// they reach the limit.
+    pub fn render(&self, records: &[HistoryRecord]) -> anyhow::Result<(String, Value)> {
         if records.len() == self.limit as usize {
             eprintln!("Showing the newest {} changes; see --limit.", self.limit);
         }
-        records.into_iter().rev().map(ChangeRow::from).collect()
+        let records = records.iter().rev();
+        let to_json = |record| message_json("swarmmanager.v1.HistoryRecord", record);
+        let json = records
+            .clone()
+            .map(to_json)
+            .collect::<anyhow::Result<_>>()?;
+        Ok((table(&COLUMNS, records.map(cells)), Value::Array(json)))
     }
 }
 
@@ -62,10 +71,17 @@ impl ListArgs {
 pub struct DiffArgs {
     /// Index or time of the old spec (default: before the last change up to --to)
     #[arg(long, value_name = "INDEX|TIME", value_parser = parse_point)]
-    pub from: Option<HistoryPoint>,
+    from: Option<HistoryPoint>,
     /// Index or time of the new spec (default: now)
     #[arg(long, value_name = "INDEX|TIME", value_parser = parse_point)]
-    pub to: Option<HistoryPoint>,
+    to: Option<HistoryPoint>,
+}
+
+impl DiffArgs {
+    pub fn request(&self, object: String) -> GetHistoryDiffRequest {
+        let (from, to) = (self.from, self.to);
+        GetHistoryDiffRequest { object, from, to }
+    }
 }
 
 /// Parses an index, an RFC 3339 time (UTC if it has no offset), or a duration before now.
@@ -81,77 +97,32 @@ pub fn parse_point(text: &str) -> Result<HistoryPoint, String> {
     Ok(HistoryPoint { index: 0, time })
 }
 
-/// One change in a list.
-#[derive(serde::Serialize)]
-pub struct ChangeRow {
-    index: u64,
-    time: String,
-    actor: String,
-    user: String,
-    host: String,
-    node_id: String,
-    listener: String,
-    change: String,
-    kind: String,
-    name: String,
-    id: String,
-    stack: String,
-    detail: String,
+/// Returns a record's row in a table with [`COLUMNS`].
+fn cells(record: &HistoryRecord) -> Vec<String> {
+    let listener = record.actor.as_ref().map_or("-", |actor| &actor.listener);
+    let restore = if record.by_restore { "by restore" } else { "" };
+    vec![
+        record.index.to_string(),
+        time::rfc3339_secs(record.time.unwrap_or_default().seconds),
+        actor_text(record),
+        listener.to_owned(),
+        record.verb.clone(),
+        format!("{}/{}", record.kind, record.name),
+        format!("{} {restore}", record.summary).trim().to_owned(),
+    ]
 }
 
-impl From<HistoryRecord> for ChangeRow {
-    fn from(record: HistoryRecord) -> ChangeRow {
-        let actor = record.actor.clone().unwrap_or_default();
-        let detail = [&*record.summary, "by restore"];
-        let detail = detail[..=usize::from(record.by_restore)].join(" ");
-        ChangeRow {
-            index: record.index,
-            time: time::rfc3339_secs(record.time.unwrap_or_default().seconds),
-            actor: actor_text(&record),
-            user: actor.user,
-            host: record.host,
-            node_id: actor.node_id,
-            listener: actor.listener,
-            change: record.verb,
-            kind: record.kind,
-            name: record.name,
-            id: record.object_id,
-            stack: record.stack,
-            detail: detail.trim_start().to_owned(),
-        }
-    }
-}
-
-impl Row for ChangeRow {
-    const COLUMNS: &'static [&'static str] = &[
-        "INDEX", "TIME", "ACTOR", "VIA", "CHANGE", "OBJECT", "DETAIL",
-    ];
-
-    fn cells(&self) -> Vec<String> {
-        let object = format!("{}/{}", self.kind, self.name);
-        cells![
-            self.index,
-            self.time,
-            self.actor,
-            self.listener,
-            self.change,
-            object,
-            self.detail
-        ]
-    }
-}
-
-/// Renders two states as a unified diff of their specs in YAML. `redact` may edit each spec.
-pub fn diff_text(
+/// Renders two states as a unified diff of their specs in YAML, and as JSON that holds the diff.
+/// `redact` may edit each spec.
+pub fn render_diff(
     states: &GetHistoryDiffResponse,
     redact: impl Fn(&mut Value),
-) -> anyhow::Result<String> {
+) -> anyhow::Result<(String, Value)> {
     let render = |record: &Option<HistoryRecord>| -> anyhow::Result<(String, String)> {
         let Some(record) = record else {
             return Ok(("(none)".to_owned(), String::new()));
         };
-        let row = ChangeRow::from(record.clone());
-        let header = row.cells().join(" ").trim_end().to_owned();
+        let header = cells(record).join(" ").trim_end().to_owned();
         let Some(object) = query::object_of(record) else {
             return Ok((header, String::new()));
         };
@@ -172,7 +143,8 @@ pub fn diff_text(
     let hunks = diff.unified_diff().to_string();
     let headers = [format!("--- {old_header}"), format!("+++ {new_header}")];
     let lines = headers.iter().map(String::as_str).chain(hunks.lines());
-    Ok(lines.map(|line| sanitize(line) + "\n").collect())
+    let text: String = lines.map(|line| sanitize(line) + "\n").collect();
+    Ok((text.clone(), serde_json::json!({ "diff": text })))
 }
 
 /// Runs `read` on the state in a backup or in the directory of a stopped manager. A sealed backup is
@@ -240,7 +212,7 @@ mod tests {
             })
         };
         let (from, to) = (state("same\nold\n"), state("same\nnew\n"));
-        let text = diff_text(&GetHistoryDiffResponse { from, to }, |_| {}).unwrap();
+        let (text, _) = render_diff(&GetHistoryDiffResponse { from, to }, |_| {}).unwrap();
         let changed = text
             .lines()
             .skip(2)

@@ -2,7 +2,7 @@
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
-use crate::harness::{TIMEOUT, engine_available, pair};
+use crate::harness::{TIMEOUT, assert_contains, engine_available, pair};
 
 const NODES: &str = "docker node ls --format {{.Hostname}}:{{.Status}} | xargs";
 const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
@@ -58,10 +58,13 @@ fn migration_and_revert_restart_no_container() {
     manager.sh("echo kept | docker config create migrated -");
 
     let socket = manager.engine.control_socket();
-    manager.sh(&format!(
-        "swarmctl migrate revert {BACKUPS} --engine-control-socket {}",
+    let output = manager.sh(&format!(
+        "swarmctl migrate revert {BACKUPS} --engine-control-socket {} 2>&1",
         socket.display()
     ));
+    assert_contains(&output, "Docker keeps no history of changes");
+    let history = manager.sh("swarm-db history $(ls -d $STATE-backups/backup-* | tail -n 1)");
+    assert_contains(&history, "config/migrated");
     let on_engine = |script: &str| format!("export DOCKER_HOST=$ENGINE; {script}");
     manager.wait_output(
         &on_engine("docker config ls --format {{.Name}}"),

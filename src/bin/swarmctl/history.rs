@@ -9,8 +9,8 @@ use crate::context::{Context, RESPONSE_BYTES_MAX};
 use swarm_manager::api::admin::history_client::HistoryClient;
 use swarm_manager::api::admin::*;
 use swarm_manager::cells;
-use swarm_manager::cli::history::{DiffArgs, ListArgs, diff_text, parse_point, read_offline};
-use swarm_manager::cli::output::{self, Format, print_json, print_line, print_rows, sanitize};
+use swarm_manager::cli::history::{DiffArgs, ListArgs, parse_point, read_offline, render_diff};
+use swarm_manager::cli::output::{self, Format, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::services::history::query;
@@ -81,31 +81,26 @@ pub async fn run(context: &mut Context, args: Args) -> Result<()> {
     let format = context.format;
     let mut client =
         Client::new(context.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    match args.command {
+    let (text, json) = match args.command {
         None => {
             let response = client.list_history(args.list.request()).await?;
-            print_rows(format, &args.list.rows(response.into_inner().records))
+            args.list.render(&response.get_ref().records)?
         }
         Some(Command::Diff { object, points }) => {
-            let DiffArgs { from, to } = points;
-            let request = GetHistoryDiffRequest { object, from, to };
-            let text = diff_text(client.get_history_diff(request).await?.get_ref(), |_| {})?;
-            match format {
-                Format::Table => output::print_text(&text),
-                Format::Json => print_json(&serde_json::json!({ "diff": text })),
-            }
+            let response = client.get_history_diff(points.request(object)).await?;
+            render_diff(response.get_ref(), |_| {})?
         }
-        Some(Command::Restore(args)) => restore(client, format, args).await,
+        Some(Command::Restore(args)) => return restore(client, format, args).await,
         Some(Command::Purge { object }) => {
             let response = client.purge_history(PurgeHistoryRequest { object }).await?;
             let count = response.into_inner().erased_records;
-            match format {
-                Format::Table => {
-                    print_line(format!("Erased {count} records. Backups keep theirs."))
-                }
-                Format::Json => print_json(&serde_json::json!({ "erased_records": count })),
-            }
+            let text = format!("Erased {count} records. Backups keep theirs.\n");
+            (text, serde_json::json!({ "erasedRecords": count }))
         }
+    };
+    match format {
+        Format::Table => output::print_text(&text),
+        Format::Json => output::print_json(&json),
     }
 }
 

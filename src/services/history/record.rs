@@ -8,14 +8,14 @@ use prost::Message as _;
 use super::retention::Settings;
 use super::{CHANGES, DATA, EXTENSION_ID, SALT_LABEL, id_prefix, stack_of, verb};
 use crate::api::admin::{HistoryRecord, StoredJoinToken};
-use crate::api::ids;
 use crate::api::naming::{VERSION_OF_LABEL, node_display_name};
 use crate::api::task::replicas;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::*;
+use crate::api::{ids, pair};
 use crate::services::records::{self, Record};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
-use crate::storage::{Action, AnyObject, By, Change, StoreError, Tx};
+use crate::storage::{Action, AnyObject, By, Change, StoreError, StoreObject as _, Tx};
 
 /// The part of a transaction that specs and data leave free for records without them. History must
 /// not make a transaction too large.
@@ -30,29 +30,55 @@ pub(crate) fn record(
     author: &HistoryRecord,
     changes: &[Arc<Change>],
 ) -> Result<(), StoreError> {
-    let mut edits: BTreeMap<_, Edit> = BTreeMap::new();
+    let mut edits: BTreeMap<_, (Option<AnyObject>, Option<AnyObject>)> = BTreeMap::new();
     for change in changes {
         let (before, after) = match change.action {
             Action::Create => (None, Some(&change.object)),
             Action::Update => (change.old.as_ref(), Some(&change.object)),
-            // Creating a token deletes expired ones, which is not the client's doing.
-            Action::Remove if change.object.kind().is_some() => continue,
+            Action::Remove if is_removal_implied(tx, &change.object)? => continue,
             Action::Remove => (Some(&change.object), None),
         };
-        let before = before.filter(|object| is_current(object));
-        let after = after.filter(|object| is_current(object));
-        let is_unchanged = before.zip(after).is_some_and(|(a, b)| !differs(a, b));
-        if let Some(subject) = after.or(before).and_then(subject).filter(|_| !is_unchanged) {
-            let edit = edits.entry(subject).or_default();
-            let other = edit.1.filter(|other| other.id() != change.object.id());
-            *edit = (edit.0.or(before), after.or(other));
+        let shown = |object: Option<&AnyObject>| match object.filter(|each| is_current(each)) {
+            Some(AnyObject::Node(node)) if change.action == Action::Update => {
+                host_of(tx, node).map(|host| Some(AnyObject::Node(host)))
+            }
+            object => Ok(object.cloned()),
+        };
+        let (before, after) = (shown(before)?, shown(after)?);
+        let is_unchanged = matches!((&before, &after), (Some(a), Some(b)) if !differs(a, b));
+        let subject = after.as_ref().or(before.as_ref()).and_then(subject);
+        if let Some(subject) = subject.filter(|_| !is_unchanged) {
+            let (first, last) = edits.remove(&subject).unwrap_or_default();
+            let other = last.filter(|other| other.id() != change.object.id());
+            edits.insert(subject, (first.or(before), after.or(other)));
         }
     }
-    for edit in edits.into_values() {
-        record_edit(tx, author, edit)?;
+    for (before, after) in edits.values() {
+        record_edit(tx, author, (before.as_ref(), after.as_ref()))?;
     }
     let mut removals = changes.iter().filter(|each| each.action == Action::Remove);
     removals.try_for_each(|change| retain(tx, &change.object))
+}
+
+/// Returns whether a removal only accompanies another change: that of an expired token when one is
+/// created, or that of a pair's `swarmd` when its Engine is removed.
+fn is_removal_implied(tx: &Tx, object: &AnyObject) -> Result<bool, StoreError> {
+    match Node::from_any(object).and_then(|node| pair::engine_id(node)) {
+        Some(engine_id) => Ok(tx.get::<Node>(engine_id)?.is_none()),
+        None => Ok(object.kind().is_some()),
+    }
+}
+
+/// Returns a node as clients see it. For either half of a pair, that is the Engine with the desired
+/// role of the `swarmd`.
+fn host_of(tx: &Tx, node: &Arc<Node>) -> Result<Arc<Node>, StoreError> {
+    let partner = |id: Option<&str>| id.map_or(Ok(None), |id| tx.get::<Node>(id));
+    let swarmd = partner(pair::hidden_swarmd_id(node))?.unwrap_or(node.clone());
+    let engine = partner(pair::engine_id(node))?.unwrap_or(node.clone());
+    let mut host = Arc::unwrap_or_clone(engine);
+    host.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;
+    pair::unlink(&mut host);
+    Ok(Arc::new(host))
 }
 
 /// Records an automatic rollback, if the service has a history.
@@ -319,8 +345,10 @@ fn stamped(tx: &Tx, mut record: HistoryRecord) -> Result<HistoryRecord, StoreErr
     let (index, time) = tx.stamp().unzip();
     (record.index, record.time) = (index.unwrap_or_default(), time);
     if let Some(actor) = &record.actor {
-        let node = tx.get::<Node>(&actor.node_id)?;
-        record.host = node.map_or_else(|| actor.node_id.clone(), |node| node_display_name(&node));
+        record.host = match tx.get::<Node>(&actor.node_id)? {
+            Some(node) => node_display_name(&*host_of(tx, &node)?),
+            None => actor.node_id.clone(),
+        };
     }
     Ok(record)
 }

@@ -262,12 +262,7 @@ pub(crate) async fn erase(store: &Store, kind: &str, name: &str) -> Result<usize
 
 /// Deletes the whole history.
 pub(crate) async fn erase_all(store: &Store) -> Result<(), StoreError> {
-    let nothing = Settings {
-        bytes: 0,
-        retention: Duration::ZERO,
-        secret_retention: Duration::ZERO,
-        ..Settings::of(None)
-    };
-    Retention::sweep(store, nothing, i64::MAX).await?;
-    delete_prefix(store, HORIZON_ID.to_owned()).await.map(drop)
+    delete_prefix(store, HISTORY_ID_PREFIX.to_owned())
+        .await
+        .map(drop)
 }

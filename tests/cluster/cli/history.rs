@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{assert_contains, output_text, stdout};
+use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
 
 const VALUE: &str = "needle-value";
 const VALUE_BASE64: &str = "bmVlZGxlLXZhbHVl";
@@ -55,18 +55,11 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let spec = sh("ctl service inspect web --format '{{.Spec.TaskTemplate.ContainerSpec.Env}}'");
     assert_contains(&spec, "A=first");
     let changes = node.ctl_json(&["history", "service/web"]);
-    let field = |key: &str| {
-        Vec::from_iter(
-            changes
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|row| row[key].clone()),
-        )
-    };
-    assert_eq!(field("change"), ["create", "update", "scale", "update"]);
-    assert_eq!(field("user")[0], sh("id -un"));
-    assert_eq!(field("listener"), ["control"; 4]);
+    let rows = changes.as_array().unwrap();
+    let verbs = Vec::from_iter(rows.iter().map(|row| row["verb"].clone()));
+    assert_eq!(verbs, ["create", "update", "scale", "update"]);
+    assert_eq!(rows[0]["actor"]["user"], sh("id -un"));
+    assert_eq!(rows[0]["actor"]["listener"], "control");
 
     sh(
         "ctl backup create --dir $PWD/sealed --passphrase-file passphrase
@@ -113,4 +106,23 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let log = node.read_log().join("\n");
     assert_contains(&log, "request refused");
     assert!(!log.contains(VALUE) && !log.contains(VALUE_BASE64));
+}
+
+#[test]
+fn automatic_rollback_is_recorded_without_an_actor() {
+    let node = Swarmd::start(&["--executor=sim"]);
+    let try_sh = shell(&node);
+    try_sh(
+        "ctl service create --name web --update-failure-action rollback --update-monitor 1s web:1
+        ctl service update -d --image web:2 --container-label-add sim.fail.start=1 web",
+    )
+    .unwrap();
+    let rollback = wait_for("the rollback is recorded", TIMEOUT, || {
+        try_sh("ctl history web | grep rollback")
+    });
+    let cells = Vec::from_iter(rollback.split_whitespace().skip(2));
+    assert_eq!(
+        cells,
+        ["-", "-", "rollback", "service/web", "image", "web:1"]
+    );
 }

@@ -4,11 +4,9 @@ use std::io::Write as _;
 
 use super::Outcome;
 use crate::directory::{ReadArgs, reject_docker};
-use crate::print::{self, Format};
+use crate::print;
 use crate::redact::redact;
-use swarm_manager::api::admin::GetHistoryDiffRequest;
-use swarm_manager::cli::history::{DiffArgs, ListArgs, diff_text, read_offline};
-use swarm_manager::cli::output::{self, print_rows};
+use swarm_manager::cli::history::{DiffArgs, ListArgs, read_offline, render_diff};
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::services::history::query;
 
@@ -36,32 +34,19 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let ReadArgs {
-        dir,
-        format,
-        unlock,
-    } = &args.read;
-    reject_docker(dir)?;
-    read_offline(dir, unlock, &args.passphrase, |view| {
+    let (read, request) = (&args.read, args.list.request());
+    reject_docker(&read.dir)?;
+    let (text, json) = read_offline(&read.dir, &read.unlock, &args.passphrase, |view| {
         if !args.diff {
-            let rows = args.list.rows(query::list(view, &args.list.request())?);
-            return match format {
-                Format::Table => print_rows(output::Format::Table, &rows),
-                _ => print::document(*format, &rows),
-            };
+            return args.list.render(&query::list(view, &request)?);
         }
-        let request = GetHistoryDiffRequest {
-            object: args.list.request().object,
-            from: args.points.from,
-            to: args.points.to,
-        };
-        let text = diff_text(&query::diff(view, &request, args.show_secrets)?, |spec| {
+        let request = args.points.request(request.object);
+        render_diff(&query::diff(view, &request, args.show_secrets)?, |spec| {
             if !args.show_secrets {
                 redact(spec, true);
             }
-        })?;
-        let document = serde_json::json!({ "diff": text });
-        print::result(*format, &document, |out| out.write_all(text.as_bytes()))
+        })
     })?;
+    print::result(read.format, &json, |out| out.write_all(text.as_bytes()))?;
     Ok(Outcome::Success)
 }

@@ -441,6 +441,39 @@ async fn cluster_and_node_changes_are_recorded_without_keys() {
 }
 
 #[tokio::test]
+async fn pair_is_recorded_as_one_node() {
+    let f = Fixture::new();
+    let named_node = |id: &str, name: &str, role| {
+        let mut node = node(id, role, node_status::State::Down);
+        node.description.get_or_insert_default().hostname = name.into();
+        node
+    };
+    let mut swarmd = named_node("m1", "host-swarmd", NodeRole::Manager);
+    let mut engine = named_node("e1", "host", NodeRole::Worker);
+    crate::api::pair::link(&mut swarmd, &mut engine);
+    f.put([swarmd, engine]).await;
+    let control = f.control.acting_for(&by("alice", ())).unwrap();
+    let demote = |tx: &mut Tx| -> ControlResult<()> {
+        let mut swarmd = fetch_for_update::<Node>(tx, "m1")?;
+        swarmd
+            .spec
+            .get_or_insert_default()
+            .set_desired_role(NodeRole::Worker);
+        Ok(tx.update(swarmd).map(drop)?)
+    };
+    control.update(demote).await.unwrap();
+    let demotion = f.changes("host").await.remove(1);
+    assert_eq!(history::actor_text(&demotion), "alice@host");
+    assert_eq!(demotion.summary, "WORKER");
+    let remove = |tx: &mut Tx| -> ControlResult<()> {
+        tx.delete::<Node>("m1")?;
+        Ok(tx.delete::<Node>("e1")?)
+    };
+    control.update(remove).await.unwrap();
+    assert_eq!(f.verbs("").await, ["existing", "update", "remove"]);
+}
+
+#[tokio::test]
 async fn limits_delete_the_oldest_records_and_restores_notice() {
     let f = Fixture::new();
     let first = f.set_image("gone", "gone:1").await;
