@@ -84,22 +84,6 @@ pub(crate) fn duration_label(
     }
 }
 
-/// Validates that a label, if it is set, has one of the values in `choices`.
-pub(crate) fn choice_label(
-    annotations: &Annotations,
-    label: &str,
-    choices: &[&str],
-) -> Result<(), Invalid> {
-    match annotations.labels.get(label) {
-        Some(value) if !choices.contains(&value.as_str()) => Err(Invalid(format!(
-            "label {label}: \"{value:.100}\" is not one of {}; did you mean {}?",
-            choices.join(", "),
-            nearest(value, choices.iter().copied())
-        ))),
-        _ => Ok(()),
-    }
-}
-
 /// Returns the candidate with the least edit distance from the first 100 characters of `text`.
 pub(crate) fn nearest<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> &'a str {
     let text = format!("{text:.100}").to_lowercase();

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::types::{Node, NodeRole, TaskSpec};
+use super::validate::nearest;
 
 /// A constraint parse error. The messages match SwarmKit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,10 +99,7 @@ pub fn unknown_key_warning(expression: &str) -> Option<String> {
     ];
     let attributes = attributes.map(|name| format!("node.{name}"));
     let labels = [NODE_LABEL_PREFIX, ENGINE_LABEL_PREFIX].map(|prefix| format!("{prefix}{label}"));
-    let nearest = attributes
-        .into_iter()
-        .chain(labels)
-        .min_by_key(|valid| strsim::levenshtein(&key, valid))?;
+    let nearest = nearest(&key, attributes.iter().chain(&labels).map(String::as_str));
     Some(format!(
         "unknown constraint key {key} matches no node; did you mean {nearest}?"
     ))

@@ -11,7 +11,6 @@ use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::lookup::load_root_ca;
-use super::node::gc::DOWN_NODE_RETENTION_LABEL;
 use super::node::removed::purge_expired_revocations;
 use super::validate::cluster::check_spec;
 use super::{
@@ -20,7 +19,6 @@ use super::{
 };
 use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
 use crate::api::types::*;
-use crate::api::validate;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::keys::ca_key;
 use crate::services::ca::change;
@@ -30,7 +28,6 @@ use crate::services::dispatcher::settings::DEFAULT_HEARTBEAT_PERIOD;
 use crate::services::keys::kek_rotation;
 use crate::services::keys::root_key::ca_keys_mut;
 use crate::services::members::find_engine_manager;
-use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::storage::{By, ReadTx, StoreObject as _, Tx};
 
 const NODES_IN_ERROR_MAX: usize = 10;
@@ -59,9 +56,6 @@ impl ControlService {
         let version = present(request.cluster_version)?;
         let spec = present(request.spec)?;
         check_spec(&spec)?;
-        for label in [DOWN_NODE_RETENTION_LABEL, FAILED_TASK_RETENTION_LABEL] {
-            validate::duration_label(spec.annotations.as_ref(), label)?;
-        }
         let rotation = request.rotation.unwrap_or_default();
         let control = self.clone();
         let write = async move {

@@ -54,8 +54,6 @@ pub(super) fn services_using(
 /// Returns whether `spec` refers to the secret, config or network `id`.
 fn references(spec: &ServiceSpec, id: &str) -> bool {
     let networks = spec.networks.iter().chain(&spec.task().networks);
-    let targets = networks.map(|network| &network.target);
-    task::data_references(spec.task())
-        .chain(targets)
-        .any(|target| target == id)
+    let mut targets = networks.map(|network| &network.target);
+    targets.any(|target| target == id) || task::data_references(spec.task()).any(|data| data == id)
 }

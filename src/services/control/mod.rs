@@ -67,10 +67,9 @@ pub(crate) use node::gc::NodeGc;
 pub(crate) use node::orphans::OrphanSweep;
 pub(crate) use node::removed::removed_node_predicate;
 pub(super) use secret::without_data;
-pub use validate::labels::FALLBACK_LABEL;
+pub use validate::labels::{FALLBACK_LABEL, IMMUTABLE_STACK_DATA_LABEL};
 pub use validate::limits::MAX_REPLICAS_LABEL;
 pub(crate) use validate::service::check as check_service_spec;
-pub use versions::IMMUTABLE_STACK_DATA_LABEL;
 pub(crate) use versions::gc::VersionGc;
 
 /// Response metadata of reads: the raft log index that the response reflects.

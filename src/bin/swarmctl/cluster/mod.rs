@@ -26,8 +26,7 @@ use swarm_manager::cli::output::{
 use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::raft::QuorumStatus;
 use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
-use swarm_manager::services::control::IMMUTABLE_STACK_DATA_LABEL;
-use swarm_manager::services::control::MAX_REPLICAS_LABEL;
+use swarm_manager::services::control::{IMMUTABLE_STACK_DATA_LABEL, MAX_REPLICAS_LABEL};
 use swarm_manager::services::history;
 use swarm_manager::services::monitor::evaluate_status;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;

@@ -171,15 +171,15 @@ impl Kind {
         }
     }
 
-    /// Stores the entry's name and labels and, unless `data` is empty, makes a new version. Returns
-    /// the version that has the name afterwards.
+    /// Stores the entry's name and labels and, unless `data` is empty, makes a new version. The
+    /// entry then describes the version that has the name.
     pub(super) async fn rotate(
         self,
         context: &mut Context,
-        entry: &Entry,
+        entry: &mut Entry,
         data: Vec<u8>,
-    ) -> Result<Entry> {
-        let (id, meta) = if self == Kind::Secret {
+    ) -> Result<()> {
+        (entry.id, entry.meta) = if self == Kind::Secret {
             let request = UpdateSecretRequest {
                 secret_id: entry.id.clone(),
                 secret_version: entry.meta.version,
@@ -200,11 +200,7 @@ impl Kind {
             let config = response.into_inner().config.unwrap_or_default();
             (config.id, config.meta.unwrap_or_default())
         };
-        Ok(Entry {
-            id,
-            meta,
-            ..entry.clone()
-        })
+        Ok(())
     }
 
     /// Returns the ID for a name, ID or ID prefix.

@@ -57,18 +57,18 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             .labels
             .entry(FALLBACK_LABEL.into())
             .or_insert(target.id.clone());
-        target = kind.rotate(context, &target, data).await?;
+        kind.rotate(context, &mut target, data).await?;
     } else if args.rollback {
         let previous = previous_version(&target, &all)
             .with_context(|| format!("cannot roll back {name}: no previous version"))?;
         (target.id, target.meta) = (previous.id.clone(), previous.meta);
         target.labels.remove(FALLBACK_LABEL);
-        target = kind.rotate(context, &target, Vec::new()).await?;
+        kind.rotate(context, &mut target, Vec::new()).await?;
     }
     print_line(&target.id)?;
     switch_services(context, kind, &target, args.wait_timeout).await?;
     if target.labels.remove(FALLBACK_LABEL).is_some() {
-        kind.rotate(context, &target, Vec::new()).await?;
+        kind.rotate(context, &mut target, Vec::new()).await?;
     }
     Ok(())
 }

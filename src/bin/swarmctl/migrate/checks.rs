@@ -297,12 +297,8 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         Severity::Note,
         "Engines cannot change the secrets and configs of stack services",
         inventory.service_names(|service| {
-            let is_in_stack = service
-                .spec()
-                .annotations()
-                .labels
-                .contains_key(STACK_LABEL);
-            is_in_stack && data_references(service.spec().task()).count() > 0
+            let labels = &service.spec().annotations().labels;
+            labels.contains_key(STACK_LABEL) && data_references(service.spec().task()).count() > 0
         }),
         "Deploy their stacks now, as Engines reject old versions. New data then needs a new name.",
     );

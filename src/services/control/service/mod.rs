@@ -97,13 +97,6 @@ impl Scan for ListServicesRequest {
     }
 }
 
-fn new_job_status() -> JobStatus {
-    JobStatus {
-        job_iteration: Some(Version::default()),
-        last_execution: Some(time::now()),
-    }
-}
-
 /// Adds an endpoint's published ports to the port index, which detects conflicts between services.
 /// The index may first have to load all services, so this runs on the blocking pool unless the
 /// endpoint specifies no published port.
@@ -130,12 +123,16 @@ pub(super) fn create(
     let mut service = Service {
         id,
         spec_version: Some(Version::default()),
-        job_status: service::is_job(&spec).then(new_job_status),
+        job_status: service::is_job(&spec).then(JobStatus::default),
         spec: Some(spec),
         ..Default::default()
     };
-    if task::schedule(&service).is_some() {
-        service.job_status.get_or_insert_default().last_execution = None;
+    let is_scheduled = task::schedule(&service).is_some();
+    if let Some(job) = &mut service.job_status {
+        job.job_iteration = Some(Version::default());
+        job.last_execution = (!is_scheduled).then(time::now);
+    }
+    if is_scheduled {
         set_idle(&mut service, time::now());
     }
     let spec = service.spec();

@@ -229,6 +229,7 @@ async fn only_a_forced_update_runs_a_scheduled_job() {
 #[tokio::test]
 async fn deploy_conflicts_with_another_client_but_not_with_a_run() {
     let env = &Fixture::new();
+    env.put([default_cluster()]).await;
     let mut read = env.create(scheduled_job(0)).await;
     for rollback in [Rollback::None, Rollback::Previous] {
         let mut after_run = read.clone();

@@ -4,8 +4,6 @@ use crate::api::types::*;
 use crate::api::validate;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::versions::IMMUTABLE_STACK_DATA_LABEL;
-use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
 
 /// Minimum lifetime of node certificates. One hour leaves enough time for renewal.
 const CERT_EXPIRY_NANOS_MIN: i128 = 3_600 * 1_000_000_000;
@@ -30,13 +28,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
         )));
     }
     super::limits::max_replicas(spec)?; // Checks that the replica limit label parses.
-    validate::choice_label(
-        spec.annotations(),
-        AFFINITY_LABEL,
-        super::labels::AFFINITIES,
-    )?;
-    let booleans = ["true", "false"];
-    validate::choice_label(spec.annotations(), IMMUTABLE_STACK_DATA_LABEL, &booleans)?;
+    super::labels::check_values(spec.annotations())?;
     crate::services::history::check_settings(spec.annotations())?;
     check_raft_ticks(spec)
 }

@@ -1,50 +1,39 @@
-//! The `swarmmanager.*` labels that clients may set on services, secrets and configs.
+//! The `swarmmanager.*` labels that clients may set.
 //!
-//! Any other label with that prefix is rejected, because a misspelled setting would have no effect.
+//! On a service, secret or config, any other label with that prefix is rejected, because a
+//! misspelled setting would have no effect.
 
 use crate::api::task::SCHEDULE_LABEL;
 use crate::api::time;
 use crate::api::types::{Annotations, ServiceSpec};
-use crate::api::validate::{self, Invalid};
+use crate::api::validate::{Invalid, duration_label, nearest};
+use crate::services::control::node::gc::DOWN_NODE_RETENTION_LABEL;
 use crate::services::orchestrator::jobs::cron::Schedule;
+use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
 use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
 
 const PREFIX: &str = "swarmmanager.";
 
+/// Cluster label: if `true`, the secrets and configs of stacks are immutable, as with Docker.
+pub const IMMUTABLE_STACK_DATA_LABEL: &str = "swarmmanager.immutable-stack-data";
+
 /// Label of a secret or config during a rotation: the ID of the last version that worked, which is
 /// not deleted while the label is set.
 pub const FALLBACK_LABEL: &str = "swarmmanager.fallback";
 
-/// The values of [`AFFINITY_LABEL`].
-pub(super) const AFFINITIES: &[&str] = &["prefer", "require", "none"];
-
-/// A label's key, and the function that validates its value, given the annotations and the key.
-type Label = (&'static str, fn(&Annotations, &str) -> Result<(), Invalid>);
-
-const SERVICE_LABELS: &[Label] = &[
-    (DELAY_MAX_LABEL, |annotations, key| {
-        validate::duration_label(Some(annotations), key)
-    }),
-    (SCHEDULE_LABEL, |annotations, key| {
-        let text = annotations.labels.get(key).map_or("", String::as_str);
-        Schedule::check(text, time::now().seconds)
-    }),
-    (AFFINITY_LABEL, |annotations, key| {
-        validate::choice_label(annotations, key, AFFINITIES)
-    }),
-];
+const SERVICE_LABELS: &[&str] = &[AFFINITY_LABEL, DELAY_MAX_LABEL, SCHEDULE_LABEL];
 
 /// Validates the labels of a service and of its containers.
 pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
     let mut container_labels = spec.task().container().labels.keys();
     if let Some(key) = container_labels.find(|key| key.starts_with(PREFIX)) {
         return Err(Invalid(format!(
-            "label {key:.100} has no effect on a container; set it on the service, with `--label` \
-             or under `deploy.labels`"
+            "label {key:.100} has no effect on a container; use `--label` or `deploy.labels`"
         )));
     }
-    check(spec.annotations(), SERVICE_LABELS)?;
+    check_keys(spec.annotations(), SERVICE_LABELS)?;
+    check_values(spec.annotations())?;
     if !is_job && spec.annotations().labels.contains_key(SCHEDULE_LABEL) {
         return Err(Invalid(format!(
             "label {SCHEDULE_LABEL} needs a job; set the mode to replicated-job or global-job"
@@ -55,18 +44,42 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
 
 /// Validates the labels of a secret or config.
 pub(crate) fn check_data(annotations: &Annotations) -> Result<(), Invalid> {
-    check(annotations, &[(FALLBACK_LABEL, |_, _| Ok(()))])
+    check_keys(annotations, &[FALLBACK_LABEL])
 }
 
-fn check(annotations: &Annotations, known: &[Label]) -> Result<(), Invalid> {
-    let keys = annotations.labels.keys();
-    for key in keys.filter(|key| key.starts_with(PREFIX)) {
-        let Some((_, check_value)) = known.iter().find(|(name, _)| *name == key.as_str()) else {
-            let nearest = validate::nearest(key, known.iter().map(|(name, _)| *name));
-            let reason = format!("unknown label {key:.100}; did you mean {nearest}?");
-            return Err(Invalid(reason));
-        };
-        check_value(annotations, key)?;
+fn check_keys(annotations: &Annotations, known: &[&str]) -> Result<(), Invalid> {
+    let is_unknown = |key: &&String| key.starts_with(PREFIX) && !known.contains(&key.as_str());
+    let Some(key) = annotations.labels.keys().find(is_unknown) else {
+        return Ok(());
+    };
+    let nearest = nearest(key, known.iter().copied());
+    Err(Invalid(format!(
+        "unknown label {key:.100}; did you mean {nearest}?"
+    )))
+}
+
+/// Validates the values of the labels of a service or of the cluster.
+pub(super) fn check_values(annotations: &Annotations) -> Result<(), Invalid> {
+    for (key, value) in &annotations.labels {
+        match key.as_str() {
+            AFFINITY_LABEL => check_choice(key, value, &["prefer", "require", "none"])?,
+            IMMUTABLE_STACK_DATA_LABEL => check_choice(key, value, &["true", "false"])?,
+            SCHEDULE_LABEL => Schedule::check(value, time::now().seconds)?,
+            DELAY_MAX_LABEL | DOWN_NODE_RETENTION_LABEL | FAILED_TASK_RETENTION_LABEL => {
+                duration_label(Some(annotations), key)?;
+            }
+            _ => {}
+        }
     }
     Ok(())
+}
+
+fn check_choice(key: &str, value: &str, choices: &[&str]) -> Result<(), Invalid> {
+    if choices.contains(&value) {
+        return Ok(());
+    }
+    let (all, nearest) = (choices.join(", "), nearest(value, choices.iter().copied()));
+    Err(Invalid(format!(
+        "label {key}: \"{value:.100}\" is not one of {all}; did you mean {nearest}?"
+    )))
 }

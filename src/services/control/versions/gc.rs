@@ -80,16 +80,10 @@ fn may_release_version(change: &Arc<Change>) -> bool {
 /// Returns the IDs of the unused old versions. Reads tasks only if nothing else uses a version.
 fn find_unused<T: Versioned>(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut unused = BTreeSet::new();
-    let old_versions = By::CustomPrefix {
-        index: VERSION_OF_LABEL.to_owned(),
-        value: String::new(),
-    };
-    view.try_each(old_versions, |old: Arc<T>| {
-        let current = view.find::<T>(By::Name(base_name(&*old).to_owned()))?;
-        let fallback = current
-            .first()
-            .and_then(|new| label(&**new, FALLBACK_LABEL));
-        if fallback != Some(old.id()) {
+    let (index, value) = (VERSION_OF_LABEL.to_owned(), String::new());
+    view.try_each(By::CustomPrefix { index, value }, |old: Arc<T>| {
+        let current = view.find::<T>(By::Name(base_name(&*old).to_owned()))?.pop();
+        if label(&*current.unwrap_or_default(), FALLBACK_LABEL) != Some(old.id()) {
             unused.insert(old.id().to_owned());
         }
         Ok::<(), StoreError>(())

@@ -16,16 +16,13 @@ use zeroize::Zeroize as _;
 use super::error::{ControlError, ControlResult};
 use super::list::filter::labels_match;
 use super::lookup::services_using;
-use super::validate::labels;
+use super::validate::labels::{self, IMMUTABLE_STACK_DATA_LABEL};
 use super::{create_named, fetch_for_update, set_version};
 use crate::api::ids;
 use crate::api::naming::{STACK_LABEL, VERSION_OF_LABEL};
 use crate::api::types::{Annotations, Cluster, IndexEntry, Version};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 use crate::storage::{By, StoreError, StoreObject, Tx};
-
-/// Cluster label: if `true`, the secrets and configs of stacks are immutable, as with Docker.
-pub const IMMUTABLE_STACK_DATA_LABEL: &str = "swarmmanager.immutable-stack-data";
 
 /// Maximum encoded size of two versions together. One log entry holds both, and some overhead.
 const TWO_VERSIONS_BYTES_MAX: usize = MAX_REQUEST_BYTES - (64 << 10);
@@ -142,10 +139,8 @@ fn retire<T: Versioned>(tx: &mut Tx, mut object: T, successor: &T) -> ControlRes
 /// Prepares the removal of `object` by deleting its old versions. Fails if a service uses any.
 pub(super) fn prepare_removal<T: Versioned>(tx: &mut Tx, object: &T) -> ControlResult<()> {
     let (kind, name) = (T::TABLE.name(), object.name().unwrap_or_default());
-    let mut old_versions = tx.find::<T>(By::Custom {
-        index: VERSION_OF_LABEL.to_owned(),
-        value: name.to_string(),
-    })?;
+    let (index, value) = (VERSION_OF_LABEL.to_owned(), name.to_string());
+    let mut old_versions = tx.find::<T>(By::Custom { index, value })?;
     old_versions.retain(|old| label(&**old, VERSION_OF_LABEL) == Some(&*name));
     let mut users = services_using(tx, T::REFERENCED_BY, object.id())?;
     for old in &old_versions {

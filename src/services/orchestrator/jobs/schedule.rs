@@ -245,13 +245,12 @@ pub(crate) fn run_status(tx: &Tx, job: &Service) -> Result<RunStatus, StoreError
     if !has_ended {
         return Ok(RunStatus::Running);
     }
-    let failed = slots
-        .values()
-        .filter(|task| !task::is_completed_job_task(task));
-    let failure = match failed.min_by_key(|task| task.id.clone()) {
+    let has_no_node = slots.is_empty() && task::is_global(job);
+    slots.retain(|_, task| !task::is_completed_job_task(task));
+    let failure = match slots.into_values().min_by_key(|task| &task.id) {
         Some(task) if !task::has_failed(task) => format!("{} was stopped", short_task_name(task)),
         Some(task) => format!("{}: {}", short_task_name(task), failures::cause(task)),
-        None if slots.is_empty() && task::is_global(job) => "no node is eligible".to_owned(),
+        None if has_no_node => "no node is eligible".to_owned(),
         None => String::new(),
     };
     Ok(RunStatus::Ended { failure })
