@@ -295,7 +295,7 @@ fn doctor_names_a_removal_that_works_for_a_fenced_pair() {
     let [first, mut second] = [1, 2].map(|_| Machine::start(&lan, Setup::Pair));
     first.sh("docker swarm init");
     second.join(&first, "manager");
-    second.power_off();
+    second.swarmd().kill();
     first.sh("swarmctl cluster recover");
     second.reboot_at([192, 0, 2, 2].into());
     second.wait_output("swarmctl doctor | grep -o -m1 'is fenced'", "is fenced");

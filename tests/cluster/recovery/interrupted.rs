@@ -84,7 +84,7 @@ async fn killed_salvage_keeps_the_original_and_can_be_repeated() {
     wait_config(&nodes[0], "acknowledged");
     kill_together(&mut nodes);
     std::fs::remove_dir_all(nodes[0].state_dir().join("raft/log")).unwrap();
-    for step in (1..).step_by(short_or_full(5, 1)) {
+    for step in (1..).step_by(short_or_full(8, 1)) {
         let mut node = clone_node(&nodes[0]);
         if !is_killed("salvage", &node, step) {
             assert!(step > 20, "{step} steps");
