@@ -216,14 +216,14 @@ async fn start_attacks(authority: &Authority, target: &Swarmd) -> String {
     // Together, these exceed the handshakes and the connections of one address.
     let anonymous_attacks = [
         (20, call(ROOT, empty(), NeverRead)),
-        (32, call(ISSUE, partial(16 << 10), Stall)),
+        (32, call(ISSUE, partial(8 << 10), Stall)),
         (1, call(POLL, long_id(1 << 20), AwaitHeaders)),
         (1, call(POLL, long_id(1000), AwaitHeaders)),
         (1, call(ISSUE, guess.clone(), AwaitHeaders)),
         (1, call(POLL, long_id(25), Cancel)),
         (1, call("Control/ListNodes", empty(), AwaitHeaders)),
         (16, Attack::StaySilent),
-        (250, Attack::StallHandshake),
+        (120, Attack::StallHandshake),
     ];
     for host in 2..6 {
         for (count, attack) in &anonymous_attacks {
@@ -241,7 +241,7 @@ async fn start_attacks(authority: &Authority, target: &Swarmd) -> String {
         Attack::Call(vec![
             ("Dispatcher/Heartbeat", long_id(1000), NeverRead),
             ("LogBroker/ListenSubscriptions", empty(), NeverRead),
-            ("ResourceAllocator/AttachNetwork", partial(16 << 10), Stall),
+            ("ResourceAllocator/AttachNetwork", partial(4 << 10), Stall),
             ("ResourceAllocator/DetachNetwork", long_id(1000), NeverRead),
         ]),
         call(PUBLISH, long_id(25), Cancel),

@@ -108,7 +108,7 @@ const MANAGERS: Limits = limits(MESSAGE_BYTES_MAX, 262_144, 0, 0, 0);
 const LIMITS: &[(&str, Limits)] = &[
     // The columns are bytes, items, calls, rate and timeout.
     ("CA/GetRootCACertificate",         limits(KIB,        0,      4,    16,      60)),
-    ("NodeCA/IssueNodeCertificate",     limits(16 * KIB,   0,      2,    4,       60)),
+    ("NodeCA/IssueNodeCertificate",     limits(8 * KIB,    0,      2,    4,       60)),
     ("NodeCA/NodeCertificateStatus",    limits(KIB,        0,      4,    16,      60)),
     ("Dispatcher/Session",              limits(4096 * KIB, 65_536, 8,    16,      60)),
     ("Dispatcher/Heartbeat",            limits(KIB,        0,      8,    64,      60)),
@@ -116,7 +116,7 @@ const LIMITS: &[(&str, Limits)] = &[
     ("Dispatcher/Tasks",                limits(KIB,        0,      2,    2,       60)),
     ("Dispatcher/UpdateTaskStatus",     limits(4096 * KIB, 65_536, 4,    2048,    60)),
     ("Dispatcher/UpdateVolumeStatus",   limits(16 * KIB,   256,    4,    64,      60)),
-    ("ResourceAllocator/AttachNetwork", limits(16 * KIB,   256,    256,  64,      60)),
+    ("ResourceAllocator/AttachNetwork", limits(4 * KIB,    32,     256,  64,      60)),
     ("ResourceAllocator/DetachNetwork", limits(KIB,        0,      256,  64,      60)),
     ("LogBroker/ListenSubscriptions",   limits(KIB,        0,      8,    16,      60)),
     ("Nodes/WithdrawNode",              limits(KIB,        0,      1,    1,       60)),
@@ -241,12 +241,12 @@ mod tests {
             all().iter().filter(|method| predicate(method)).count()
         };
         // Both listeners forward 14 SwarmKit methods (CA 2, NodeCA 2, Dispatcher 6,
-        // ResourceAllocator 2, LogBroker 2) and 18 of ours (RootKey 1, Orchestration 6, JoinTokens
-        // 3, Nodes 8). The remote port adds RaftMembership (2); the control socket adds Logs (1)
-        // and all of Control.
-        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 18);
+        // ResourceAllocator 2, LogBroker 2) and 22 of ours (RootKey 1, Orchestration 6, JoinTokens
+        // 3, Nodes 8, History 4). The remote port adds RaftMembership (2); the control socket adds
+        // Logs (1) and all of Control.
+        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 22);
         let control = count(|method| method.path.contains(".Control/"));
-        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 18);
+        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 22);
         for path in [
             "/docker.swarmkit.v1.Control/ListNodes",
             "/docker.swarmkit.v1.Logs/SubscribeLogs",

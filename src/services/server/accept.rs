@@ -29,7 +29,7 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes. Further connections wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 4096;
 /// Maximum concurrent handshakes of one address. Its further connections are closed.
-pub(super) const HANDSHAKES_PER_ADDRESS: usize = 256;
+pub(super) const HANDSHAKES_PER_ADDRESS: usize = 128;
 /// Maximum bytes that a client may send during its handshake. It needs 2 KiB and its certificates.
 pub(super) const HANDSHAKE_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum connections that have completed their handshake and wait to be served.

@@ -34,10 +34,10 @@ use crate::identity::Caller;
 
 /// The number of nodes whose calls and rate one anonymous address gets, as many may share it.
 const NODES_PER_ADDRESS: usize = 64;
-/// Messages up to this size need no part of [`BUFFERED_BYTES_MAX`], so heartbeats and joins pass
-/// even if it is used up. Larger ones count as one more request for each such size.
+/// Unary requests up to this size need no part of [`BUFFERED_BYTES_MAX`], so heartbeats and joins
+/// pass even if it is used up. A larger message counts as one more request for each such size.
 const SMALL_MESSAGE_BYTES: usize = 16 * 1024;
-/// Limits on the larger messages in memory, in total and for one caller.
+/// Limits on all other messages in memory, in total and for one caller.
 const BUFFERED_BYTES_MAX: usize = 16 * BUFFERED_BYTES_PER_CALLER;
 const BUFFERED_BYTES_PER_CALLER: usize = 24 << 20;
 /// Approximate size of a decoded list item, which may take two bytes on the wire.
@@ -255,8 +255,8 @@ impl Messages {
 
     /// Charges the memory for a message to the caller.
     fn reserve(&mut self, bytes: usize) -> Result<(), Status> {
-        let is_charged = self.call.holder.is_some() && bytes > SMALL_MESSAGE_BYTES;
-        if is_charged && !self.buffered.grow_to(bytes) {
+        let is_free = bytes <= SMALL_MESSAGE_BYTES && !self.call.method.auth.client_stream;
+        if self.call.holder.is_some() && !is_free && !self.buffered.grow_to(bytes) {
             return Err(exhausted("large requests at once"));
         }
         Ok(())
