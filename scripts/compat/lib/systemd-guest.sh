@@ -86,6 +86,17 @@ installation() {
     prints "" swarmctl backup create
     create web "${mount_socket[@]}"
 
+    step "the view socket survives a restart, beside a listener from the file"
+    create viewer --mount type=bind,src=/run/swarmd-view,dst=/view,ro
+    view=$(socket_of viewer)
+    view=${view%/run/docker.sock}/view/docker.sock
+    echo 'listen-docker-api = ["/run/swarmd-ci/docker.sock,role=deploy,stack=shop"]' >>$config
+    systemctl restart swarmd
+    prints viewer docker -H "$view" service ls
+    says "role view may not" fails docker -H "$view" service rm viewer
+    says "role deploy may not" fails docker -H unix:///run/swarmd-ci/docker.sock service rm viewer
+    docker service rm viewer >/dev/null
+
     step "unpairing is reversible, and neither step restarts the Engine"
     says web.1 swarmd-pair disable
     prints false docker info -f '{{.Swarm.ControlAvailable}}'
