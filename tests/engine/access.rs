@@ -120,6 +120,7 @@ fn view_shows_no_marker_and_tls_needs_a_current_certificate() {
     let lan = Lan::new();
     let machine = start(&lan);
     deploy(&machine, TLS, 1);
+    machine.sh("swarmctl history --stack app | grep 'pipeline@.* tcp://127.0.0.1:2376 .*app_web'");
     machine.sh("docker exec $(docker ps -q) echo MARKER
          docker volume create -o type=cifs -o device=//a/b -o o=password=MARKER share");
     let read_all = "docker info; docker events --since 1 --until $(($(date +%s) + 1))

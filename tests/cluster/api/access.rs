@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use regex::Regex;
 use serde_json::Value;
@@ -12,6 +13,10 @@ use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, wait_for};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/docker-api/access");
+
+static NAME: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\$([a-z_]+):([a-zA-Z_]+)").unwrap());
+static PATH: LazyLock<Regex> = LazyLock::new(|| Regex::new("@(/[a-z]+/[a-z_]+)").unwrap());
+static ID: LazyLock<Regex> = LazyLock::new(|| Regex::new("[0-9a-z]{25}").unwrap());
 
 /// A client of the sockets `admin`, `deploy` and `view` in a directory.
 struct Client(PathBuf);
@@ -40,12 +45,12 @@ impl Client {
 /// Runs `ROLE METHOD PATH [BODY] [| POINTER]`, with the abbreviations that the script explains.
 impl goldenscript::Runner for Client {
     fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
-        let line = Regex::new(r"\$(\w+):(\w+)")?.replace_all(
+        let line = NAME.replace_all(
             &command.name,
             r#""Name":"$2","Labels":{"com.docker.stack.namespace":"$1"}"#,
         );
         let line = line.replace("$TASK", r#""TaskTemplate":{"ContainerSpec":{"Image":"a:1""#);
-        let line = Regex::new(r"@(/\w+/\w+)")?.replace_all(&line, |found: &regex::Captures| {
+        let line = PATH.replace_all(&line, |found: &regex::Captures| {
             self.inspect(&found[1])["ID"].as_str().unwrap().to_owned()
         });
         let (request, pointer) = line.split_once(" | ").unwrap_or((&*line, ""));
@@ -68,7 +73,7 @@ impl goldenscript::Runner for Client {
             None if pointer.is_empty() => String::new(),
             None => body.pointer(pointer).unwrap_or(&Value::Null).to_string(),
         };
-        let text = Regex::new("[0-9a-z]{25}")?.replace_all(&text, "<id>");
+        let text = ID.replace_all(&text, "<id>");
         Ok(format!("{status} {text}").trim_end().to_owned())
     }
 }

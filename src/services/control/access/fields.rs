@@ -11,7 +11,7 @@ use crate::api::unknown::DESCRIPTORS;
 
 /// The fields that may be set, by message. All others must have their zero value.
 pub(super) const ALLOWED: &str = "
-    Annotations: name labels
+    Annotations: name labels indices
     BoolValue: value
     ConfigReference: config_id config_name file
     ConfigSpec: annotations data templating
@@ -27,6 +27,7 @@ pub(super) const ALLOWED: &str = "
     FileTarget: name uid gid mode
     GenericResource: named_resource_spec discrete_resource_spec
     HealthConfig: test interval timeout retries start_period start_interval
+    IndexEntry: key val
     Int64Value: value
     IPAMConfig: family subnet range gateway reserved
     IPAMOptions: driver configs

@@ -148,7 +148,7 @@ impl Authorizer<'_> {
         // The service keeps the ports and names that it has, even if only `admin` could add them.
         let stored: Vec<&ServiceSpec> = old.into_iter().flat_map(|old| specs(old)).collect();
         self.check_networks(spec, &stored)?;
-        self.check_volumes(spec, &stored)?;
+        self.check_volumes(spec, stored.first().copied())?;
         self.check_ports(spec, &stored)
     }
 
@@ -175,7 +175,7 @@ impl Authorizer<'_> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
         if !name.replace("{{.Task.Slot}}", "").chars().all(is_plain) {
             return Err(deny(
-                "its only templates may be {{.Service.Name}} and {{.Task.Slot}}",
+                "it may contain only [a-zA-Z0-9_.-], {{.Service.Name}} and {{.Task.Slot}}",
             ));
         }
         for other in &self.others {
@@ -207,19 +207,18 @@ impl Authorizer<'_> {
             for name in dns_names(spec, target) {
                 let has_name = |old: &&ServiceSpec| dns_names(old, target).contains(&name);
                 if name.contains("{{") || !stored.iter().any(has_name) {
-                    let what = format!("alias or hostname on network {}", annotations.name);
-                    self.check_name(&what, &name)?;
+                    self.check_name("shared network's alias or hostname", &name)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn check_volumes(&self, spec: &ServiceSpec, stored: &[&ServiceSpec]) -> ControlResult<()> {
+    fn check_volumes(&self, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> ControlResult<()> {
         for name in volumes(spec) {
             self.check_name("volume", &name)?;
             let mounts = |spec: &ServiceSpec| volumes(spec).any(|other| may_equal(&name, &other));
-            if !stored.iter().any(|old| volumes(old).any(|v| v == name)) {
+            if !old.is_some_and(|old| volumes(old).any(|v| v == name)) {
                 self.check_unused(&format!("volume {name}"), mounts)?;
             }
         }
@@ -227,6 +226,7 @@ impl Authorizer<'_> {
     }
 
     /// Checks the published ports. The routing mesh takes a port from the hosts' own servers.
+    /// `stored` is the service's spec until now, followed by the previous one.
     fn check_ports(&self, spec: &ServiceSpec, stored: &[&ServiceSpec]) -> ControlResult<()> {
         for port in &spec.endpoint().ports {
             let number = port.published_port;
@@ -234,10 +234,11 @@ impl Authorizer<'_> {
                 let mut ports = spec.endpoint().ports.iter();
                 ports.any(|other| (other.protocol, other.published_port) == (port.protocol, number))
             };
-            if number == 0 || stored.iter().any(|old| publishes(old)) {
+            if number == 0 || stored.first().is_some_and(|old| publishes(old)) {
                 continue;
             }
-            if !matches!(number, 80 | 443 | 1024..) || CLUSTER_PORTS.contains(&number) {
+            let is_open = matches!(number, 80 | 443 | 1024..) && !CLUSTER_PORTS.contains(&number);
+            if !is_open && !stored.iter().any(|old| publishes(old)) {
                 let reason = "it is reserved for the hosts";
                 return Err(self.scope.deny(format!("port {number}: {reason}")));
             }

@@ -11,7 +11,7 @@ use crate::services::control::tests::{Control, Fixture, status_text};
 
 /// The fields that `deploy` may not set. With [`fields::ALLOWED`], this covers every spec field.
 const FORBIDDEN: &str = "
-    Annotations.indices AppArmorOpts.mode ConfigReference.runtime ContainerSpec.capability_add
+    AppArmorOpts.mode ConfigReference.runtime ContainerSpec.capability_add
     Mount.bind_options NetworkAttachmentConfig.addresses
     NetworkAttachmentConfig.driver_attachment_opts NetworkSpec.ingress NetworkSpec.network
     Privileges.credential_spec SELinuxContext.disable SELinuxContext.level SELinuxContext.role
