@@ -181,7 +181,10 @@ fn revert_needs_engines_with_a_free_port() {
     demote(node(&mut state, "e1"));
     assert_eq!(
         finding_summaries(ToEngines, &state, &inventory),
-        ["Risk: swarmd occupies port 2377, which its Engine will need: s1",]
+        [
+            "Risk: swarmd occupies port 2377, which its Engine will need: s1",
+            "Note: Docker keeps no history of changes, so it will be dropped from cluster: "
+        ]
     );
     state.nodes.retain(|node| node.id.starts_with('s'));
     assert_eq!(
