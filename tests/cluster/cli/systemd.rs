@@ -88,7 +88,7 @@ fn check_config_changes_nothing() {
 fn failures_that_must_not_be_retried_exit_with_2() {
     for (setting, error) in [
         ("colour = true", "swarmd.toml:1: unknown key"),
-        ("availability = 'x'", "invalid --availability"),
+        ("heartbeat-tick = 0", "must be at least 1"),
         ("force-new-cluster = true", "can only be given as a flag"),
     ] {
         let mut node = Swarmd::prepare(&[]);
