@@ -487,10 +487,11 @@ fn rotations_cause_a_backup_and_each_backup_runs_the_command() {
     std::fs::rename(&copies, copies.with_extension("gone")).unwrap();
     std::fs::write(&copies, "").unwrap();
     let failure = "--backup-command failed";
-    assert_contains(
-        &output_text(&node.ctl_output(&["backup", "create"])),
-        failure,
-    );
+    // The last copy may still be in progress, which keeps another backup from starting.
+    wait_for("the command fails", TIMEOUT, || {
+        let output = output_text(&node.ctl_output(&["backup", "create"]));
+        output.contains(failure).then_some(()).ok_or(output)
+    });
     // A restart repeats the command, so it does not hide the failure.
     let shown = node.ctl(&["unlock-key"]);
     let mut words = shown.split_whitespace();
