@@ -9,7 +9,6 @@
 //! allocator raises that to RUNNING once the node has its address and has accepted the task.
 
 use ipnet::IpNet;
-use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::{ControlError, ControlResult, ControlService, present, required};
@@ -20,9 +19,6 @@ use crate::api::{ids, network, pair, task, time};
 use crate::identity::Caller;
 use crate::services::allocator::parse_address;
 use crate::storage::{By, Tx};
-
-/// Maximum encoded size of an attach request. Workers are less trusted than managers.
-const REQUEST_BYTES_MAX: usize = 1024;
 
 /// Maximum number of attachments per node, which bounds what one worker can add to the store.
 pub(super) const NODE_ATTACHMENTS_MAX: usize = 1000;
@@ -52,11 +48,6 @@ impl ResourceAllocator for ControlService {
 
 /// Creates the attachment task and returns its ID.
 fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> ControlResult<String> {
-    if request.encoded_len() > REQUEST_BYTES_MAX {
-        return Err(ControlError::invalid(format!(
-            "attach request exceeds the limit of {REQUEST_BYTES_MAX} bytes"
-        )));
-    }
     let config = present(request.config)?;
     let target = required(&config.target)?;
     for address in &config.addresses {
