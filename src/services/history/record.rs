@@ -77,6 +77,8 @@ fn host_of(tx: &Tx, node: &Arc<Node>) -> Result<Arc<Node>, StoreError> {
     let engine = partner(pair::engine_id(node))?.unwrap_or(node.clone());
     let mut host = Arc::unwrap_or_clone(engine);
     host.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;
+    // The Engine may already have the version of this transaction.
+    host.meta = node.meta;
     pair::unlink(&mut host);
     Ok(Arc::new(host))
 }

@@ -459,7 +459,9 @@ async fn pair_is_recorded_as_one_node() {
             .spec
             .get_or_insert_default()
             .set_desired_role(NodeRole::Worker);
-        Ok(tx.update(swarmd).map(drop)?)
+        tx.update(swarmd)?;
+        let engine = fetch_for_update::<Node>(tx, "e1")?;
+        Ok(tx.update(engine).map(drop)?)
     };
     control.update(demote).await.unwrap();
     let demotion = f.changes("host").await.remove(1);
