@@ -17,8 +17,8 @@ use crate::raft::error::RaftError;
 use crate::raft::membership::conf_change::Change;
 use crate::raft::storage::{DiskError, HistoryPart};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
-use crate::storage::{Action, Proposal, ProposeError};
+use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES, RawAction};
+use crate::storage::{Action, Proposal, ProposeError, Table};
 
 /// The most queued proposals. The store's limit on transactions in flight is lower, so writers wait
 /// in the store instead of failing here.
@@ -304,16 +304,16 @@ impl Inbox {
     }
 }
 
-/// Returns whether an encoded request removes an object and creates none.
+/// Returns whether an encoded request removes an object and creates none, apart from the resources
+/// and the extension in which the history records the removal.
 fn is_deletion(data: &[u8]) -> bool {
+    let is_removal = |change: &RawAction| change.action == Some(Action::Remove);
+    let is_creation = |change: &RawAction| {
+        let is_record = matches!(change.target, Some((Table::Resource | Table::Extension, _)));
+        change.action == Some(Action::Create) && !is_record
+    };
     proposal::decode(data.to_vec().into()).is_ok_and(|request| {
-        let has = |action| {
-            request
-                .actions
-                .iter()
-                .any(|change| change.action == Some(action))
-        };
-        has(Action::Remove) && !has(Action::Create)
+        request.actions.iter().any(is_removal) && !request.actions.iter().any(is_creation)
     })
 }
 
