@@ -232,6 +232,14 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     node.start_and_wait_ready();
     let state = node.ctl_json(&["cluster", "rotate-kek"]);
     assert_eq!(state["protection"], "current", "{state}");
+    // A new passphrase also replaces the data key, which could decrypt the CA key's earlier form.
+    let locked_dek = wait_for("a third data key", TIMEOUT, || {
+        let deks = data_keys(&node, Some(&key));
+        let is_done = !deks.rotation_due() && deks.current.as_ref() != Some(&locked_dek);
+        let dek = deks.current.filter(|_| is_done);
+        dek.ok_or_else(|| "not rotated".to_owned())
+    });
+    secrets.add("the third data key", locked_dek.as_bytes());
     // The CA still issues certificates.
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
