@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::members::status;
-use crate::harness::{TIMEOUT, assert_contains, engine_available, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, engine_available, mounts, wait_for};
 
 /// Shell functions for the stack `shop`. Most take the name of a service in the stack file.
 const FUNCTIONS: &str = r#"
@@ -32,7 +32,7 @@ impl Shop {
         let shop = engine_available().then(|| Shop::without_stack(managers))?;
         let major = shop.sh("docker version -f {{.Client.Version}} | cut -d. -f1");
         if major.parse::<u32>().unwrap() < 23 {
-            eprintln!("skipped: the example stack needs docker CLI 23 or newer");
+            mounts::skip("needs docker CLI 23; run scripts/compat/newer-engine");
             return None;
         }
         Some(shop)
