@@ -75,13 +75,16 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
 
 /// Returns the fallback of an unfinished rotation, or else the version that `current` replaced.
 fn previous_version<'a>(current: &Entry, all: &'a [Entry]) -> Option<&'a Entry> {
+    let is_old = |entry: &&Entry| entry.labels.get(VERSION_OF_LABEL) == Some(&current.name);
     if let Some(id) = current.labels.get(FALLBACK_LABEL) {
-        return all.iter().find(|entry| entry.id == *id);
+        // A `deploy` client can set the label, also to an object of another stack.
+        let fallback = all.iter().find(|entry| entry.id == *id);
+        return fallback.filter(|entry| entry.id == current.id || is_old(entry));
     }
     let created = |entry: &Entry| entry.meta.created_at.map(|time| (time.seconds, time.nanos));
     // A version that is newer than the current one has been rolled back.
     all.iter()
-        .filter(|entry| entry.labels.get(VERSION_OF_LABEL) == Some(&current.name))
+        .filter(is_old)
         .filter(|entry| created(entry) < created(current))
         .max_by_key(|entry| entry.meta.version.map(|version| version.index))
 }
@@ -150,5 +153,33 @@ fn reference_ids<'a>(kind: Kind, spec: &'a mut ServiceSpec, entry: &Entry) -> Ve
             .filter(|reference| reference.config_name == entry.name)
             .map(|reference| &mut reference.config_id)
             .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(id: &str, name: &str, label: &str, value: &str) -> Entry {
+        Entry {
+            id: id.into(),
+            name: name.into(),
+            labels: [(label.to_owned(), value.to_owned())].into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn fallback_must_be_a_version_of_the_same_object() {
+        for (fallback, is_accepted) in [("s1", true), ("s2", true), ("b1", false), ("b2", false)] {
+            let all = [
+                entry("s2", "shop_key", FALLBACK_LABEL, fallback),
+                entry("s1", "shop_key.s1", VERSION_OF_LABEL, "shop_key"),
+                entry("b2", "bank_key", FALLBACK_LABEL, "b1"),
+                entry("b1", "bank_key.b1", VERSION_OF_LABEL, "bank_key"),
+            ];
+            let found = previous_version(&all[0], &all).map(|entry| entry.id.as_str());
+            assert_eq!(found, is_accepted.then_some(fallback));
+        }
     }
 }
