@@ -249,6 +249,8 @@ async fn misspelled_settings_are_refused_with_the_nearest_valid_form() {
     let affinity = "swarmmanager.volume-affinity";
     for (key, value, expected) in [
         ("swarmmanager.shedule", "@daily", "swarmmanager.schedule?"),
+        ("swarm-manager.schedule", "@daily", "swarmmanager.schedule?"),
+        ("SwarManager.schedule", "@daily", "swarmmanager.schedule?"),
         (affinity, "required", "did you mean require?"),
         (SCHEDULE_LABEL, "@daily", "replicated-job or global-job"),
         (SCHEDULE_LABEL, "0 3", r#"such as "0 3 * * *""#),
@@ -260,6 +262,9 @@ async fn misspelled_settings_are_refused_with_the_nearest_valid_form() {
         let text = env.try_create(spec).await;
         assert!(text.ends_with(expected), "{text}");
     }
+    let mut spec = replicated_spec("other");
+    spec.annotations = labelled("other", &[("swarm.cronjob.schedule", "@daily")]);
+    assert_eq!(env.try_create(spec).await, "OK");
     let mut spec = job("backup");
     container_mut(&mut spec).labels = map(&[(SCHEDULE_LABEL, "@daily")]);
     assert!(env.try_create(spec).await.contains("deploy.labels"));

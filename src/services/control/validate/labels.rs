@@ -1,7 +1,7 @@
 //! The `swarmmanager.*` labels that clients may set.
 //!
-//! On a service, secret or config, any other label with that prefix is rejected, because a
-//! misspelled setting would have no effect.
+//! On a service, secret or config, any other label with that prefix, or with nearly the name of a
+//! setting, is rejected, because a misspelled setting would have no effect.
 
 use crate::api::task::SCHEDULE_LABEL;
 use crate::api::time;
@@ -24,10 +24,22 @@ pub const FALLBACK_LABEL: &str = "swarmmanager.fallback";
 
 const SERVICE_LABELS: &[&str] = &[AFFINITY_LABEL, DELAY_MAX_LABEL, SCHEDULE_LABEL];
 
+/// Maximum edit distance at which a key without [`PREFIX`] counts as a misspelled setting.
+const TYPOS_MAX: usize = 2;
+
+/// Returns whether `key` has the prefix, or is nearly one of `known`.
+fn is_setting(key: &str, known: &[&str]) -> bool {
+    let is_near = |label: &&str| {
+        key.len().abs_diff(label.len()) <= TYPOS_MAX
+            && strsim::levenshtein(&key.to_lowercase(), label) <= TYPOS_MAX
+    };
+    key.starts_with(PREFIX) || known.iter().any(is_near)
+}
+
 /// Validates the labels of a service and of its containers.
 pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
     let mut container_labels = spec.task().container().labels.keys();
-    if let Some(key) = container_labels.find(|key| key.starts_with(PREFIX)) {
+    if let Some(key) = container_labels.find(|key| is_setting(key, SERVICE_LABELS)) {
         return Err(Invalid(format!(
             "label {key:.100} has no effect on a container; use `--label` or `deploy.labels`"
         )));
@@ -48,7 +60,7 @@ pub(crate) fn check_data(annotations: &Annotations) -> Result<(), Invalid> {
 }
 
 fn check_keys(annotations: &Annotations, known: &[&str]) -> Result<(), Invalid> {
-    let is_unknown = |key: &&String| key.starts_with(PREFIX) && !known.contains(&key.as_str());
+    let is_unknown = |key: &&String| is_setting(key, known) && !known.contains(&key.as_str());
     let Some(key) = annotations.labels.keys().find(is_unknown) else {
         return Ok(());
     };
