@@ -51,10 +51,12 @@ impl ListArgs {
     }
 
     /// Renders the listed records, oldest first, as a table and as JSON. Notes on standard error if
-    /// they reach the limit.
+    /// they reach the limit, or if an object has none.
     pub fn render(&self, records: &[HistoryRecord]) -> anyhow::Result<(String, Value)> {
         if records.len() == self.limit as usize {
             eprintln!("Showing the newest {} changes; see --limit.", self.limit);
+        } else if records.is_empty() && self.object.is_some() && self.stack.is_none() {
+            eprintln!("No changes of such an object; for a stack, use --stack.");
         }
         let records = records.iter().rev();
         let to_json = |record| message_json("swarmmanager.v1.HistoryRecord", record);

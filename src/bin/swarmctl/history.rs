@@ -133,6 +133,7 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
         "swarmmanager.v1.RestoreHistoryResponse",
         &plan,
     )?;
+    let is_unchanged = plan.steps.iter().all(|step| step.action == "keep");
     let mut obstacles = plan.obstacles;
     if obstacles.is_empty() && !args.dry_run {
         request.dry_run = false;
@@ -150,6 +151,8 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
         "{}",
         if args.dry_run {
             "Dry run: nothing was changed."
+        } else if is_unchanged {
+            "Nothing to change."
         } else {
             "Restored."
         }

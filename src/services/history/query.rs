@@ -1,6 +1,6 @@
 //! Reading the history, on a running manager or from the files of a stopped one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -101,7 +101,11 @@ pub(crate) fn resolve(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>,
         let names = Vec::from_iter(matches.into_keys()).join(" or ");
         return Err(Unanswerable(format!("{name} is ambiguous; use {names}")));
     }
-    let missing = || Unanswerable(format!("{object} has no history; see `swarmctl history`"));
+    let missing = || {
+        Unanswerable(format!(
+            "no object {object} has a history; see `swarmctl history`, or use --stack for a stack"
+        ))
+    };
     matches.into_values().next().ok_or_else(missing)
 }
 
@@ -331,8 +335,9 @@ pub fn select_current(view: &ReadTx, stack: &str) -> Result<HistorySelection, Qu
 /// Completes the states with their data, and turns those that are missing into obstacles.
 fn collect(
     view: &ReadTx,
-    states: Vec<Result<HistoryRecord, QueryError>>,
+    mut states: Vec<Result<HistoryRecord, QueryError>>,
 ) -> Result<HistorySelection, QueryError> {
+    choose_versions(&mut states);
     let mut selection = HistorySelection::default();
     for state in states {
         match state.and_then(|record| with_data(view, record)) {
@@ -347,6 +352,40 @@ fn collect(
         }
     }
     Ok(selection)
+}
+
+/// Points each secret and config at the version that the selected services use, if they agree, and
+/// replaces every summary with a note for the plan. After a rollback, the name holds the data that
+/// failed, and restored services would find that.
+fn choose_versions(states: &mut [Result<HistoryRecord, QueryError>]) {
+    let mut used: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
+    let mut add = |table: Table, name: &str, id: &str| {
+        let key = (table.name().to_owned(), name.to_owned());
+        used.entry(key).or_default().insert(id.to_owned());
+    };
+    for object in states.iter().flatten().filter_map(object_of) {
+        if let AnyObject::Service(service) = object {
+            let container = service.spec().task().container();
+            for secret in &container.secrets {
+                add(Table::Secret, &secret.secret_name, &secret.secret_id);
+            }
+            for config in &container.configs {
+                add(Table::Config, &config.config_name, &config.config_id);
+            }
+        }
+    }
+    for record in states.iter_mut().flatten() {
+        let ids = used.remove(&(record.kind.clone(), record.name.clone()));
+        let note = match Vec::from_iter(ids.unwrap_or_default()).as_slice() {
+            [id] if *id != record.object_id => {
+                record.object_id.clone_from(id);
+                "the earlier version that its services used"
+            }
+            [] | [_] => "",
+            _ => "the newest version; some services used an earlier one",
+        };
+        record.summary = note.into();
+    }
 }
 
 /// Returns the existing objects of a stack; none if `stack` is empty.

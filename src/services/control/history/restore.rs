@@ -136,7 +136,7 @@ impl Step {
     fn attempt(&self, tx: &mut Tx, response: &mut RestoreHistoryResponse) {
         let HistoryRecord { kind, name, .. } = &self.record;
         let mut errors = Vec::new();
-        let mut note = "";
+        let mut note = self.record.summary.as_str();
         if let Some(AnyObject::Service(wanted)) = &self.object {
             let mut spec = wanted.spec().clone();
             let conflicts = self.ports.conflicts(tx);

@@ -198,7 +198,10 @@ impl Fixture {
 
     async fn remove_shop(&self) {
         self.set_service("web", None).await;
-        let secret_id = self.all::<Secret>()[0].id.clone();
+        let key = By::Name("key".into());
+        let secret_id = self.store.view(|tx| tx.find::<Secret>(key)).unwrap()[0]
+            .id
+            .clone();
         let request = by("alice", RemoveSecretRequest { secret_id });
         ok(Control::remove_secret(&self.control, request).await);
         let config_id = self.all::<Config>()[0].id.clone();
@@ -330,6 +333,39 @@ async fn earlier_point_brings_back_its_secret_and_prunes_only_on_request() {
         .await;
     assert_eq!(steps(&response)[0], "remove added");
     assert_eq!(Vec::from_iter(f.service_specs().into_keys()), ["web"]);
+}
+
+#[tokio::test]
+async fn stack_comes_back_with_the_version_that_its_services_used() {
+    for is_from_backup in [false, true] {
+        let f = Fixture::new();
+        f.deploy_shop().await;
+        // As after a rollback, the name has new data and the service the old version.
+        let secret = f.all::<Secret>().remove(0);
+        let request = UpdateSecretRequest {
+            secret_id: secret.id.clone(),
+            secret_version: version_of(&secret.meta),
+            spec: Some(SecretSpec {
+                data: b"bad".into(),
+                ..secret.spec().clone()
+            }),
+        };
+        ok(Control::update_secret(&f.control, by("alice", request)).await);
+        let backup = f.store.view(|view| query::select_current(view, "shop"));
+        let from_backup = is_from_backup.then_some(backup.unwrap());
+        f.remove_shop().await;
+
+        let request = RestoreHistoryRequest {
+            from_backup,
+            ..shop()
+        };
+        let response = f.undo(request).await;
+        assert_eq!(response.obstacles, [""; 0]);
+        assert_eq!(response.steps[1].note, "");
+        assert!(response.steps[2].note.contains("earlier version"));
+        assert_eq!(f.all::<Secret>()[0].spec().data, VALUE);
+        assert_eq!(f.service_specs()["web"], f.web_spec());
+    }
 }
 
 #[tokio::test]
