@@ -113,7 +113,7 @@ def check_workload(page):
     ctl(f"{create} shop_search {shop} --replicas 2 --reserve-memory 100t search:1")
     ctl(f"{create} shop_mailer {shop} -e PASSWORD=hunter2 -p 2525:25 mailer:1")
     crashes = "--container-label-add sim.run=1s --container-label-add sim.exit=3"
-    ctl(f"service update -d --image mailer:2 --update-failure-action continue {crashes} shop_mailer")
+    ctl(f"service update -d --image mailer:2 {crashes} shop_mailer")
     ctl("service update -d --image web:2 --container-label-add sim.start=8s shop_web")
     expect(page.locator("#services")).to_contain_text("updating")
     expect(page.locator("#services")).to_contain_text("insufficient resources")
@@ -141,6 +141,10 @@ def check_service_detail(page):
     document = urlopen(f"http://127.0.0.2:9324/services/{page.url.split('id=')[1]}").read()
     assert b"mailer:2" in document and b"hunter2" not in document, document
     if path := os.environ.get("SCREENSHOT"):
+        # The browser does not draw nodes that are far outside the viewport.
+        page.set_viewport_size({"width": 1280, "height": page.evaluate("document.body.scrollHeight")})
+        expect(page.locator("#nodes .running").last).to_be_visible()
+        page.mouse.move(0, 0)
         page.screenshot(path=path, full_page=True)
     wait_alerts("TasksPending", "CrashLoop")
 
@@ -163,6 +167,7 @@ def check_hostile_name(page):
     kill("workers-1")
     expect(page.locator("#findings")).to_contain_text(name)
     assert page.locator("img").count() == 0
+    wait_alerts("NodeDown")
 
 
 def check_failover(page):
@@ -182,7 +187,7 @@ def check_failover(page):
     kill(f"manager-{third}")
     expect(page.locator("#stale")).to_be_visible()
     expect(page.locator("#findings")).to_contain_text("1 of 3 reachable")
-    wait_alerts("QuorumLost", "ManagerUnreachable", "ManagerDown", "NodeDown")
+    wait_alerts("QuorumLost", "ManagerUnreachable", "ManagerDown")
     kill(f"manager-{survivor}")
     expect(page.locator("#health")).to_contain_text("not responding")
 
