@@ -37,8 +37,6 @@ pub enum DispatcherError {
          no client certificates in request"
     )]
     Anonymous,
-    #[error("session of node {node_id} already has {open} open streams")]
-    TooManyStreams { node_id: String, open: usize },
     #[error("cluster volumes are not supported")]
     VolumesUnsupported,
     #[error("status of task {task_id} has unknown state {state}")]
@@ -71,7 +69,6 @@ impl From<DispatcherError> for Status {
             | DispatcherError::NotLocal
             | DispatcherError::ManagersUnknown => Code::Unavailable,
             DispatcherError::ForeignTask | DispatcherError::Anonymous => Code::PermissionDenied,
-            DispatcherError::TooManyStreams { .. } => Code::ResourceExhausted,
             DispatcherError::VolumesUnsupported => Code::Unimplemented,
             DispatcherError::Store(StoreError::Closed) => Code::Aborted,
             DispatcherError::Store(_) | DispatcherError::Decode(_) => Code::Internal,

@@ -134,7 +134,7 @@ impl DispatcherApi for Dispatcher {
             )
         };
         let session = active.open_session(registration).await?;
-        let stream = session.open_stream()?;
+        let stream = session.open_stream();
         Ok(Response::new(session::start(&active, stream).await?))
     }
 
@@ -199,7 +199,7 @@ impl DispatcherApi for Dispatcher {
     ) -> Result<Response<Self::TasksStream>, Status> {
         let (caller, active) = self.accept(&request)?;
         let session = active.session(&caller, &request.get_ref().session_id)?;
-        let stream = session.open_stream()?;
+        let stream = session.open_stream();
         Ok(Response::new(task_stream::start(&active, stream)?))
     }
 
@@ -209,7 +209,7 @@ impl DispatcherApi for Dispatcher {
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
         let (caller, active) = self.accept(&request)?;
         let session = active.session(&caller, &request.get_ref().session_id)?;
-        let stream = session.open_stream()?;
+        let stream = session.open_stream();
         Ok(Response::new(assignments::start(&active, stream).await?))
     }
 }

@@ -28,8 +28,6 @@ use crate::storage::{Action, By, Interest, ReadTx, RecvError, Store, StoreError,
 
 /// Maximum concurrent subscriptions, each with its own buffer.
 const SUBSCRIPTIONS_MAX: usize = 1024;
-/// Maximum concurrent listener streams per node. An agent has one, and two while it reconnects.
-const LISTENERS_MAX: usize = 8;
 /// Time for agents to find a new leader before they are reported as unavailable.
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 /// Interval between checks for nodes that will not deliver their logs.
@@ -243,14 +241,9 @@ impl Broker {
     pub(crate) fn listen(
         self: Arc<Self>,
         node_id: String,
-    ) -> Result<BoxStream<'static, Result<SubscriptionMessage, Status>>, Status> {
+    ) -> BoxStream<'static, Result<SubscriptionMessage, Status>> {
         let mut nodes = self.listeners.lock();
         let listeners = nodes.entry(node_id.clone()).or_default();
-        if listeners.count >= LISTENERS_MAX {
-            return Err(Status::resource_exhausted(format!(
-                "node {node_id} already has {LISTENERS_MAX} log listeners"
-            )));
-        }
         listeners.count += 1;
         let wake = listeners.wake.subscribe();
         drop(nodes);
@@ -263,7 +256,7 @@ impl Broker {
         let messages = stream::try_unfold(listener, |mut listener| async move {
             Ok(Some((listener.next().await?, listener)))
         });
-        Ok(messages.boxed())
+        messages.boxed()
     }
 
     /// Forwards a node's batches of log messages to the subscription named in the first batch.

@@ -92,7 +92,7 @@ impl LogBroker for LogServices {
         request: Request<ListenSubscriptionsRequest>,
     ) -> Result<Response<Self::ListenSubscriptionsStream>, Status> {
         let node_id = Caller::of(&request)?.node_id;
-        self.broker()?.listen(node_id).map(Response::new)
+        Ok(Response::new(self.broker()?.listen(node_id)))
     }
 
     async fn publish_logs(

@@ -58,7 +58,7 @@ impl Fixture {
     }
 
     fn listen(&self, node: &str) -> Listener {
-        self.broker.clone().listen(node.into()).unwrap()
+        self.broker.clone().listen(node.into())
     }
 
     fn subscribe(&self, selector: LogSelector, follow: bool) -> Client {

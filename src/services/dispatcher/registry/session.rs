@@ -9,9 +9,6 @@ use tokio::sync::SetOnce;
 use crate::api::ids;
 use crate::services::dispatcher::error::DispatcherError;
 
-/// Maximum open streams per session. An agent uses two, and briefly four when reconnecting.
-pub(crate) const STREAMS_MAX: usize = 8;
-
 /// The reason a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EndReason {
@@ -68,22 +65,14 @@ impl LiveSession {
         self.open_streams.load(Ordering::Relaxed) > 0
     }
 
-    /// Reserves a stream. Fails if [`STREAMS_MAX`] are already open.
-    pub(crate) fn open_stream(self: &Arc<LiveSession>) -> Result<OpenStream, DispatcherError> {
-        let open = self.open_streams.fetch_add(1, Ordering::Relaxed);
-        // On failure, dropping this undoes the increment.
-        let stream = OpenStream(Arc::clone(self));
-        if open >= STREAMS_MAX {
-            return Err(DispatcherError::TooManyStreams {
-                node_id: self.node_id.to_string(),
-                open,
-            });
-        }
-        Ok(stream)
+    /// Counts a stream as open until the result is dropped.
+    pub(crate) fn open_stream(self: &Arc<LiveSession>) -> OpenStream {
+        self.open_streams.fetch_add(1, Ordering::Relaxed);
+        OpenStream(Arc::clone(self))
     }
 }
 
-/// A stream reservation, released on drop.
+/// An open stream of a session.
 pub(crate) struct OpenStream(Arc<LiveSession>);
 
 impl std::ops::Deref for OpenStream {

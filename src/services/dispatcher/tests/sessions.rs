@@ -447,19 +447,3 @@ async fn blocked_registration_times_out() {
     assert!(start.elapsed() <= seconds(5), "agents time out after 5 s");
     harness.store.release();
 }
-
-#[tokio::test(start_paused = true)]
-async fn streams_per_session_are_limited() {
-    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
-    let (session_id, session) = harness.register("n1").await;
-    let mut open = Vec::new();
-    // Starts at 1, because the session stream counts toward the limit.
-    for _ in 1..registry::session::STREAMS_MAX {
-        open.push(harness.assignments("n1", &session_id).await.unwrap());
-    }
-    let one_more = harness.assignments("n1", &session_id).await;
-    assert_eq!(one_more.err().unwrap().code(), Code::ResourceExhausted);
-    drop(session);
-    tokio::time::sleep(millis(1)).await;
-    harness.assignments("n1", &session_id).await.unwrap();
-}
