@@ -11,7 +11,7 @@
 use ipnet::IpNet;
 use tonic::{Request, Response, Status};
 
-use super::{ControlError, ControlResult, ControlService, present, required};
+use super::{ControlError, ControlResult, ControlService, fetch_for_update, present, required};
 use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::*;
@@ -113,7 +113,8 @@ fn check_limits(
     if attachments.len() >= NODE_ATTACHMENTS_MAX {
         return exhausted(NODE_ATTACHMENTS_MAX, "");
     }
-    let node = tx.get::<Node>(node_id)?.unwrap_or_default();
+    // The node may have been removed since the call was authorized, with its tasks orphaned.
+    let node = fetch_for_update::<Node>(tx, node_id)?;
     let is_trusted = pair::effective_role(&node) == NodeRole::Manager as i32;
     if is_trusted || network::driver(network) != network::OVERLAY_DRIVER {
         return Ok(());

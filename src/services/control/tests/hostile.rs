@@ -189,6 +189,7 @@ async fn worker_takes_at_most_half_of_a_network() {
     let env = Fixture::new();
     env.put([small_network()]).await;
     env.put([node("m1", Manager, Ready)]).await;
+    env.put(["w1", "w2"].map(|id| node(id, Worker, Ready))).await;
     let attach = async |node_id: &str, addresses: &[&str]| {
         let request = from_node(node_id, attach_request(addresses));
         status_text(&env.control.attach_network(request).await)
@@ -206,6 +207,17 @@ async fn worker_takes_at_most_half_of_a_network() {
     assert_eq!(attach("w1", &["10.0.0.99"]).await, "OK");
     assert_eq!(attach("w2", &[]).await, "OK");
     assert_eq!(attach("m1", &[]).await, "OK");
+}
+
+// A worker can hold back the body of an authorized call until after its removal.
+#[tokio::test]
+async fn removed_worker_cannot_attach() {
+    let env = Fixture::new();
+    env.put([small_network()]).await;
+    let request = from_node("w1", attach_request(&[]));
+    let result = status_text(&env.control.attach_network(request).await);
+    assert_eq!(result, "NotFound: node w1 not found");
+    assert!(env.all::<Task>().is_empty());
 }
 
 /// The first byte selects an RPC, and the rest is its request.
