@@ -230,20 +230,16 @@ impl Messages {
         }
         self.reserve(length)?;
         self.read(&mut message, length).await?;
-        let request_type = &self.call.method.request_type;
-        let items = count_items(
-            request_type,
-            &message[PREFIX_BYTES..],
-            limits.items,
-            DEPTH_MAX,
-        )
-        .ok_or_else(|| Status::invalid_argument("request is not a valid protobuf message"))?;
-        let decoded_bytes = length + items.min(limits.items) * ITEM_BYTES;
+        let (request_type, encoded) = (&self.call.method.request_type, &message[PREFIX_BYTES..]);
+        let items = count_items(request_type, encoded, limits.items, DEPTH_MAX);
+        let decoded_bytes = length + items.unwrap_or(0).min(limits.items) * ITEM_BYTES;
         // The only message of a unary call was charged once when the call started.
         let requests = usize::from(self.call.method.auth.client_stream);
         let requests = requests + decoded_bytes / SMALL_MESSAGE_BYTES;
         self.call.throttle(requests).await?;
-        if items > limits.items {
+        // A message is refused only after it is charged, because it cost as much as a valid one.
+        let malformed = || Status::invalid_argument("request is not a valid protobuf message");
+        if items.ok_or_else(malformed)? > limits.items {
             return Err(Status::resource_exhausted(format!(
                 "request has more than {} list items",
                 limits.items
@@ -560,6 +556,18 @@ mod tests {
         let request = request.body(whole(frame(&()))).unwrap();
         let response = limited.clone().call(request).await.unwrap();
         assert_eq!(code(&response), Code::InvalidArgument);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn malformed_message_is_charged_by_its_size() {
+        let (limited, started) = (limited(), Instant::now());
+        let length = limits_of(SESSION).rate * SMALL_MESSAGE_BYTES;
+        for _ in 0..3 {
+            let bytes = [prefix(length), vec![0; length]].concat();
+            let code = call(&limited, &worker("w"), SESSION, bytes).await;
+            assert_eq!(code, Code::InvalidArgument);
+        }
+        assert_eq!(started.elapsed().as_secs(), 2);
     }
 
     #[tokio::test(start_paused = true)]
