@@ -23,9 +23,16 @@ impl CaService {
     /// Records a node's renewal request. The role comes from the store, not from the request.
     pub(super) async fn renew(
         &self,
-        node_id: String,
+        caller: Caller,
         csr: Vec<u8>,
     ) -> Result<IssueNodeCertificateResponse, Status> {
+        let (worker, node_id) = (Holder::untrusted(&caller), caller.node_id);
+        if self.renewals.blocked_until(&worker).is_some() {
+            return Err(Status::resource_exhausted(
+                "too many certificate renewals by this node; retry in a minute",
+            ));
+        }
+        self.renewals.charge(&worker, worker.is_some().into());
         let renew = |tx: &mut Tx| -> Result<_, AdmissionError> {
             let stored = tx.get::<Node>(&node_id)?;
             let stored = stored.ok_or_else(|| AdmissionError::UnknownNode(node_id.clone()))?;

@@ -55,6 +55,8 @@ use crate::storage::{Interest, RecvError, Store, StoreError, StoreObject, Table}
 
 /// After this many invalid tokens, an address is blocked until a minute has passed since the first.
 const GUESSES_MAX: usize = 10;
+/// Maximum renewals of one worker in a minute. Each writes the whole node twice.
+const RENEWALS_MAX: usize = 20;
 /// `NodeCertificateStatus`, a long poll, returns this long before the client's deadline, so that
 /// the client gets an explanation instead of a bare timeout.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
@@ -67,6 +69,7 @@ pub(crate) struct CaService {
     /// Set while this manager runs the signing loop.
     signing_term: Arc<ArcSwapOption<SigningTerm>>,
     guesses: Arc<RateLimiter>,
+    renewals: Arc<RateLimiter>,
     pairing_tokens: Arc<pairing::PairingTokens>,
 }
 
@@ -87,6 +90,7 @@ impl CaService {
             security,
             signing_term: Arc::default(),
             guesses: Arc::new(RateLimiter::new(GUESSES_MAX, Duration::from_secs(60))),
+            renewals: Arc::new(RateLimiter::new(RENEWALS_MAX, Duration::from_secs(60))),
             pairing_tokens: Arc::default(),
         }
     }
@@ -204,7 +208,7 @@ impl NodeCa for CaService {
         }
         self.check_ready()?;
         let response = if caller.role.is_some() {
-            self.renew(caller.node_id, request.csr).await
+            self.renew(caller, request.csr).await
         } else {
             self.admit(&caller, request).await
         };

@@ -448,6 +448,27 @@ async fn token_guessing_is_rate_limited() {
 }
 
 #[tokio::test]
+async fn renewals_of_a_worker_are_rate_limited() {
+    let (ca, csr) = (CaFixture::running().await, new_csr());
+    let admit = async || Caller {
+        node_id: ca
+            .issue(anonymous(), &csr, WORKER_TOKEN)
+            .await
+            .unwrap()
+            .node_id,
+        role: Some(NodeRole::Worker),
+        ..Caller::default()
+    };
+    let (greedy, other) = (admit().await, admit().await);
+    for _ in 0..RENEWALS_MAX {
+        ca.issue(greedy.clone(), &csr, "").await.unwrap();
+    }
+    let error = ca.issue(greedy, &csr, "").await.unwrap_err();
+    assert_eq!(error.code(), Code::ResourceExhausted);
+    ca.issue(other, &csr, "").await.unwrap();
+}
+
+#[tokio::test]
 async fn unlock_key_is_returned_only_with_autolock() {
     let ca = CaFixture::running().await;
     let key_and_version = || async {

@@ -189,7 +189,8 @@ async fn worker_takes_at_most_half_of_a_network() {
     let env = Fixture::new();
     env.put([small_network()]).await;
     env.put([node("m1", Manager, Ready)]).await;
-    env.put(["w1", "w2"].map(|id| node(id, Worker, Ready))).await;
+    env.put(["w1", "w2"].map(|id| node(id, Worker, Ready)))
+        .await;
     let attach = async |node_id: &str, addresses: &[&str]| {
         let request = from_node(node_id, attach_request(addresses));
         status_text(&env.control.attach_network(request).await)

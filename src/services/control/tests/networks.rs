@@ -221,7 +221,8 @@ async fn removed_network_stays_while_a_node_that_is_up_has_a_task_on_it() {
 #[tokio::test]
 async fn attachments_belong_to_the_calling_node() {
     let env = Fixture::new();
-    env.put([node("n1", NodeRole::Worker, node_status::State::Ready)]).await;
+    env.put([node("n1", NodeRole::Worker, node_status::State::Ready)])
+        .await;
     // Only the network named "open" is attachable.
     ok(create(&env, spec("closed")).await);
     let open = NetworkSpec {
