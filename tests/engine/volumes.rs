@@ -118,7 +118,7 @@ fn required_volume_survives_a_long_reboot() {
     let explanation = manager.sh("swarmctl task explain shop_db.1");
     assert_contains(&explanation, "2 without the data of volume shop_data");
 
-    home.reboot_at(ip);
+    home.boot_at(ip);
     home.wait_output(STARTS, "2");
     manager.sh("swarmctl volume release shop_data");
     let count_copies = "swarmctl volume ls | grep -o 'current\\|left behind' | xargs";

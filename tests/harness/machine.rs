@@ -88,6 +88,11 @@ impl Machine {
     /// Cuts the power, and boots again at the address `ip`.
     pub fn reboot_at(&mut self, ip: Ipv4Addr) {
         self.power_off();
+        self.boot_at(ip);
+    }
+
+    /// Boots a machine that was powered off.
+    pub fn boot_at(&mut self, ip: Ipv4Addr) {
         self.host = self.host.boot_at(ip);
         self.engine.boot_on(&self.host);
         self.start_pair();
