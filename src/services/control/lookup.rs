@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::error::{ControlError, ControlResult};
 use crate::api::types::{Cluster, Service, ServiceSpec};
-use crate::api::{task, time};
+use crate::api::{network, task, time};
 use crate::identity::pki::root_ca::RootCa;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::orchestrator::updater;
@@ -53,7 +53,6 @@ pub(super) fn services_using(
 
 /// Returns whether `spec` refers to the secret, config or network `id`.
 fn references(spec: &ServiceSpec, id: &str) -> bool {
-    let networks = spec.networks.iter().chain(&spec.task().networks);
-    let mut targets = networks.map(|network| &network.target);
-    targets.any(|target| target == id) || task::data_references(spec.task()).any(|data| data == id)
+    network::attachments(spec).any(|attachment| attachment.target == id)
+        || task::data_references(spec.task()).any(|data| data == id)
 }

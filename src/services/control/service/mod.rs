@@ -16,7 +16,7 @@ use super::validate::{limits, service};
 use super::versions::base_name;
 use super::{ControlService, fetch, present, required};
 use crate::api::naming::runtime_name;
-use crate::api::network::{is_ingress, needs_ingress};
+use crate::api::network::{attachments, is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, task, time};
 use crate::runtime::blocking;
@@ -153,7 +153,7 @@ pub(super) fn create(
 
 /// Rejects attachments to the ingress network and to networks that are being removed.
 pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
-    for attachment in spec.task().networks.iter().chain(&spec.networks) {
+    for attachment in attachments(spec) {
         let Some(network) = tx.get::<Network>(&attachment.target)? else {
             continue;
         };
