@@ -4,6 +4,7 @@
 //! credentials tend to end up: commands, driver options, and the errors that quote them.
 
 use crate::api::admin::Scope;
+use crate::api::task::NOTE_LABEL;
 use crate::api::types::*;
 
 /// The beginning of an Engine's error for a container that has exited; `CODE)` follows.
@@ -70,11 +71,12 @@ impl Redact for Task {
         }
         self.spec.iter_mut().for_each(blank_task);
         // The labels hold the error of the task's predecessor.
-        self.annotations.get_or_insert_default().labels.clear();
-        // Until the task is assigned, its errors come from a manager.
+        let labels = std::mem::take(&mut self.annotations.get_or_insert_default().labels);
+        // A manager writes the note, and the errors until the task is assigned.
         if let Some(status) = &mut self.status
             && status.state >= TaskState::Assigned as i32
             && !status.err.is_empty()
+            && labels.get(NOTE_LABEL) != Some(&status.err)
         {
             match status.err.find(')') {
                 Some(end) if status.err.starts_with(EXIT_ERROR) => status.err.truncate(end + 1),

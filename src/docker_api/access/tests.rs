@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use crate::api::admin::Scope;
+use crate::api::task::NOTE_LABEL;
 use crate::api::types::{Cluster, Config, Secret, Service, Task, TaskState};
 use crate::api::unknown::DESCRIPTORS;
 use crate::docker_api::models::{Swarm, ToJson};
@@ -218,6 +219,7 @@ fn only_the_listed_texts_of_other_stacks_are_shown() {
 fn errors_that_may_quote_a_spec_are_hidden() {
     for (state, error, shown) in [
         (TaskState::Pending, "no suitable node", "no suitable node"),
+        (TaskState::Running, "left the data", "left the data"),
         (
             TaskState::Rejected,
             "bad A=b",
@@ -230,6 +232,8 @@ fn errors_that_may_quote_a_spec_are_hidden() {
         ),
     ] {
         let mut task = Task::default();
+        let labels = &mut task.annotations.get_or_insert_default().labels;
+        labels.insert(NOTE_LABEL.into(), "left the data".into());
         let status = task.status.get_or_insert_default();
         (status.state, status.err) = (state as i32, error.into());
         assert_eq!(redacted(task).status().err, shown);
