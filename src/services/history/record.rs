@@ -77,8 +77,6 @@ fn host_of(tx: &Tx, node: &Arc<Node>) -> Result<Arc<Node>, StoreError> {
     let engine = partner(pair::engine_id(node))?.unwrap_or(node.clone());
     let mut host = Arc::unwrap_or_clone(engine);
     host.spec.get_or_insert_default().desired_role = swarmd.spec().desired_role;
-    // The Engine may already have the version of this transaction.
-    host.meta = node.meta;
     pair::unlink(&mut host);
     Ok(Arc::new(host))
 }
@@ -154,8 +152,12 @@ fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: Edit) -> Result<(), St
         && !has_history(tx, &record.kind, &record.name)?
     {
         let meta = before.meta().copied().unwrap_or_default();
+        // An earlier step of this transaction may have written the object, but the transaction's
+        // index belongs to the record of the edit.
+        let (index, _) = tx.stamp().unwrap_or_default();
+        let version = meta.version.unwrap_or_default().index;
         let existing = HistoryRecord {
-            index: meta.version.unwrap_or_default().index,
+            index: version.min(index.saturating_sub(1)),
             time: meta.updated_at,
             verb: verb::EXISTING.into(),
             ..describe(before, |id| tx.get(id))?

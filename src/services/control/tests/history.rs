@@ -476,8 +476,8 @@ async fn cluster_and_node_changes_are_recorded_without_keys() {
     assert!(!f.history_holds(b"needle"));
 }
 
-#[tokio::test]
-async fn pair_is_recorded_as_one_node() {
+/// Returns a store with the pair `host`, which has no history.
+async fn with_pair() -> Fixture {
     let f = Fixture::new();
     let named_node = |id: &str, name: &str, role| {
         let mut node = node(id, role, node_status::State::Down);
@@ -488,6 +488,27 @@ async fn pair_is_recorded_as_one_node() {
     let mut engine = named_node("e1", "host", NodeRole::Worker);
     crate::api::pair::link(&mut swarmd, &mut engine);
     f.put([swarmd, engine]).await;
+    f
+}
+
+#[tokio::test]
+async fn first_recorded_change_of_a_pair_can_be_its_removal() {
+    let f = with_pair().await;
+    let control = f.control.acting_for(&by("alice", ())).unwrap();
+    let remove = |tx: &mut Tx| -> ControlResult<()> {
+        let mut engine = fetch_for_update::<Node>(tx, "e1")?;
+        crate::api::pair::unlink(&mut engine);
+        tx.update(engine)?;
+        tx.delete::<Node>("m1")?;
+        Ok(tx.delete::<Node>("e1")?)
+    };
+    control.update(remove).await.unwrap();
+    assert_eq!(f.verbs("host").await, ["existing", "remove"]);
+}
+
+#[tokio::test]
+async fn pair_is_recorded_as_one_node() {
+    let f = with_pair().await;
     let control = f.control.acting_for(&by("alice", ())).unwrap();
     let demote = |tx: &mut Tx| -> ControlResult<()> {
         let mut swarmd = fetch_for_update::<Node>(tx, "m1")?;
