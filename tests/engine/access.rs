@@ -76,7 +76,9 @@ fn deploy(machine: &Machine, client: &str, version: u32) {
 }
 
 fn wait_version(machine: &Machine, client: &str, version: u32) {
-    let logs = "docker service logs --raw $(docker stack ps -q -f desired-state=running app)";
+    // The list of tasks explains a failure.
+    let logs = "docker service logs --raw $(docker stack ps -q -f desired-state=running app) |
+        grep . || docker stack ps --no-trunc app";
     machine.wait_output(&script(client, logs), &format!("MARKER {version}"));
 }
 
@@ -113,6 +115,7 @@ fn pipeline_deploys_by_socket_and_by_tls() {
 }
 
 #[test]
+#[ignore = "slow; run by make test-compat"]
 fn view_shows_no_marker_and_tls_needs_a_current_certificate() {
     if !engine_available() {
         return;
