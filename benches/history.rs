@@ -37,16 +37,16 @@ impl Manager {
         command.arg("--state-dir").arg(dir.join("state"));
         command.args(["--listen-addr", "127.0.0.1:0", "--listen-control-api"]);
         let process = command.arg(&socket).stderr(Stdio::null()).spawn().unwrap();
-        loop {
+        let channel = loop {
             if let Ok(channel) = lift_limit(&socket).await {
-                let start_time = started.elapsed();
-                return Manager {
-                    process,
-                    channel,
-                    start_time,
-                };
+                break channel;
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
+        };
+        Manager {
+            process,
+            channel,
+            start_time: started.elapsed(),
         }
     }
 

@@ -117,7 +117,7 @@ async fn join(manager: &Swarmd, token: &str, count: usize) -> Result<Fleet> {
         plan: Default::default(),
         capacity: Default::default(),
     };
-    Ok(Fleet::start(config, |_| {}).await?)
+    Fleet::start(config, |_| {}).await
 }
 
 /// Writes and watches the nodes during a flood. Returns true if no write failed, and no node other
