@@ -105,11 +105,17 @@ pub(super) fn check_service(spec: &ServiceSpec) -> Result<(), String> {
         // The options of the local driver can bind any path of the host.
         let driver = mount.volume_options().driver_config();
         check_driver("volume", driver, "local", "")?;
+        let subpath = &mount.volume_options().subpath;
+        if subpath.split('/').any(|part| part == "..") {
+            return Err(format!("the subpath {subpath}"));
+        }
     }
     if is_host_image(&container.image) {
         return Err(format!("the image {}", container.image));
     }
-    if let Some(name) = container.sysctls.keys().find(|k| !k.starts_with("net.")) {
+    // A runtime makes a path of the name, which must not lead out of /proc/sys/net.
+    let is_network = |name: &str| name.starts_with("net.") && !name.contains('/');
+    if let Some(name) = container.sysctls.keys().find(|name| !is_network(name)) {
         return Err(format!("the sysctl {name}"));
     }
     if container.oom_score_adj < 0 {
