@@ -632,6 +632,8 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
 #[test]
 fn deleted_objects_free_their_space() {
     let node = Swarmd::start(&[]);
+    // The history keeps the data of removed configs, up to this size.
+    node.ctl(&["cluster", "update", "--history-size", "1m"]);
     let names: Vec<_> = (0..scaled(600).max(80)).map(|n| format!("c{n}")).collect();
     for name in &names {
         create_large_config(&node, name);
