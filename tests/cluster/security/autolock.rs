@@ -260,7 +260,8 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert!(node.stop().0.success());
     node.start_and_wait_ready();
     log.extend_from_slice(node.read_log());
-    assert!(log.len() > 1000, "trace logging is off");
+    let is_tracing = log.iter().any(|line| line.contains(" TRACE "));
+    assert!(is_tracing, "trace logging is off");
     let leaks = secrets.find_in(&log);
     assert!(leaks.is_empty(), "{leaks:#?}");
 }
