@@ -300,6 +300,8 @@ fn doctor_names_a_removal_that_works_for_a_fenced_pair() {
     second.reboot_at([192, 0, 2, 2].into());
     second.wait_output("swarmctl doctor | grep -o -m1 'is fenced'", "is fenced");
     assert!(second.try_sh("swarmctl doctor | grep 'node rm'").is_err());
+    // Doctor advises a removal only for a host that is down.
+    second.power_off();
     let advice = "swarmctl doctor | grep -o 'swarmctl node rm [^`]*'";
     first.wait_output(&format!("{advice} | wc -l"), "1");
     first.sh(&first.sh(advice));
