@@ -315,7 +315,8 @@ pub fn restart_delay(task: &Task) -> Duration {
     delay.unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
 }
 
-/// The label that holds a replacement task's backoff, which overrides the policy's restart delay.
+/// The label that overrides the policy's restart delay for one replacement task: with a backoff, or
+/// with what is left of the delay when a node is marked down.
 pub(crate) const DELAY_LABEL: &str = "swarmmanager.restart-delay";
 
 /// Returns the delay before this replacement task starts.

@@ -13,6 +13,7 @@ use crate::api::failures::Failures;
 use crate::api::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, Task};
+use crate::services::dispatcher::settings::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::storage::{StoreError, Tx};
 
 /// Service label that enables exponential restart backoff up to the given duration, such as `5m`.
@@ -60,8 +61,9 @@ pub(crate) fn restart(
     }
     let mut replacement = context.factory.new_task(service, key.slot, &key.node_id);
     replacement.desired_state = READY;
-    let backoff = next_backoff(task, service);
-    if let Some(delay) = backoff {
+    let own_delay = next_backoff(task, service)
+        .or_else(|| delay_after_node_failure(task, node.as_deref()?, context.factory));
+    if let Some(delay) = own_delay {
         let labels = &mut replacement.annotations.get_or_insert_default().labels;
         let delay = humantime::format_duration(delay).to_string();
         labels.insert(DELAY_LABEL.to_owned(), delay);
@@ -88,7 +90,7 @@ pub(crate) fn restart(
     let delay = if is_unaccepted || node.as_deref().is_some_and(task::is_drained) {
         Duration::ZERO
     } else {
-        backoff.unwrap_or_else(|| task::restart_delay(task))
+        own_delay.unwrap_or_else(|| task::restart_delay(task))
     };
     if has_exited(task) {
         history.record(&replacement, key, context.factory.now);
@@ -118,6 +120,15 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     };
     let doubled = previous_delay.max(BACKOFF_BASE).saturating_mul(2);
     Some(doubled.min(delay_max).max(policy_delay))
+}
+
+/// Returns the rest of the restart delay of a task that was lost with its node, or `None` for any
+/// other task. The delay began when the node fell silent. That time is not stored, so this counts
+/// from the latest at which it can have been.
+fn delay_after_node_failure(task: &Task, node: &Node, factory: &TaskFactory) -> Option<Duration> {
+    let silent_for = heartbeat_period(factory.cluster.as_deref()?) * GRACE_PERIODS_MIN;
+    let is_lost = task::is_down(node) && !has_exited(task);
+    is_lost.then(|| task::restart_delay(task).saturating_sub(silent_for))
 }
 
 /// Estimates how long a task ran, from the end of its restart delay to its last status.
