@@ -54,8 +54,8 @@ test: deps-test
 	sort -u "$$skipped"; rm "$$skipped"; exit $$status
 
 ENGINE_TESTS = SWARM_TEST_REQUIRE_ALL=1 $(CARGO) test --locked --test engine
-# The ignored Engine tests that a script in scripts/compat runs, and the benchmark.
-RUN_ELSEWHERE = docker_cli::differential import:: overlay:: roles:: latency:: redeploy::
+# The ignored Engine tests that a script in scripts/compat runs, and the benchmarks.
+RUN_ELSEWHERE = docker_cli::differential import:: overlay:: roles:: latency:: redeploy:: silent_host_with
 
 test-compat:
 	@scripts/deps compat
@@ -70,6 +70,7 @@ test-compat:
 
 soak: deps-test churn
 	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI=
+	SWARM_TEST_SCALE=1 $(ENGINE_TESTS) --features failpoints -- --ignored --test-threads 5 healthy_nodes_outlast
 
 fuzz: deps
 	scripts/fuzz $(TARGETS)
@@ -87,6 +88,7 @@ bench-compare: deps-test release
 		echo "== swarm-bench $$workload $$engine"; \
 		PATH=$$PATH:/usr/sbin $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
 	done; done
+	$(ENGINE_TESTS) --release -- --ignored --nocapture --test-threads 1 silent_host_with
 
 bench-docker-api: deps-test
 	SWARM_TEST_SCALE=1 $(ENGINE_TESTS) --release -- --ignored --nocapture latency::

@@ -11,6 +11,7 @@ mod docker_cli;
 mod everyday;
 mod failover;
 mod history;
+mod host_failure;
 mod hosts;
 mod import;
 mod latency;

@@ -17,6 +17,9 @@ use tonic::transport::Channel;
 /// The log line that signals readiness.
 const READY_LINE: &str = "node is ready";
 
+/// Environment variable with the path of another build of `swarmd` to run.
+const PROGRAM_VARIABLE: &str = "SWARM_TEST_SWARMD";
+
 /// The exit code of `swarmctl` while the cluster has no leader.
 pub const EXIT_NO_LEADER: i32 = 3;
 
@@ -105,7 +108,9 @@ impl Swarmd {
 
     /// Returns the command that starts this node.
     pub fn command(&self) -> Command {
-        let mut command = command_on(self.host.as_ref(), env!("CARGO_BIN_EXE_swarmd"));
+        let program = std::env::var(PROGRAM_VARIABLE);
+        let program = program.as_deref().unwrap_or(env!("CARGO_BIN_EXE_swarmd"));
+        let mut command = command_on(self.host.as_ref(), program);
         if !self.has_default_address {
             command.arg("--listen-remote-api").arg(self.remote());
         }

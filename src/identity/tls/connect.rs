@@ -334,6 +334,24 @@ async fn wrap_tls(
     }
 }
 
+/// Returns whether the host of a TCP `address` neither accepts nor refuses a connection for `limit`.
+/// Its kernel does one or the other even if the process at that address is frozen or has exited.
+/// A local error, such as a lack of file descriptors, says nothing about the host and returns false.
+pub(crate) async fn is_host_silent(address: String, limit: Duration) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable};
+    let is_unreachable =
+        |error: io::Error| matches!(error.kind(), HostUnreachable | NetworkUnreachable);
+    let answer = async {
+        while TcpStream::connect(&address)
+            .await
+            .is_err_and(is_unreachable)
+        {
+            tokio::time::sleep(limit / 10).await;
+        }
+    };
+    tokio::time::timeout(limit, answer).await.is_err()
+}
+
 /// Enables TCP keepalive: the first probe after 60 s, then every 15 s.
 pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
@@ -474,5 +492,15 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    #[tokio::test]
+    async fn host_answers_for_a_frozen_or_exited_process() {
+        // Like that of a frozen process, this listener accepts no connection.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        assert!(!is_host_silent(address.clone(), DIAL_TIMEOUT).await);
+        drop(listener);
+        assert!(!is_host_silent(address, DIAL_TIMEOUT).await);
     }
 }

@@ -23,15 +23,15 @@ use super::counters::Counters;
 use super::local_path::UNLOCK_GRACE;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
-    AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, NODE_CHANGES_MAX, PeriodInUse,
-    RECONNECT_TIME, RECONNECT_TIME_PER_NODE, REVISIONS_MAX, Settings, WRITE_PERIOD,
-    grace_from_label, heartbeat_period, jittered_period,
+    AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, GRACE_PERIODS_MIN,
+    NODE_CHANGES_MAX, PeriodInUse, RECONNECT_TIME, RECONNECT_TIME_PER_NODE, REVISIONS_MAX,
+    Settings, WRITE_PERIOD, grace_from_label, heartbeat_period, jittered_period,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
-use crate::api::time;
 use crate::api::types::node_status::State as NodeState;
-use crate::api::types::{Cluster, EncryptionKey, Node, WeightedPeer};
+use crate::api::types::{Cluster, EncryptionKey, Node, Peer, WeightedPeer};
+use crate::api::{pair, time};
 use crate::services::leader::Term;
 use crate::services::server::quota::RateLimiter;
 use crate::storage::{
@@ -163,7 +163,7 @@ impl ActiveTerm {
             let deadline = Instant::now() + self.reconnect_grace();
             self.registry.lock().extend_deadlines(deadline);
             start_serving();
-            self.run_timers().await
+            tokio::try_join!(self.run_timers(), self.watch_manager_hosts()).map(drop)
         };
         let result = tokio::select! {
             () = self.cancel.cancelled() => Ok(()),
@@ -196,9 +196,13 @@ impl ActiveTerm {
     /// Returns how long nodes may take to register again after they all lost their sessions.
     fn reconnect_grace(&self) -> Duration {
         let period = self.jittered_period();
-        let node_count = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
         let base = (period * GRACE_PERIODS_AFTER_ELECTION).max(period + RECONNECT_TIME);
-        base + RECONNECT_TIME_PER_NODE * node_count
+        base + self.registration_time()
+    }
+
+    /// Returns how long this manager may take to register all nodes.
+    fn registration_time(&self) -> Duration {
+        RECONNECT_TIME_PER_NODE * u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX)
     }
 
     /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
@@ -361,23 +365,76 @@ impl ActiveTerm {
         self.writer.update_node(Arc::clone(node_id), update);
     }
 
-    /// Returns how much longer to wait for a node that has reached its deadline: the longest of its
-    /// `heartbeat-grace` label, `RECONNECT_TIME` if the follower that forwards its calls has
-    /// failed, `UNLOCK_GRACE` if it waits for its own manager, and the time left until
-    /// `grace_until`. Capped at `orphan_tasks_after`.
+    /// Returns how much longer to wait for a node that has reached its deadline: its `own_grace`,
+    /// but at least `RECONNECT_TIME` if the follower that forwards its calls has failed. Capped at
+    /// `orphan_tasks_after`.
     fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
+        let mut grace = self.own_grace(registry, node_id);
+        let window = self.jittered_period() * GRACE_PERIODS;
+        if registry.has_lost_forwarder(node_id, Instant::now(), window) {
+            grace = grace.max(RECONNECT_TIME);
+        }
+        grace.min(self.settings.orphan_tasks_after)
+    }
+
+    /// Returns the longest of a node's `heartbeat-grace` label, `UNLOCK_GRACE` if it waits for its
+    /// own manager, and the time left until `grace_until`.
+    fn own_grace(&self, registry: &Registry, node_id: &str) -> Duration {
         let now = Instant::now();
         let mut grace = self.grace_until.lock().saturating_duration_since(now);
         if let Ok(Some(node)) = self.store.view(|tx| tx.get::<Node>(node_id)) {
             grace = grace.max(grace_from_label(&node));
         }
-        if registry.has_lost_forwarder(node_id, now, self.jittered_period() * GRACE_PERIODS) {
-            grace = grace.max(RECONNECT_TIME);
-        }
         if registry.was_turned_away(node_id) {
             grace = grace.max(UNLOCK_GRACE);
         }
-        grace.min(self.settings.orphan_tasks_after)
+        grace
+    }
+
+    /// Ends the grace of paired Engines whose hosts have failed.
+    ///
+    /// A node gets extra time after an election or the failure of a follower, because it may be
+    /// looking for another manager. An Engine that has died with its manager is not.
+    async fn watch_manager_hosts(&self) -> anyhow::Result<()> {
+        let period = self.cluster_info.borrow().heartbeat_period;
+        // By then, an Engine has given up its heartbeat to the previous leader.
+        let wait = (period * GRACE_PERIODS_MIN).max(period + AGENT_TIMEOUT);
+        let expected_at = Instant::now() + wait + self.registration_time();
+        loop {
+            tokio::time::sleep(self.jittered_period() / 10).await;
+            let is_expected = Instant::now() >= expected_at;
+            let managers = self.managers.borrow().clone();
+            let peers = managers.iter().map(WeightedPeer::peer);
+            join_all(peers.map(|manager| self.check_host(manager, is_expected))).await;
+        }
+    }
+
+    /// Makes the Engine of `manager` expire if both miss their heartbeats and their host is silent.
+    /// `is_expected` is true once the Engine should have registered with this leader.
+    async fn check_host(&self, manager: &Peer, is_expected: bool) {
+        let node = self.store.view(|tx| tx.get::<Node>(&manager.node_id));
+        let node = node.ok().flatten();
+        let Some(engine_id) = node.as_deref().and_then(pair::engine_id) else {
+            return;
+        };
+        let is_suspect = |registry: &Registry| {
+            registry.is_missing(&manager.node_id)
+                && registry.is_overdue(engine_id, is_expected)
+                && self.own_grace(registry, engine_id).is_zero()
+        };
+        let should_probe = is_suspect(&self.registry.lock());
+        if should_probe && (self.settings.is_host_silent)(manager.addr.clone()).await {
+            self.with_registry(|registry| {
+                if is_suspect(registry) {
+                    info!(
+                        node = engine_id,
+                        addr = manager.addr,
+                        "manager host is silent"
+                    );
+                    registry.end_grace(engine_id, Instant::now());
+                }
+            });
+        }
     }
 
     /// Grants extra time to the nodes whose deadline has passed, or marks them down, or orphans

@@ -18,8 +18,10 @@ use crate::identity::Caller;
 pub(crate) const UNLOCK_GRACE: Duration = Duration::from_secs(120);
 /// Delay before an Engine is turned away. It retries at once, because it has received a message.
 pub(crate) const REDIRECT_DELAY: Duration = Duration::from_secs(1);
-/// The weight of the managers on other hosts, low enough that the Engine tries its own first.
-const REMOTE_WEIGHT: i64 = 1;
+/// The weight of the managers on other hosts. The Engine prefers its own, but one message must
+/// restore a positive weight to a manager whose session has ended. Without any positive weight, the
+/// Engine may dial a frozen manager several times in a row.
+const REMOTE_WEIGHT: i64 = 5;
 
 /// The local path of one Engine.
 pub(crate) struct LocalPath<'a> {

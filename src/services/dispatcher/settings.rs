@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::api::time;
 use crate::api::types::{Cluster, Node};
+use crate::identity::tls::connect::is_host_silent;
 use crate::services::secret_driver::SecretDrivers;
 
 pub(crate) const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
@@ -44,6 +46,12 @@ pub(crate) const WRITE_PERIOD: Duration = Duration::from_secs(60);
 pub(crate) const GRACE_PERIODS: u32 = 3;
 /// Replaces [`GRACE_PERIODS`] for a node that has not registered since leadership changed.
 pub(crate) const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
+/// The fewest periods for which any node has been silent when it is marked down.
+pub(crate) const GRACE_PERIODS_MIN: u32 = 2;
+
+/// Time for which a manager's host must answer no connection attempt to count as silent. TCP
+/// repeats a lost attempt after one second.
+const HOST_PROBE_TIME: Duration = Duration::from_secs(3);
 
 /// The most registrations of one node in a row, each within [`Settings::rate_limit_period`] of the
 /// previous one.
@@ -64,6 +72,8 @@ pub(crate) struct Settings {
     pub queued_reports_max: usize,
     /// Plugins that provide the values of driver secrets.
     pub secret_drivers: SecretDrivers,
+    /// Probes the host of a manager's address; see [`is_host_silent`].
+    pub is_host_silent: fn(String) -> BoxFuture<'static, bool>,
 }
 
 impl Default for Settings {
@@ -73,6 +83,7 @@ impl Default for Settings {
             orphan_tasks_after: Duration::from_secs(24 * 60 * 60),
             queued_reports_max: 40_000,
             secret_drivers: SecretDrivers::default(),
+            is_host_silent: |addr| Box::pin(is_host_silent(addr, HOST_PROBE_TIME)),
         }
     }
 }

@@ -84,6 +84,10 @@ impl Entry {
         self.session().is_some_and(LiveSession::has_streams)
     }
 
+    fn is_missing(&self) -> bool {
+        self.is_late || !self.is_connected()
+    }
+
     fn is_down(&self) -> bool {
         matches!(self.presence, Presence::Down)
     }
@@ -346,8 +350,31 @@ impl Registry {
             let reconnected = forwarder
                 .last_admitted_at
                 .is_some_and(|at| now < at + window);
-            forwarder.is_late || !forwarder.is_connected() || reconnected
+            forwarder.is_missing() || reconnected
         })
+    }
+
+    /// Returns whether a node is late or has no open stream.
+    pub(crate) fn is_missing(&self, node_id: &str) -> bool {
+        self.entries.get(node_id).is_some_and(Entry::is_missing)
+    }
+
+    /// Returns whether a node is in its extra grace period or, if `is_expected`, has not tried to
+    /// register with this leader.
+    pub(crate) fn is_overdue(&self, node_id: &str, is_expected: bool) -> bool {
+        self.entries.get(node_id).is_some_and(|entry| {
+            let has_called = entry.last_admitted_at.is_some() || !entry.history.is_empty();
+            let is_absent = matches!(entry.presence, Presence::Unknown) && !has_called;
+            (entry.grace_granted && entry.is_late) || (is_expected && is_absent)
+        })
+    }
+
+    /// Makes a node expire at `now`, without an extra grace period.
+    pub(crate) fn end_grace(&mut self, node_id: &str, now: Instant) {
+        if let Some(entry) = self.entries.get_mut(node_id) {
+            entry.grace_granted = true;
+            self.deadlines.set(entry, Some(now));
+        }
     }
 
     /// Postpones each deadline that has passed by the node's `extra_grace`, at most once between

@@ -6,9 +6,23 @@ use crate::api::types::NodeRole;
 
 const LOCAL: &str = "127.0.0.1:2378";
 
+/// The state of the host of `m2` and `e2`.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Host {
+    Answers,
+    Silent,
+}
+
 /// Starts a leader, with the Engine `e2` paired with the follower `m2`.
-async fn paired(autolock: bool) -> Harness {
-    let mut harness = Harness::new(without_rate_limit(), &[]).await;
+pub(super) async fn paired(host: Host, autolock: bool) -> Harness {
+    let mut settings = without_rate_limit();
+    match host {
+        Host::Answers => settings.is_host_silent = |_| Box::pin(async { false }),
+        Host::Silent => {
+            settings.is_host_silent = |_| Box::pin(tokio::time::sleep(seconds(3)).map(|()| true))
+        }
+    }
+    let mut harness = Harness::new(settings, &[("worker", NodeState::Ready)]).await;
     let (mut swarmd, mut engine) = (node("m2", NodeState::Ready), node("e2", NodeState::Ready));
     swarmd.set_role(NodeRole::Manager);
     pair::link(&mut swarmd, &mut engine);
@@ -28,7 +42,11 @@ async fn paired(autolock: bool) -> Harness {
 }
 
 /// Returns the first message of a session that `e2` opens from the address `from`.
-async fn connect(harness: &Harness, from: &str, through: Option<&str>) -> SessionMessage {
+pub(super) async fn connect(
+    harness: &Harness,
+    from: &str,
+    through: Option<&str>,
+) -> SessionMessage {
     let mut request = request_from("e2", SessionRequest::default());
     let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
     caller.remote_addr = Some(format!("{from}:40000").parse().unwrap());
@@ -44,7 +62,7 @@ async fn connect(harness: &Harness, from: &str, through: Option<&str>) -> Sessio
 
 #[tokio::test(start_paused = true)]
 async fn engine_is_sent_to_its_manager_and_keeps_the_address_of_the_host() {
-    let harness = paired(false).await;
+    let harness = paired(Host::Answers, false).await;
     for (from, through) in [("10.0.0.2", None), ("127.0.0.1", Some("m2"))] {
         let message = connect(&harness, from, through).await;
         let peers = message.managers.iter().map(WeightedPeer::peer);
@@ -56,7 +74,7 @@ async fn engine_is_sent_to_its_manager_and_keeps_the_address_of_the_host() {
 
 #[tokio::test(start_paused = true)]
 async fn autolock_admits_only_the_local_path() {
-    let harness = paired(true).await;
+    let harness = paired(Host::Answers, true).await;
     for (from, through) in [
         ("10.0.0.2", None),
         ("10.0.0.9", Some("m2")),
@@ -76,7 +94,7 @@ async fn autolock_admits_only_the_local_path() {
 
 #[tokio::test(start_paused = true)]
 async fn engine_that_waits_for_an_unlock_is_down_only_after_two_minutes() {
-    let harness = paired(true).await;
+    let harness = paired(Host::Answers, true).await;
     connect(&harness, "127.0.0.1", Some("m2")).await;
     // Further attempts do not extend the time.
     for expected in [
@@ -92,7 +110,7 @@ async fn engine_that_waits_for_an_unlock_is_down_only_after_two_minutes() {
 
 #[tokio::test(start_paused = true)]
 async fn autolock_ends_an_earlier_session_through_another_manager() {
-    let harness = paired(false).await;
+    let harness = paired(Host::Answers, false).await;
     let session_id = connect(&harness, "10.0.0.7", None).await.session_id;
     let heartbeat = || {
         let session_id = session_id.clone();
@@ -108,4 +126,21 @@ async fn autolock_ends_an_earlier_session_through_another_manager() {
     tokio::time::sleep(seconds(1)).await;
     assert_eq!(heartbeat().await.unwrap_err().code(), Code::Unavailable);
     assert_status(heartbeat().await, Code::InvalidArgument, "session invalid");
+}
+
+/// An Engine moves a manager's weight halfway towards the listed one with each message, and towards
+/// -10 when its session with that manager ends.
+#[tokio::test(start_paused = true)]
+async fn one_message_restores_the_weight_of_a_manager() {
+    let harness = paired(Host::Answers, false).await;
+    let observe = |weight: i64, observation: i64| (weight + observation + 1).div_euclid(2);
+    for listed in connect(&harness, "10.0.0.2", None).await.managers {
+        let mut weight = listed.weight;
+        for _ in 0..10 {
+            weight = observe(weight, -10);
+            assert!(weight <= 0, "a failed manager is avoided: {listed:?}");
+            weight = observe(weight, listed.weight);
+            assert!(weight > 0, "{listed:?}");
+        }
+    }
 }

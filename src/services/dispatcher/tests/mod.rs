@@ -2,6 +2,7 @@
 
 mod assignments;
 mod hostile;
+mod hosts;
 mod local_path;
 mod nodes;
 mod sessions;

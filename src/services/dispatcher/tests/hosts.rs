@@ -1,0 +1,88 @@
+//! The grace of an Engine whose manager has failed, alone or with their host.
+
+use std::ops::Range;
+
+use super::local_path::{Host, connect, paired};
+use super::*;
+use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
+
+/// Asserts that `e2` is marked down within `expected` seconds from now.
+async fn assert_down_after(harness: &Harness, expected: Range<u64>) {
+    tokio::time::sleep(seconds(expected.start)).await;
+    assert_ne!(harness.node_status("e2").0, NodeState::Down, "{expected:?}");
+    tokio::time::sleep(seconds(expected.end - expected.start)).await;
+    assert_eq!(harness.node_status("e2").0, NodeState::Down, "{expected:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_waits_less_only_for_a_silent_host() {
+    let harness = paired(Host::Silent, false).await;
+    assert_down_after(&harness, 13..14).await;
+    assert_eq!(harness.node_status("worker").0, NodeState::Unknown);
+
+    assert_down_after(&paired(Host::Answers, false).await, 27..34).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_of_a_follower_has_time_to_reconnect_unless_its_host_is_silent() {
+    // Three periods, and then the probe or `RECONNECT_TIME`.
+    for (host, expected) in [(Host::Silent, 16..21), (Host::Answers, 33..37)] {
+        let harness = paired(host, false).await;
+        let _manager = harness.register("m2").await;
+        connect(&harness, "127.0.0.1", Some("m2")).await;
+        assert_down_after(&harness, expected).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_registers_during_the_probe_stays_ready() {
+    let harness = paired(Host::Silent, false).await;
+    tokio::time::sleep(seconds(12)).await;
+    connect(&harness, "10.0.0.2", None).await;
+    tokio::time::sleep(seconds(5)).await;
+    assert_eq!(harness.node_status("e2").0, NodeState::Ready);
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_of_a_manager_that_sends_heartbeats_is_not_silent() {
+    let harness = paired(Host::Silent, false).await;
+    let (session_id, _feed) = harness.register("m2").await;
+    for _ in 0..5 {
+        tokio::time::sleep(seconds(5)).await;
+        harness.heartbeat("m2", &session_id).await.unwrap();
+    }
+    assert_eq!(harness.node_status("e2").0, NodeState::Unknown);
+}
+
+#[tokio::test(start_paused = true)]
+async fn grace_label_applies_to_a_silent_host() {
+    let harness = paired(Host::Silent, false).await;
+    let label = |node: &mut Node| {
+        let spec = node.spec.get_or_insert_default();
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.insert(HEARTBEAT_GRACE_LABEL.to_owned(), "1m".to_owned());
+    };
+    harness.change("e2", label).await;
+    assert_down_after(&harness, 87..94).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_waits_for_an_unlock_keeps_its_grace_on_a_host_that_seems_silent() {
+    let harness = paired(Host::Silent, true).await;
+    connect(&harness, "10.0.0.2", None).await;
+    assert_down_after(&harness, 145..154).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn longer_period_applies_to_a_silent_host() {
+    let mut harness = paired(Host::Silent, false).await;
+    harness.step_down().await;
+    let slow = |cluster: &mut Cluster| {
+        cluster.spec.get_or_insert_default().dispatcher = Some(DispatcherConfig {
+            heartbeat_period: Some(crate::api::time::from_std(seconds(60))),
+        });
+    };
+    harness.change(CLUSTER, slow).await;
+    harness.lead().await;
+    assert_down_after(&harness, 123..130).await;
+}

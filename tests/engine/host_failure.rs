@@ -1,0 +1,239 @@
+//! Failures of a manager or its host, with the default timing. The tasks of a silent host move
+//! soon, and those of healthy nodes stay.
+
+use std::time::{Duration, SystemTime};
+
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{TIMEOUT, assert_within, engine_available, pair, scaled, wait_for};
+
+const MANAGERS: usize = 3;
+const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
+const NOT_READY: &str = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}' |
+    awk '$2 != \"Ready\" || $3 == \"Unreachable\"'";
+
+/// The duration of a fault. It exceeds every deadline of a node on a silent host.
+const FAULT_TIME: Duration = Duration::from_secs(21);
+
+/// Starts three managers and `workers` plain Engines. The machine at index 0 is `host1`.
+fn start_swarm(setup: Setup, workers: usize, init_flags: &str) -> Vec<Machine> {
+    let lan = Lan::new();
+    let mut machines = vec![Machine::start(&lan, setup)];
+    machines[0].sh(&format!(
+        "docker swarm init --advertise-addr 192.0.2.1 {init_flags}"
+    ));
+    let managers = std::iter::repeat_n((setup, "manager"), MANAGERS - 1);
+    for (setup, role) in managers.chain(std::iter::repeat_n((Setup::Engine, "worker"), workers)) {
+        let machine = Machine::start(&lan, setup);
+        machine.join(&machines[0], role);
+        machines.push(machine);
+    }
+    machines[0].wait_output(NOT_READY, "");
+    machines
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Role {
+    Leader,
+    Follower,
+}
+
+/// Returns the index of a manager with this role.
+fn find(machines: &[Machine], role: Role) -> usize {
+    let script =
+        "docker node ls --format '{{.ManagerStatus}} {{.Hostname}}' | sed -n 's/Leader host//p'";
+    let number = wait_for("there is a leader", TIMEOUT, || {
+        let number = machines[0].try_sh(script)?;
+        number.parse::<usize>().map_err(|_| number)
+    });
+    match role {
+        Role::Leader => number - 1,
+        Role::Follower => number % MANAGERS,
+    }
+}
+
+/// Cuts the power of a manager's host, which closes no connection. Returns the time until all its
+/// tasks run on the other hosts.
+fn time_to_replace_tasks(setup: Setup, role: Role) -> Duration {
+    let mut machines = start_swarm(setup, 0, "");
+    machines[0].sh("docker service create -d --no-resolve-image --replicas 6 $IMAGE sleep 100000");
+    machines[0].wait_output(REPLICAS, "6/6");
+    let mut victim = machines.remove(find(&machines, role));
+    assert_eq!(victim.engine.running_containers().len(), 2);
+
+    let failed_at = SystemTime::now();
+    victim.power_off();
+    wait_for("the tasks run elsewhere", 2 * TIMEOUT, || {
+        let counts = machines
+            .iter()
+            .map(|machine| machine.engine.running_containers().len());
+        let count: usize = counts.sum();
+        (count == 6).then_some(()).ok_or(count.to_string())
+    });
+    // The containers' own times do not depend on the interval of polling.
+    let last = |field: &str| {
+        let script = format!("docker inspect -f {field} $(docker ps -q) | sort | tail -1");
+        let times = machines.iter().map(|machine| machine.sh(&script));
+        let time = times
+            .map(|time| humantime::parse_rfc3339(&time).unwrap())
+            .max();
+        time.unwrap().duration_since(failed_at).unwrap()
+    };
+    let (created, running) = (last("{{.Created}}"), last("{{.State.StartedAt}}"));
+    println!("{role:?} lost: containers created after {created:.1?}, running after {running:.1?}");
+    running
+}
+
+#[test]
+#[ignore = "a benchmark; run by make bench-compare"]
+fn silent_host_with_swarmd() {
+    if !engine_available() {
+        return;
+    }
+    for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
+        assert_within(
+            time_to_replace_tasks(Setup::Pair, role),
+            Duration::from_secs(25),
+        );
+    }
+}
+
+#[test]
+#[ignore = "a benchmark; run by make bench-compare"]
+fn silent_host_with_engine_managers() {
+    if !engine_available() {
+        return;
+    }
+    for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
+        time_to_replace_tasks(Setup::Engine, role);
+    }
+}
+
+/// A fault of one manager. Except with `Partitioned`, the Engine of its host stays healthy.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    Frozen,
+    Killed,
+    /// The other hosts cannot reach the manager's port, so its host seems silent.
+    Filtered,
+    /// The host is cut off from all others.
+    Partitioned,
+}
+
+const FILTER: &str = "INPUT -i eth0 -p tcp --dport 2377 -j DROP";
+
+impl Fault {
+    fn inject(self, machine: &mut Machine) {
+        match self {
+            Fault::Frozen => machine.swarmd().freeze(),
+            Fault::Killed => machine.swarmd().kill(),
+            Fault::Filtered | Fault::Partitioned => self.edit_firewall(machine, "-I"),
+        }
+    }
+
+    fn heal(self, machine: &mut Machine) {
+        match self {
+            Fault::Frozen => machine.swarmd().thaw(),
+            Fault::Killed => pair::spawn(machine.swarmd()),
+            Fault::Filtered | Fault::Partitioned => self.edit_firewall(machine, "-D"),
+        }
+    }
+
+    fn edit_firewall(self, machine: &Machine, action: &str) {
+        let rules: &[&str] = match self {
+            Fault::Filtered => &[FILTER],
+            _ => &["INPUT -i eth0 -j DROP", "OUTPUT -o eth0 -j DROP"],
+        };
+        for rule in rules {
+            machine.sh(&format!("iptables -w {action} {rule}"));
+        }
+    }
+}
+
+/// Waits until a script succeeds, which it may not during an election. Returns its output.
+fn query(machine: &Machine, script: &str) -> String {
+    wait_for(script, TIMEOUT, || machine.try_sh(script))
+}
+
+/// Injects `faults` in turn, in two of three rounds into the leader. Asserts that no healthy node is
+/// marked down, which would end its task of a global service.
+fn check_healthy_nodes(faults: &[Fault], init_flags: &str) {
+    if !engine_available() {
+        return;
+    }
+    let mut machines = start_swarm(Setup::Pair, 1, init_flags);
+    let is_locked = !init_flags.is_empty();
+    let unlock_key = is_locked.then(|| machines[0].sh("docker swarm unlock-key -q"));
+    machines[0].create_service("agent", "--mode global");
+    let tasks = "docker service ps -f desired-state=running --format '{{.Node}} {{.ID}}' agent";
+    let roles = [Role::Leader, Role::Follower, Role::Leader]
+        .into_iter()
+        .cycle();
+    for (round, (&fault, role)) in (1..=scaled(20)).zip(faults.iter().cycle().zip(roles)) {
+        machines[0].wait_output(REPLICAS, "4/4");
+        let before = query(&machines[0], tasks);
+        let victim = find(&machines, role);
+        let (name, witness) = (machines[victim].host.name.clone(), (victim + 1) % MANAGERS);
+
+        fault.inject(&mut machines[victim]);
+        std::thread::sleep(FAULT_TIME);
+        // No deadline is pending once every Engine that can has registered again.
+        let is_cut_off = fault == Fault::Partitioned || is_locked;
+        let ready = "docker node ls --format '{{.Hostname}} {{.Status}}' | grep -c Ready";
+        machines[witness].wait_output(ready, if is_cut_off { "3" } else { "4" });
+        if fault == Fault::Partitioned {
+            let state = format!("docker node inspect {name} -f {{{{.Status.State}}}}");
+            machines[witness].wait_output(&state, "down");
+        }
+        fault.heal(&mut machines[victim]);
+        if let Some(key) = unlock_key.as_ref().filter(|_| fault == Fault::Killed) {
+            query(
+                &machines[victim],
+                &format!("echo {key} | docker swarm unlock"),
+            );
+        }
+        machines[witness].wait_output(&format!("docker node ls >/dev/null; {NOT_READY}"), "");
+
+        let after = query(&machines[witness], tasks);
+        for task in before.lines() {
+            let is_healthy = fault != Fault::Partitioned || !task.starts_with(&name);
+            let context = format!("round {round}, {fault:?} {role:?} {name}");
+            assert_eq!(
+                after.contains(task),
+                is_healthy,
+                "{context}: {task} in\n{after}"
+            );
+        }
+        println!("round {round}: {fault:?} {role:?} {name}");
+    }
+}
+
+#[test]
+#[ignore = "make test-compat; 20 rounds in make soak"]
+fn healthy_nodes_outlast_a_frozen_manager() {
+    check_healthy_nodes(&[Fault::Frozen], "");
+}
+
+#[test]
+#[ignore = "make test-compat; 20 rounds in make soak"]
+fn healthy_nodes_outlast_a_killed_manager() {
+    check_healthy_nodes(&[Fault::Killed], "");
+}
+
+#[test]
+#[ignore = "make test-compat; 20 rounds in make soak"]
+fn healthy_nodes_outlast_a_partitioned_host() {
+    check_healthy_nodes(&[Fault::Partitioned], "");
+}
+
+#[test]
+#[ignore = "make test-compat; 20 rounds in make soak"]
+fn healthy_nodes_outlast_a_filtered_manager() {
+    check_healthy_nodes(&[Fault::Filtered], "");
+}
+
+#[test]
+#[ignore = "make test-compat; 20 rounds in make soak"]
+fn healthy_nodes_outlast_a_failed_manager_with_autolock() {
+    check_healthy_nodes(&[Fault::Killed, Fault::Frozen], "--autolock");
+}
