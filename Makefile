@@ -9,23 +9,29 @@ PROGRAMS = swarmd swarmctl swarm-db
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
-.PHONY: help demo test test-compat soak churn fuzz bench bench-compare bench-docker-api lint doc build check-build release dist test-dist deps deps-test
+.PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release dist test-dist audit deps deps-test
+.PHONY: test-compat test-compat-clients test-compat-engines test-compat-hosts compat-build
 
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
 	@echo "make test         every test, a tenth of the full counts (without root, lists those that it skips)"
-	@echo "make test-compat  slow Engine tests, systemd hosts, newer Engines, third-party clients and QEMU (root; downloads them)"
-	@echo "make soak         the same tests with full counts, after make churn"
+	@echo "make test-compat  these three, each of which takes under an hour (root; downloads what they need):"
+	@echo "  test-compat-clients  Docker CLIs, docker-py, Traefik, Prometheus, Ansible and a browser"
+	@echo "  test-compat-engines  the slow Engine tests, a newer Engine, and the routing mesh under QEMU"
+	@echo "  test-compat-hosts    the operations and migration guides"
+	@echo "make soak         every test with full counts, in parts of under an hour each:"
+	@echo "  $(SOAK_PARTS)"
 	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
 	@echo "make fuzz         coverage-guided fuzzing of each parser for FUZZ_SECONDS (300; TARGETS chooses some)"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
 	@echo "make bench-docker-api  docker commands on a pair beside an Engine manager (root)"
 	@echo "make lint         formatting, clippy, shellcheck, documentation"
+	@echo "make audit        advisories, licences and sources of the dependencies (needs the internet)"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
 	@echo "make dist         a .deb and a tarball in dist/, with RocksDB linked in"
-	@echo "make test-dist    install them on Debian 12 and 13 under systemd (root; downloads both)"
+	@echo "make test-dist    install them on Debian 12 and 13 under systemd (root; SWARM_PREVIOUS=OLD.deb adds an upgrade)"
 
 deps:
 	@scripts/deps build
@@ -44,7 +50,7 @@ demo: deps
 test: deps-test
 	@skipped=$$(mktemp); export SWARM_TEST_SKIP_LOG=$$skipped; \
 	if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		$(CARGO) nextest run --locked --features failpoints $${CI:+--profile ci}; \
+		$(CARGO) nextest run --locked --features failpoints $${CI:+--profile ci} $(if $(TEST_FILTER),-E '$(TEST_FILTER)'); \
 	else \
 		echo "Running one test at a time. Install cargo-nextest to run them in parallel."; \
 		$(CARGO) test --locked --features failpoints --lib --bins --tests -- --test-threads 1; \
@@ -54,22 +60,41 @@ test: deps-test
 	sort -u "$$skipped"; rm "$$skipped"; exit $$status
 
 ENGINE_TESTS = SWARM_TEST_REQUIRE_ALL=1 $(CARGO) test --locked --test engine
-# The ignored Engine tests that a script in scripts/compat runs, and the benchmarks.
-RUN_ELSEWHERE = docker_cli::differential import:: overlay:: roles:: latency:: redeploy:: silent_host_with
 
-test-compat:
+# The scripts in scripts/compat. `make test-dist` runs the last group.
+COMPAT_ENGINES = slow-tests newer-engine routing-mesh
+COMPAT_HOSTS = operations migration
+COMPAT_DIST = systemd upgrade
+COMPAT_CLIENTS = $(filter-out lib $(COMPAT_ENGINES) $(COMPAT_HOSTS) $(COMPAT_DIST), \
+	$(sort $(notdir $(wildcard scripts/compat/*))))
+
+test-compat-clients: SCRIPTS = $(COMPAT_CLIENTS)
+test-compat-engines: SCRIPTS = $(COMPAT_ENGINES)
+test-compat-hosts: SCRIPTS = $(COMPAT_HOSTS)
+test-compat: SCRIPTS = $(COMPAT_CLIENTS) $(COMPAT_ENGINES) $(COMPAT_HOSTS)
+test-compat test-compat-clients test-compat-engines test-compat-hosts: compat-build
+	@scripts/parts $(SCRIPTS:%=scripts/compat/%)
+
+# The build of `make test`, which includes the programs.
+compat-build:
 	@scripts/deps compat
-	$(CARGO) build --locked
-	@failed=; for script in scripts/compat/*; do \
-		[ -f $$script ] && [ -x $$script ] || continue; \
-		echo "== $$script"; $$script || failed="$$failed $$script"; \
-	done; \
-	$(ENGINE_TESTS) --features failpoints -- --ignored --test-threads 1 \
-		$(RUN_ELSEWHERE:%=--skip %) || failed="$$failed tests/engine"; \
-	[ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
+	$(ENGINE_TESTS) --features failpoints --no-run
 
-soak: deps-test churn
-	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI=
+SOAK_PARTS = soak-unit soak-membership soak-cluster soak-engines soak-hosts churn
+.PHONY: $(SOAK_PARTS)
+
+soak:
+	@scripts/parts $(foreach part,$(SOAK_PARTS),"make $(part)")
+
+soak-unit: TESTS = not (binary(cluster) or binary(engine) or binary(store))
+soak-membership: TESTS = binary(cluster) and test(/^membership::/)
+soak-cluster: TESTS = binary(cluster) and not test(/^membership::/)
+soak-engines: TESTS = binary(engine) or binary(store)
+soak-unit soak-membership soak-cluster soak-engines:
+	@scripts/deps soak
+	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI= TEST_FILTER='$(TESTS)'
+
+soak-hosts: deps-test
 	SWARM_TEST_SCALE=1 $(ENGINE_TESTS) --features failpoints -- --ignored --test-threads 5 healthy_nodes_outlast
 
 fuzz: deps
@@ -105,6 +130,10 @@ lint: doc
 	$(CARGO) fmt --check
 	$(CARGO) clippy --locked --all-targets -- -D warnings
 
+audit:
+	@scripts/deps audit
+	$(CARGO) deny --locked check advisories licenses sources
+
 doc: deps
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links --document-private-items" $(CARGO) doc --locked --no-deps --quiet
 
@@ -135,5 +164,7 @@ include packaging/package.mk
 
 test-dist: dist
 	@scripts/deps test-dist
-	SWARM_DIST=$(CURDIR)/dist SWARM_COMPAT_SUITE=bookworm scripts/compat/systemd
-	SWARM_DIST=$(CURDIR)/dist SWARM_COMPAT_SUITE=trixie scripts/compat/systemd
+	@SWARM_DIST=$(CURDIR)/dist scripts/parts \
+		$(foreach suite,bookworm trixie,"SWARM_COMPAT_SUITE=$(suite) scripts/compat/systemd") \
+		$(if $(SWARM_PREVIOUS),scripts/compat/upgrade)
+	@$(if $(SWARM_PREVIOUS),,echo "The upgrade was not tested, because SWARM_PREVIOUS names no package.")

@@ -23,6 +23,7 @@ package:
 	cp packaging/systemd/* $(STAGE)/lib/systemd/system
 	cp -r packaging/pairing packaging/monitoring packaging/swarmd.toml $(SHARE)/swarmd
 	cp -r README.md CHANGELOG.md SECURITY.md LICENSE docs $(SHARE)/doc/swarmd
+	CARGO=$(CARGO) packaging/notices $(SHARE)/doc/swarmd
 	chmod -R u=rwX,go=rX $(STAGE)
 	gzip -9nr $(SHARE)/man
 	umask 022 && $(CARGO) deb --quiet --locked --no-build --no-strip --output dist/ >/dev/null

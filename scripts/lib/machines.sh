@@ -133,6 +133,23 @@ add_pair() {
     on "$1" sh -ec 'dpkg -i /dist/*.deb; swarmd-pair enable' >/dev/null
 }
 
+step() { echo "== $*"; }
+
+# join N MANAGER ROLE: joins a host to the cluster of another.
+join() {
+    on "$1" sh -c "$(on "$2" docker swarm join-token "$3" | grep -e --token)" >/dev/null
+}
+
+# recipe N NAME [VARIABLE=VALUE...]: runs a block of commands from a guide, and adds it to $tested.
+recipe() {
+    local commands
+    commands=$(sed -n "/<!-- recipe: $2 -->/,/\`\`\`\$/p" docs/*.md | sed '1,2d;$d')
+    tested+="$2 "
+    [ -n "$commands" ] || { echo "no recipe $2" >&2; return 1; }
+    on "$1" env STATE=/var/lib/swarmd "${@:3}" bash -eo pipefail -c "$commands" >"$work/out" 2>&1 ||
+        { cat "$work/out" >&2; return 1; }
+}
+
 [ -d "$root" ] || install_debian
 [ -n "${SWARM_DIST:-}" ] || package_debug_binaries
 unshare --net sh -ec 'ip link add lan up type bridge; exec sleep infinity' &

@@ -135,6 +135,10 @@ installation() {
     dpkg-deb -x /dist/*.deb /tmp/deb
     ls /tmp/deb/usr/share/{man/man1/swarm{d,ctl-service-create,-db}.1.gz,swarmd/monitoring/*} \
         /tmp/deb/usr/share/bash-completion/completions/swarmctl >/dev/null
+    for directory in /tmp/deb/usr /usr/local; do
+        grep -q '^librocksdb-sys' $directory/share/doc/swarmd/DEPENDENCIES.tsv
+        grep -q 'rocksdb/LICENSE.leveldb' $directory/share/doc/swarmd/THIRD-PARTY-NOTICES
+    done
     [[ $(ldd /usr/local/bin/swarmd) != *rocksdb* ]]
     (($(stat -c %s /usr/local/bin/swarmd) < 50000000))
 }
