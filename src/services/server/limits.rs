@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream;
-use http::{Request, Response};
+use futures::{StreamExt as _, stream};
+use http::{HeaderMap, Request, Response, Uri};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use prost_reflect::{Kind, MessageDescriptor};
@@ -28,9 +28,11 @@ use tower::util::BoxCloneSyncService;
 use super::PREFIX_BYTES;
 use super::errors::{is_refusal, record_refusal};
 use super::quota::{Holder, Permit, Quota, RateLimiter};
+use crate::api::pair::METADATA_ENGINE_TOKEN;
 use crate::api::roles::{self, Limits, MethodAuth};
 use crate::api::unknown::{DESCRIPTORS, next_field};
 use crate::identity::Caller;
+use crate::identity::auth::epoch::METADATA_EPOCH;
 
 /// The number of nodes whose calls and rate one anonymous address gets, as many may share it.
 const NODES_PER_ADDRESS: usize = 64;
@@ -47,6 +49,17 @@ const DEPTH_MAX: usize = 100;
 /// A caller over its rate waits for up to this many seconds, which slows a busy node down without
 /// failing its calls. Engines wait no longer for a response.
 const THROTTLE_SECS_MAX: usize = 5;
+/// The metadata of an untrusted call that is read after authorization. The rest is dropped, as are
+/// longer values than [`METADATA_VALUE_BYTES_MAX`].
+const UNTRUSTED_METADATA: [&str; 6] = [
+    "content-type",
+    "te",
+    "grpc-timeout",
+    "redirect",
+    METADATA_ENGINE_TOKEN,
+    METADATA_EPOCH,
+];
+const METADATA_VALUE_BYTES_MAX: usize = 128;
 
 /// The limits of one method, and their use by each caller.
 struct Method {
@@ -127,13 +140,16 @@ impl Call {
 
     async fn call_untrusted(
         &self,
-        request: Request<Body>,
+        mut request: Request<Body>,
         inner: Inner,
     ) -> Result<Response<Body>, Status> {
         // A response to any other method would be a protocol error on the link to the leader.
         if request.method() != http::Method::POST {
             return Err(Status::invalid_argument("gRPC requests must use POST"));
         }
+        // Thousands of calls may wait. The URI alone would pin the buffer of all decoded headers.
+        *request.uri_mut() = Uri::from_static(self.method.auth.path);
+        *request.headers_mut() = needed_metadata(request.headers());
         let calls = &self.method.calls;
         let permit = calls.try_acquire(self.holder.clone(), self.weight());
         let permit = Arc::new(permit.ok_or_else(|| exhausted("concurrent calls"))?);
@@ -178,11 +194,29 @@ impl Call {
             })?;
             Ok::<_, Status>(message.map(|message| (Frame::data(message), (messages, refusal))))
         });
+        let mut frames = Box::pin(frames.peekable());
+        if self.holder.is_some() {
+            // Until its first message, a stream takes no buffers of the service or the leader.
+            frames.as_mut().peek().await;
+        }
         let request = Request::from_parts(head, Body::new(StreamBody::new(frames)));
         let Ok(response) = inner.call(request).await;
         let refusal = refusal.get().cloned().filter(is_refusal);
         refusal.map_or(Ok(response), Err)
     }
+}
+
+/// Returns the part of `headers` that [`UNTRUSTED_METADATA`] allows.
+fn needed_metadata(headers: &HeaderMap) -> HeaderMap {
+    let mut needed = HeaderMap::new();
+    for name in UNTRUSTED_METADATA {
+        if let Some(value) = headers.get(name)
+            && value.len() <= METADATA_VALUE_BYTES_MAX
+        {
+            needed.insert(name, value.clone());
+        }
+    }
+    needed
 }
 
 fn exhausted(what: &str) -> Status {
@@ -360,7 +394,7 @@ impl Service<Request<Body>> for Limited {
 
 #[cfg(test)]
 mod tests {
-    use futures::{FutureExt as _, StreamExt as _};
+    use futures::FutureExt as _;
     use prost::Message;
     use tokio::time::Instant;
     use tonic::Code;
@@ -603,7 +637,7 @@ mod tests {
     async fn large_messages_share_a_bounded_buffer() {
         let (limited, size) = (limited(), limits_of(PUBLISH).bytes);
         let mut held = Vec::new();
-        for number in 0..BUFFERED_BYTES_MAX / BUFFERED_BYTES_PER_CALLER {
+        for number in 0..BUFFERED_BYTES_MAX / BUFFERED_BYTES_PER_CALLER * 3 / 4 {
             let caller = worker(&number.to_string());
             let publish = || start(&limited, &caller, PUBLISH, unfinished(prefix(size)));
             for _ in 0..BUFFERED_BYTES_PER_CALLER / size {
@@ -615,13 +649,58 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let other = worker("other");
-        let large = frame(&"x".repeat(SMALL_MESSAGE_BYTES));
+        let large = frame(&"x".repeat(768 << 10));
         let code = call(&limited, &other, STATUS, large.clone()).await;
         assert_eq!(code, Code::ResourceExhausted);
-        let small = frame(&"x".to_owned());
-        assert_eq!(call(&limited, &other, HEARTBEAT, small).await, Code::Ok);
+        let modest = frame(&"x".repeat(767 << 10));
+        assert_eq!(call(&limited, &other, STATUS, modest).await, Code::Ok);
         held.pop();
         assert_eq!(call(&limited, &other, STATUS, large).await, Code::Ok);
+    }
+
+    /// Returns the limits around a service that never responds, and the requests that reach it.
+    fn recording() -> (Limited, std::sync::mpsc::Receiver<Request<Body>>) {
+        let (sender, requests) = std::sync::mpsc::channel();
+        let record = tower::service_fn(move |request: Request<Body>| {
+            sender.send(request).unwrap();
+            std::future::pending::<Result<Response<Body>, Infallible>>()
+        });
+        (Limited::new(BoxCloneSyncService::new(record)), requests)
+    }
+
+    #[tokio::test]
+    async fn untrusted_call_keeps_only_needed_metadata() {
+        let (mut limited, requests) = recording();
+        for (caller, headers, query) in [
+            (worker("w"), 1, None),
+            (node("m", NodeRole::Manager), 4, Some("query")),
+        ] {
+            let request = Request::post(format!("{HEARTBEAT}?query"))
+                .header("grpc-timeout", "5S")
+                .header("grpc-timeout", "6S")
+                .header("padding", "x")
+                .header("te", "x".repeat(METADATA_VALUE_BYTES_MAX + 1));
+            let request = request.extension(caller).body(whole(frame(&()))).unwrap();
+            assert!(limited.call(request).now_or_never().is_none());
+            let request = requests.try_recv().unwrap();
+            assert_eq!(request.headers().len(), headers);
+            assert_eq!(request.headers()["grpc-timeout"], "5S");
+            assert_eq!(request.uri().query(), query);
+        }
+    }
+
+    #[tokio::test]
+    async fn untrusted_stream_is_served_from_its_first_message() {
+        let (limited, requests) = recording();
+        for (caller, bytes, is_served) in [
+            (worker("w"), prefix(9), false),
+            (worker("w"), frame(&()), true),
+            (node("m", NodeRole::Manager), prefix(9), true),
+        ] {
+            let pending = start(&limited, &caller, PUBLISH, unfinished(bytes));
+            assert!(pending.now_or_never().is_none());
+            assert_eq!(requests.try_recv().is_ok(), is_served, "{caller:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

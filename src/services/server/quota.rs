@@ -15,6 +15,8 @@ use crate::identity::Caller;
 
 /// Maximum number of callers that a [`RateLimiter`] tracks.
 const RATED_CALLERS_MAX: usize = 65_536;
+/// The factor by which a caller's part shrinks in the last quarter of a [`Quota`].
+const SCARCE_DIVISOR: usize = 32;
 
 /// The caller that a permit or a request is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -91,7 +93,8 @@ impl RateLimiter {
     }
 }
 
-/// A fixed amount of a resource, of which each caller may hold a part.
+/// A fixed amount of a resource, of which each caller may hold a part. The last quarter is only for
+/// callers that hold little, so that a few greedy ones cannot starve the others.
 pub(crate) struct Quota {
     max: usize,
     holder_max: usize,
@@ -163,7 +166,9 @@ impl Permit {
         }
         if let Some(holder) = &self.holder {
             let holder_usage = usage.by_holder.get(holder).copied().unwrap_or(0) + increase;
-            if holder_usage > self.quota.holder_max {
+            let is_scarce = usage.total + increase > self.quota.max - self.quota.max / 4;
+            let divisor = if is_scarce { SCARCE_DIVISOR } else { 1 };
+            if holder_usage > self.quota.holder_max.div_ceil(divisor) {
                 return false;
             }
             usage.by_holder.insert(holder.clone(), holder_usage);
@@ -217,6 +222,20 @@ mod tests {
         drop((other, again));
         assert!(quota.usage.lock().turns.is_empty());
         assert!(quota.usage.lock().by_holder.is_empty());
+    }
+
+    #[test]
+    fn last_quarter_is_left_to_modest_callers() {
+        let quota = Quota::new(4096, 128);
+        let mut permits = Vec::new();
+        let granted = Vec::from_iter((0..300).map(|number| {
+            let mut permit = quota.empty_permit(Some(Holder::Node(number.to_string())));
+            while permit.grow_to(permit.amount + 1) {}
+            let amount = permit.amount;
+            permits.push(permit);
+            amount
+        }));
+        assert_eq!(granted, [&[128; 24][..], &[4; 256], &[0; 20]].concat());
     }
 
     #[test]
