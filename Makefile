@@ -30,7 +30,7 @@ help:
 	@echo "make audit        advisories, licences and sources of the dependencies (needs the internet)"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
-	@echo "make dist         a .deb and a tarball in dist/, with RocksDB linked in"
+	@echo "make dist         a .deb and a tarball in dist/"
 	@echo "make test-dist    install them on Debian 12 and 13 under systemd (root; SWARM_PREVIOUS=OLD.deb adds an upgrade)"
 
 deps:
@@ -156,7 +156,7 @@ release: deps
 # Fewer codegen units duplicate less generic code, which keeps swarmd under 50 MB.
 dist:
 	@scripts/deps dist
-	$(CARGO) build --locked --release $(PROGRAMS:%=--bin %) --features static-rocksdb \
+	$(CARGO) build --locked --release $(PROGRAMS:%=--bin %) \
 		--config profile.release.package.swarm-manager.codegen-units=2
 	@$(MAKE) --no-print-directory package
 

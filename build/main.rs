@@ -1,4 +1,4 @@
-//! The build script: selects the RocksDB library and generates code from `proto/` with protox.
+//! The build script: compiles RocksDB and generates code from `proto/` with protox.
 //!
 //! Writes to `OUT_DIR`:
 //!

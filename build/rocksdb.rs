@@ -1,84 +1,51 @@
-//! Selection of the RocksDB library.
+//! Compilation of the RocksDB sources that ship with `librocksdb-sys`.
 //!
-//! The `rocksdb` crate calls functions that RocksDB 8 removed, so the system library is used only
-//! if its version fits. Otherwise the sources that ship with `librocksdb-sys` are compiled.
-//! `librocksdb-sys` cannot make this choice, so `.cargo/config.toml` has that crate only generate
-//! the bindings, and this script does the linking.
+//! That crate would compile its 340 source files one by one, and header parsing dominates. Merged
+//! into a few translation units, as in RocksDB's own unity build, they compile several times
+//! faster. So `.cargo/config.toml` has the crate only generate the bindings.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::{env, fs};
 
-/// Usable versions of the system library, in pkg-config syntax. `scripts/deps` has the same range.
-const VERSIONS: [&str; 2] = ["rocksdb >= 7.8", "rocksdb < 8"];
-
-/// Libraries that distributions build RocksDB against. LZ4 comes from `lz4-sys`.
-const COMPRESSION_LIBRARIES: [&str; 4] = ["snappy", "z", "bz2", "zstd"];
-
-/// Number of translation units. Header parsing dominates, so the build is several times faster with
-/// the 300 source files merged, as in RocksDB's own unity build.
+/// Number of translation units. Compiling one takes about 1.5 GB of memory.
 const TRANSLATION_UNITS: usize = 6;
 
-/// Tells Cargo which library to link, after compiling it if necessary.
-pub fn link() {
-    println!("cargo:rerun-if-env-changed=PKG_CONFIG_PATH");
-    let is_static = cfg!(feature = "static-rocksdb");
-    let system = system_library_dir().filter(|dir| !is_static || has_static_libraries(dir));
-    let dir = match system {
-        Some(dir) => {
-            if is_static {
-                link_statically("rocksdb");
-                COMPRESSION_LIBRARIES.into_iter().for_each(link_statically);
-            }
-            dir
-        }
-        None => {
-            link_statically("rocksdb");
-            compile_bundled()
-        }
-    };
-    println!("cargo:rustc-link-search=native={}", dir.display());
-}
+/// The macros that RocksDB's own build defines for Linux with LZ4 and without assertions.
+const DEFINES: [&str; 11] = [
+    "NDEBUG",
+    "LZ4",
+    "OS_LINUX",
+    "HAVE_ALIGNED_NEW",
+    "HAVE_UINT128_EXTENSION",
+    "ROCKSDB_PLATFORM_POSIX",
+    "ROCKSDB_LIB_IO_POSIX",
+    "ROCKSDB_AUXV_GETAUXVAL_PRESENT",
+    "ROCKSDB_FALLOCATE_PRESENT",
+    "ROCKSDB_RANGESYNC_PRESENT",
+    "ROCKSDB_SCHED_GETCPU_PRESENT",
+];
 
-fn link_statically(name: &str) {
-    println!("cargo:rustc-link-lib=static:-bundle={name}");
-}
-
-fn has_static_libraries(dir: &Path) -> bool {
-    let mut names = COMPRESSION_LIBRARIES.into_iter().chain(["rocksdb"]);
-    names.all(|name| dir.join(format!("lib{name}.a")).exists())
-}
-
-/// Returns the directory of the system's RocksDB, if it is usable for this build.
-fn system_library_dir() -> Option<PathBuf> {
-    if env::var_os("HOST") != env::var_os("TARGET") {
-        return None;
-    }
-    let query = |args: &[&str]| {
-        let output = Command::new("pkg-config").args(args).output().ok()?;
-        let text = String::from_utf8(output.stdout).ok()?;
-        output.status.success().then_some(text)
-    };
-    for constraint in VERSIONS {
-        query(&["--exists", constraint])?;
-    }
-    let dir = query(&["--variable=libdir", "rocksdb"])?;
-    Some(dir.trim().replace('"', "").into())
-}
-
-/// Compiles the bundled sources and returns the directory of `librocksdb.a`.
+/// Tells Cargo to link RocksDB statically, after compiling it if necessary.
 ///
 /// The archive is kept with the output of `librocksdb-sys`, which is specific to the RocksDB
 /// version, target and profile. Changes to this package or its features then do not rebuild it.
-fn compile_bundled() -> PathBuf {
-    let cache_dir = path_from_env("DEP_ROCKSDB_OUT_DIR");
-    let archive = cache_dir.join("librocksdb.a");
-    if archive.exists() {
-        return cache_dir;
+pub fn link() {
+    let dir = path_from_env("DEP_ROCKSDB_OUT_DIR");
+    let archive = dir.join("librocksdb.a");
+    if !archive.exists() {
+        let build_dir = path_from_env("OUT_DIR").join("rocksdb");
+        compile(&build_dir);
+        fs::rename(build_dir.join("librocksdb.a"), archive).expect("writable target directory");
+        fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
     }
+    println!("cargo:rustc-link-search=native={}", dir.display());
+    println!("cargo:rustc-link-lib=static:-bundle=rocksdb");
+}
+
+/// Writes `librocksdb.a` to `build_dir`.
+fn compile(build_dir: &Path) {
     let root = path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
-    let build_dir = path_from_env("OUT_DIR").join("rocksdb");
-    fs::create_dir_all(&build_dir).expect("writable OUT_DIR");
+    fs::create_dir_all(build_dir).expect("writable OUT_DIR");
 
     let mut build = cc::Build::new();
     let list = fs::read_to_string(root.join("rocksdb_lib_sources.txt")).expect("source list");
@@ -95,15 +62,10 @@ fn compile_bundled() -> PathBuf {
         fs::write(&unit, chunk.concat()).expect("writable OUT_DIR");
         build.file(unit);
     }
-    for name in [
-        "NDEBUG",
-        "LZ4",
-        "OS_LINUX",
-        "ROCKSDB_PLATFORM_POSIX",
-        "ROCKSDB_LIB_IO_POSIX",
-    ] {
+    for name in DEFINES {
         build.define(name, "1");
     }
+    // Level 1 takes only a quarter longer to compile than level 0, and keeps the tests fast.
     let is_optimized = env::var("OPT_LEVEL").is_ok_and(|level| level != "0");
     build
         .file(root.join("build_version.cc"))
@@ -112,18 +74,15 @@ fn compile_bundled() -> PathBuf {
         .include(root.join("rocksdb/third-party/gtest-1.8.1/fused-src"))
         .include(path_from_env("DEP_LZ4_INCLUDE"))
         .cpp(true)
-        .std("c++17")
-        // Since GCC 13, other standard headers no longer include these.
-        .flags(["-include", "cstdint", "-include", "system_error"])
+        .std("c++20")
+        // Since GCC 13, other standard headers no longer include this.
+        .flags(["-include", "cstdint"])
         .flag("-w")
-        .opt_level(if is_optimized { 2 } else { 0 })
+        .opt_level(if is_optimized { 2 } else { 1 })
         .debug(false)
         .cargo_metadata(false)
-        .out_dir(&build_dir)
+        .out_dir(build_dir)
         .compile("rocksdb");
-    fs::rename(build_dir.join("librocksdb.a"), archive).expect("writable target directory");
-    fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
-    cache_dir
 }
 
 fn path_from_env(name: &str) -> PathBuf {

@@ -46,7 +46,7 @@ use super::failure::FailureKind;
 use super::log::LogPosition;
 use error::rocksdb_error;
 use lease::PathLease;
-use options::{database_options, family_descriptors, new_cache, temp_file_error};
+use options::{database_options, family_descriptors, temp_file_error};
 
 pub(crate) use error::DbError;
 pub use options::DbOptions;
@@ -216,7 +216,7 @@ impl Db {
     pub fn create(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
         let lease = PathLease::acquire(path);
         state_dir::create_dir(path)?;
-        let cache = new_cache(path, options)?;
+        let cache = Cache::new_lru_cache(options.block_cache_bytes);
         let mut rocksdb_options = database_options(path, options)?;
         rocksdb_options.create_if_missing(true);
         rocksdb_options.create_missing_column_families(true);
@@ -253,7 +253,7 @@ impl Db {
     /// Opens an existing database for reading and writing.
     pub fn open(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
         let lease = PathLease::acquire(path);
-        let cache = new_cache(path, options)?;
+        let cache = Cache::new_lru_cache(options.block_cache_bytes);
         let rocksdb_options = database_options(path, options)?;
         let db =
             DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
@@ -273,7 +273,7 @@ impl Db {
     ) -> Result<Db, DbError> {
         const FAIL_IF_WAL_EXISTS: bool = false;
         let info_log_dir = TempDir::with_prefix("swarm-db-").map_err(temp_file_error(path))?;
-        let cache = new_cache(path, options)?;
+        let cache = Cache::new_lru_cache(options.block_cache_bytes);
         let mut rocksdb_options = database_options(path, options)?;
         rocksdb_options.set_db_log_dir(info_log_dir.path());
         let families = family_descriptors(options, &cache);

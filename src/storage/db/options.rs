@@ -32,11 +32,6 @@ impl Default for DbOptions {
     }
 }
 
-pub(super) fn new_cache(path: &Path, options: &DbOptions) -> Result<Cache, DbError> {
-    Cache::new_lru_cache(options.block_cache_bytes)
-        .map_err(|error| rocksdb_error("create the block cache of", path, error))
-}
-
 /// RocksDB's default of 4 MiB suits larger databases.
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 
@@ -103,7 +98,7 @@ fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
         .map_err(temp_file_error(path))?;
     let load_error = |error| rocksdb_error("set the options of", path, error);
     let env = Env::new().map_err(load_error)?;
-    let cache = Cache::new_lru_cache(0).map_err(load_error)?;
+    let cache = Cache::new_lru_cache(0);
     let ignore_unknown_options = true;
     let loaded = Options::load_latest(dir.path(), env, ignore_unknown_options, cache);
     let (options, _families) = loaded.map_err(load_error)?;
