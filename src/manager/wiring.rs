@@ -221,8 +221,8 @@ impl Services {
         }
     }
 
-    /// Returns the leader services in start order. They stop in reverse. The dispatcher is last:
-    /// until the others have restored their state, it could send incomplete assignment sets.
+    /// Returns the leader services in start order. They stop in reverse. The dispatcher and the
+    /// enforcer wait until the others have loaded, which leaves the processors to those.
     pub(crate) fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
         let scheduler = self.scheduler.clone();
         vec![
@@ -236,7 +236,6 @@ impl Services {
             Arc::new(OrphanSweep),
             Arc::new(history::Retention),
             Arc::new(NodeGc(Arc::new(self.member.clone()))),
-            control_loop(|term| Enforcer::new(&term.node_id)),
             control_loop(|_| Reaper::default()),
             control_loop(|_| ReplicatedOrchestrator::default()),
             control_loop(|_| JobOrchestrator::default()),
@@ -247,6 +246,7 @@ impl Services {
             Arc::new(self.consistency.clone()),
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
+            control_loop(|term| Enforcer::new(&term.node_id)),
         ]
     }
 

@@ -48,8 +48,10 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of assignment streams that read their node's tasks at the same time.
 const ASSIGNMENT_LOADS_MAX: usize = 8;
 
-/// Maximum number of concurrent registrations.
-const REGISTRATIONS_MAX: usize = 2_000;
+/// Maximum number of concurrent registrations. Each is followed by the node's complete assignments
+/// and a report on each of its tasks. That work slows the next registrations down, so the limit
+/// keeps it from piling up in front of heartbeats and raft messages when all nodes reconnect.
+pub(crate) const REGISTRATIONS_MAX: usize = 128;
 
 /// The fields of the cluster object that sessions use.
 #[derive(Clone, PartialEq)]

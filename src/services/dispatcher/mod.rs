@@ -44,7 +44,7 @@ use anyhow::bail;
 use arc_swap::ArcSwapOption;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::service::Routes;
 
@@ -72,6 +72,8 @@ pub(crate) struct Dispatcher {
     counters: Arc<Counters>,
     /// The state of the current term, or `None` while calls are rejected.
     active: Arc<ArcSwapOption<ActiveTerm>>,
+    /// Notified when `active` is set.
+    started: Arc<Notify>,
     /// Held for the duration of a term, so that two cannot overlap.
     running: Arc<tokio::sync::Mutex<()>>,
 }
@@ -89,6 +91,7 @@ impl Dispatcher {
             managers,
             counters: Arc::default(),
             active: Arc::default(),
+            started: Arc::default(),
             running: Arc::default(),
         }
     }
@@ -161,6 +164,14 @@ impl Dispatcher {
             .ok_or(DispatcherError::Stopped)
     }
 
+    /// Waits up to [`settings::START_WAIT_MAX`] for calls to be accepted.
+    async fn wait_for_start(&self) {
+        let started = self.started.notified();
+        if self.active().is_err() {
+            let _ = tokio::time::timeout(settings::START_WAIT_MAX, started).await;
+        }
+    }
+
     async fn run_term(self, term: Term, ready: Ready) -> anyhow::Result<()> {
         let Ok(_running) = self.running.try_lock() else {
             bail!("dispatcher is already running");
@@ -178,6 +189,7 @@ impl Dispatcher {
         };
         let start_serving = || {
             self.active.store(Some(Arc::clone(&active)));
+            self.started.notify_waiters();
             ready.loaded();
         };
         let result = active.run(events, nodes, start_serving).await;
@@ -205,6 +217,11 @@ impl Drop for ServingGuard<'_> {
 impl LeaderService for Dispatcher {
     fn name(&self) -> &'static str {
         "dispatcher"
+    }
+
+    /// A session fails without the log broker, and its work would slow the other loads down.
+    fn waits_for_earlier(&self) -> bool {
+        true
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {

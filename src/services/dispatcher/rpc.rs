@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::active::ActiveTerm;
@@ -12,7 +13,7 @@ use super::feed::Feed;
 use super::local_path::LocalPath;
 use super::registry::session::LiveSession;
 use super::session::{self, Registration};
-use super::writes::{NodeUpdate, TaskReport};
+use super::writes::{NodeUpdate, TaskReport, supersedes};
 use super::{Dispatcher, assignments, task_stream};
 use crate::api::types::dispatcher_server::Dispatcher as DispatcherApi;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
@@ -55,7 +56,8 @@ impl ActiveTerm {
     }
 
     /// Validates status updates. Skips those without a status or for a deleted task, so that the
-    /// agent does not retry them forever. A task of another node fails the whole request.
+    /// agent does not retry them forever. A task of another node fails the whole request. Also skips
+    /// those that are already stored: an agent reports on all its tasks in every new session.
     ///
     /// A task has few states, so reports that advance it are always stored. *Revisions*, which
     /// change a status but not its state, are skipped beyond the node's rate limit.
@@ -80,10 +82,10 @@ impl ActiveTerm {
                     return Err(DispatcherError::UnknownTaskState { task_id, state });
                 }
                 truncate_status(&mut status, &task);
-                let is_revision = state == stored.state && status != *stored;
+                let is_revision = state == stored.state;
                 let is_excess = is_revision && self.revisions.blocked_until(&holder).is_some();
                 // A node knows the IDs of its attachments before they are allocated and assigned.
-                if is_excess || stored.state < task::ASSIGNED {
+                if is_excess || stored.state < task::ASSIGNED || !supersedes(&status, stored) {
                     continue;
                 }
                 self.revisions.charge(&holder, is_revision.into());
@@ -108,6 +110,8 @@ impl DispatcherApi for Dispatcher {
         &self,
         request: Request<SessionRequest>,
     ) -> Result<Response<Self::SessionStream>, Status> {
+        let received_at = Instant::now();
+        self.wait_for_start().await;
         let (mut caller, active) = self.accept(&request)?;
         let request = request.into_inner();
         let node = active.store.view(|tx| tx.get::<Node>(&caller.node_id));
@@ -133,7 +137,7 @@ impl DispatcherApi for Dispatcher {
                 &managers,
             )
         };
-        let session = active.open_session(registration).await?;
+        let session = active.open_session(registration, received_at).await?;
         let stream = session.open_stream();
         Ok(Response::new(session::start(&active, stream).await?))
     }
@@ -171,8 +175,8 @@ impl DispatcherApi for Dispatcher {
         let (caller, active) = self.accept(&request)?;
         let request = request.into_inner();
         let session = active.session(&caller, &request.session_id)?;
+        let report_count = request.updates.len();
         let reports = active.validate_reports(&session.node_id, request.updates)?;
-        let report_count = reports.len();
         // Makes the end of the term wait for this call.
         let _tracked = active.tracker.token();
         tokio::select! {

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::active::{ActiveTerm, ClusterInfo};
 use super::error::DispatcherError;
@@ -21,7 +21,7 @@ use super::feed::{Feed, FeedSender, feed};
 use super::local_path::{LocalPath, REDIRECT_DELAY};
 use super::registry::duplicate_node::MESSAGE_DUPLICATE;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
-use super::settings::AGENT_TIMEOUT;
+use super::settings::{AGENT_TIMEOUT, QUEUE_AGE_MAX, RECONNECT_TIME};
 use super::writes::{NodeUpdate, updated_node};
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
@@ -274,10 +274,17 @@ impl ActiveTerm {
     pub(crate) async fn open_session(
         self: &Arc<ActiveTerm>,
         registration: Registration,
+        received_at: Instant,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = registration.node_id.clone();
+        let busy = || DispatcherError::Busy(format!("registration of node {node_id}"));
         let registered = async {
-            let permit = Arc::clone(&self.registration_permits).acquire_owned().await;
+            let permit = Arc::clone(&self.registration_permits).acquire_owned();
+            let Ok(permit) = timeout_at(received_at + QUEUE_AGE_MAX, permit).await else {
+                let deadline = Instant::now() + RECONNECT_TIME;
+                self.registry.lock().extend_deadline(&node_id, deadline);
+                return Err(busy());
+            };
             let permit = permit.map_err(|_| DispatcherError::Stopped)?;
             let work = self
                 .tracker
@@ -288,9 +295,7 @@ impl ActiveTerm {
             biased;
             () = self.cancel.cancelled() => Err(DispatcherError::Stopped),
             result = registered => result,
-            () = tokio::time::sleep(AGENT_TIMEOUT) => {
-                Err(DispatcherError::Busy(format!("registration of node {node_id}")))
-            }
+            () = sleep_until(received_at + AGENT_TIMEOUT) => Err(busy()),
         }
     }
 

@@ -24,6 +24,14 @@ const HEARTBEAT_PERIOD_MAX: Duration = Duration::from_secs(86_400);
 /// therefore waits no longer than this on an agent's behalf.
 pub(crate) const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time for which a session request waits for a new leader to load its state. After an error the
+/// agent would back off for up to 8 s, and repeat its TLS handshake.
+pub(crate) const START_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// Age at which a session request stops waiting for its turn to register. The rest of
+/// [`AGENT_TIMEOUT`] is for the write, so that no turn goes to an agent that is about to give up.
+pub(crate) const QUEUE_AGE_MAX: Duration = Duration::from_secs(4);
+
 /// Time that an agent may need to fail over from a hung manager, whatever the heartbeat period: a
 /// heartbeat and a dial that time out, up to 8 s of backoff, and the registration.
 pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(20);

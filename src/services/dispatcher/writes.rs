@@ -163,6 +163,16 @@ pub(crate) fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
     Some(node)
 }
 
+/// Returns whether a reported status has a later state than the stored one, or revises it.
+pub(crate) fn supersedes(reported: &TaskStatus, stored: &TaskStatus) -> bool {
+    let as_stored = || TaskStatus {
+        applied_by: stored.applied_by.clone(),
+        applied_at: stored.applied_at,
+        ..reported.clone()
+    };
+    reported.state > stored.state || (reported.state == stored.state && as_stored() != *stored)
+}
+
 /// Returns the task with the reported status, or `None` if the report is redundant, outdated or
 /// from another node. Also records the scheduling delay of a task that starts running.
 pub(crate) fn updated_task(
@@ -171,17 +181,10 @@ pub(crate) fn updated_task(
     context: &WriteContext<'_>,
 ) -> Option<Task> {
     let stored_state = task.status().state;
-    if task.node_id.as_str() != &*report.node_id || report.status.state < stored_state {
+    if task.node_id.as_str() != &*report.node_id || !supersedes(&report.status, task.status()) {
         return None;
     }
     let mut status = report.status.clone();
-    if let Some(stored) = &task.status {
-        status.applied_by.clone_from(&stored.applied_by);
-        status.applied_at = stored.applied_at;
-        if status == *stored {
-            return None;
-        }
-    }
     status.applied_by = context.applied_by.to_owned();
     status.applied_at = Some(context.now);
     if status.state() == TaskState::Running

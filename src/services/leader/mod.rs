@@ -1,9 +1,9 @@
 //! Supervision of the services that run only on the leader.
 //!
 //! A [`Term`] is one run of these services, not a raft term. The next term starts only after all
-//! services of the previous one have stopped. Services start in list order, each after the previous
-//! one has loaded its state, and stop in reverse order. A service that fails, panics or returns
-//! early ends the term, so a leader never runs with only some of its services.
+//! services of the previous one have stopped. Services start in list order, load their state
+//! concurrently, and stop in reverse order. A service that fails, panics or returns early ends the
+//! term, so a leader never runs with only some of its services.
 //!
 //! Most services are built on [`reconcile`].
 
@@ -18,13 +18,16 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::storage::Store;
+use crate::storage::{Store, Table};
 
-/// Time allowed for a service to load its state. Even a million tasks load in seconds, so a timeout
-/// indicates a hang. This limit lets another manager take over within 30 seconds.
+/// Time allowed for a service to load its state. A timeout indicates a hang, and this limit lets
+/// another manager take over within 30 seconds.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
+/// Additional time per stored task, because the next leader would have to read them all too.
+const LOAD_TIMEOUT_PER_TASK: Duration = Duration::from_micros(100);
 
 /// Time allowed for a cancelled service to return. It must fit within the ten seconds that a
 /// manager has to shut down.
@@ -59,6 +62,12 @@ impl Ready {
 pub trait LeaderService: Send + Sync {
     /// Returns a short name for logs, such as `scheduler`.
     fn name(&self) -> &'static str;
+
+    /// Returns true if this service, and those after it, start only once the earlier ones have
+    /// loaded.
+    fn waits_for_earlier(&self) -> bool {
+        false
+    }
 
     /// Runs until `term.cancel` is cancelled, calling `ready.loaded()` once the state is loaded. An
     /// error ends the term.
@@ -105,35 +114,44 @@ pub(crate) async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -
     end
 }
 
-/// Starts the services in order, waiting for each to load before the next begins.
+/// Starts the services and waits until they have loaded.
 async fn start_all(
     term: &Term,
     services: &[Arc<dyn LeaderService>],
     running: &mut Vec<RunningService>,
 ) -> Result<(), TermEnd> {
-    for service in services {
-        let name = service.name();
-        let cancel = CancellationToken::new();
-        let service_term = Term {
-            cancel: cancel.clone(),
-            ..term.clone()
-        };
-        let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
-        let task = tokio::spawn(service.run(service_term, Ready(loaded_tx)));
-        running.push(RunningService { name, cancel, task });
-        tokio::select! {
-            biased;
-            _ = term.cancel.cancelled() => return Err(TermEnd::Cancelled),
-            end = first_exit(running) => return Err(end),
-            outcome = tokio::time::timeout(LOAD_TIMEOUT, loaded) => match outcome {
-                Ok(Ok(())) => tracing::debug!(service = name, "leader service loaded"),
-                // The service dropped `Ready` without loading. Wait for its error.
-                Ok(Err(_)) => return Err(first_exit(running).await),
-                Err(_) => return Err(TermEnd::Failed {
-                    service: name,
-                    reason: format!("did not load its state within {} s", LOAD_TIMEOUT.as_secs()),
-                }),
-            },
+    let tasks = u32::try_from(term.store.len(Table::Task)).unwrap_or(u32::MAX);
+    let timeout = LOAD_TIMEOUT + LOAD_TIMEOUT_PER_TASK * tasks;
+    for group in services.chunk_by(|_, next| !next.waits_for_earlier()) {
+        let deadline = Instant::now() + timeout;
+        let mut loading = Vec::new();
+        for service in group {
+            let name = service.name();
+            let cancel = CancellationToken::new();
+            let service_term = Term {
+                cancel: cancel.clone(),
+                ..term.clone()
+            };
+            let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
+            let task = tokio::spawn(service.run(service_term, Ready(loaded_tx)));
+            running.push(RunningService { name, cancel, task });
+            loading.push((name, loaded));
+        }
+        for (name, loaded) in loading {
+            tokio::select! {
+                biased;
+                _ = term.cancel.cancelled() => return Err(TermEnd::Cancelled),
+                end = first_exit(running) => return Err(end),
+                outcome = tokio::time::timeout_at(deadline, loaded) => match outcome {
+                    Ok(Ok(())) => tracing::debug!(service = name, "leader service loaded"),
+                    // The service dropped `Ready` without loading. Wait for its error.
+                    Ok(Err(_)) => return Err(first_exit(running).await),
+                    Err(_) => return Err(TermEnd::Failed {
+                        service: name,
+                        reason: format!("did not load its state within {} s", timeout.as_secs()),
+                    }),
+                },
+            }
         }
     }
     Ok(())

@@ -12,6 +12,8 @@ type Journal = Arc<Mutex<Vec<String>>>;
 #[derive(Clone, Copy, PartialEq)]
 enum Behavior {
     Healthy,
+    LoadsInOneSecond,
+    WaitsForEarlier,
     FailsToLoad,
     PanicsOnceLoaded,
     NeverLoads,
@@ -27,6 +29,9 @@ struct FakeService {
 impl LeaderService for FakeService {
     fn name(&self) -> &'static str {
         self.name
+    }
+    fn waits_for_earlier(&self) -> bool {
+        self.behavior == Behavior::WaitsForEarlier
     }
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
         let (name, behavior, journal) = (self.name, self.behavior, self.journal.clone());
@@ -44,7 +49,11 @@ impl LeaderService for FakeService {
                     ready.loaded();
                     std::future::pending::<()>().await;
                 }
-                Behavior::Healthy => ready.loaded(),
+                Behavior::LoadsInOneSecond => {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    ready.loaded();
+                }
+                Behavior::Healthy | Behavior::WaitsForEarlier => ready.loaded(),
             }
             term.cancel.cancelled().await;
             journal.lock().push(format!("end {name}"));
@@ -100,6 +109,29 @@ async fn starts_in_order_and_stops_in_reverse() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn services_load_concurrently_up_to_one_that_waits() {
+    let journal = Journal::default();
+    let test_store = TestStore::new();
+    let term = term(test_store.store());
+    let fake_services = services(
+        &journal,
+        &[
+            ("a", Behavior::LoadsInOneSecond),
+            ("b", Behavior::LoadsInOneSecond),
+            ("c", Behavior::WaitsForEarlier),
+            ("d", Behavior::Healthy),
+        ],
+    );
+    tokio::join!(run_term(&term, &fake_services), async {
+        tokio::time::sleep(Duration::from_millis(900)).await;
+        assert_eq!(*journal.lock(), ["start a", "start b"]);
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert_eq!(journal.lock()[2..], ["start c", "start d"]);
+        term.cancel.cancel();
+    });
+}
+
+#[tokio::test(start_paused = true)]
 async fn load_failure_ends_term_before_later_services_start() {
     let journal = Journal::default();
     let test_store = TestStore::new();
@@ -108,7 +140,7 @@ async fn load_failure_ends_term_before_later_services_start() {
         &[
             ("a", Behavior::Healthy),
             ("b", Behavior::FailsToLoad),
-            ("c", Behavior::Healthy),
+            ("c", Behavior::WaitsForEarlier),
         ],
     );
     match run_term(&term(test_store.store()), &fake_services).await {

@@ -437,6 +437,15 @@ impl Registry {
         }
     }
 
+    /// Postpones the deadline of a node that is alive but has to try again, unless it is down.
+    pub(crate) fn extend_deadline(&mut self, node_id: &str, deadline: Instant) {
+        if let Some(entry) = self.entries.get_mut(node_id)
+            && !entry.is_down()
+        {
+            self.deadlines.postpone(entry, deadline);
+        }
+    }
+
     /// Returns whether the node is down and its tasks are not yet orphaned.
     pub(crate) fn is_down(&self, node_id: &str) -> bool {
         self.entries.get(node_id).is_some_and(Entry::is_down)

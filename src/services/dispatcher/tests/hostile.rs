@@ -163,3 +163,15 @@ fn fuzz_grpc_dispatcher() {
         });
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn repeated_reports_do_not_count_as_revisions() {
+    let harness = Harness::leading(Settings::default(), NODES).await;
+    harness.create(task("t1", "n1", TaskState::Assigned)).await;
+    let (session_id, _feed) = harness.register("n1").await;
+    for (message, count) in [("started", 1), ("started", REVISIONS_MAX), ("revised", 1)] {
+        let updates = vec![running("t1", message); count];
+        report_and_flush(&harness, "n1", &session_id, updates).await;
+        assert_eq!(harness.get::<Task>("t1").status().message, message);
+    }
+}

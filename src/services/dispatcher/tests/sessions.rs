@@ -1,6 +1,7 @@
 //! Tests of registration and session streams.
 
 use super::*;
+use crate::services::dispatcher::active::REGISTRATIONS_MAX;
 use crate::services::testutil::scaled;
 use crate::storage::ProposeError;
 
@@ -446,4 +447,37 @@ async fn blocked_registration_times_out() {
     assert_eq!(status.code(), Code::Unavailable);
     assert!(start.elapsed() <= seconds(5), "agents time out after 5 s");
     harness.store.release();
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_waits_for_a_new_leader_to_load() {
+    let harness = Harness::new(Settings::default(), ONE_NODE).await;
+    let start = Instant::now();
+    let (session, _term) = tokio::join!(harness.session("n1", "", None), async {
+        tokio::time::sleep(seconds(2)).await;
+        harness.start_term()
+    });
+    assert!(start.elapsed() < millis(2500));
+    let session_id = next(&mut session.unwrap()).await.session_id;
+    harness.heartbeat("n1", &session_id).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_gets_no_turn_to_register_is_not_marked_down() {
+    let nodes = [("n1", NodeState::Ready), ("silent", NodeState::Ready)];
+    let harness = Harness::leading(Settings::default(), &nodes).await;
+    let permits = Arc::clone(&harness.dispatcher.active().unwrap().registration_permits);
+    let all_turns = permits.acquire_many(REGISTRATIONS_MAX as u32).await;
+    for _ in 0..5 {
+        let start = Instant::now();
+        let status = harness.session("n1", "", None).await.err().unwrap();
+        assert_eq!(status.code(), Code::Unavailable);
+        assert!(start.elapsed() < seconds(5), "agents time out after 5 s");
+        // The longest backoff of an agent.
+        tokio::time::sleep(seconds(8)).await;
+    }
+    assert_eq!(harness.node_status("silent").0, NodeState::Down);
+    assert_eq!(harness.node_status("n1").0, NodeState::Unknown);
+    drop(all_turns);
+    harness.register("n1").await;
 }
