@@ -17,7 +17,7 @@ use super::start::{DelayedStart, DelayedStarts};
 use super::updater::{UpdateResults, Updates};
 use super::{pass, rebalance, resume};
 use crate::api::task::{self, ASSIGNED, READY};
-use crate::api::types::{Cluster, Node, Service, Task};
+use crate::api::types::{Cluster, Node, Service, Task, node_status};
 use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::storage::{
@@ -258,7 +258,14 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.tasks_allowed_by_node.insert(node.id.clone(), allowed);
         }
 
-        let eligibility_changed = old.is_none_or(|old| task::eligibility_changed(old, node));
+        // A new leader marks every node as unknown, which is no reason to read their tasks.
+        let is_unknown = node.status().state() == node_status::State::Unknown;
+        let eligibility_changed = old.is_none_or(|old| {
+            if is_unknown && !task::is_down(old) {
+                return task::attributes_changed(old, node);
+            }
+            task::eligibility_changed(old, node)
+        });
         let loses_tasks = match allowed {
             TasksAllowed::None => true,
             TasksAllowed::Accepted => !M::NODE_BOUND && eligibility_changed,

@@ -7,7 +7,7 @@
 //! its node. Usage is tracked for such a node too, but only *known* nodes, whose `Node` object the
 //! scheduler has, can receive tasks.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, LazyLock};
 
@@ -16,6 +16,9 @@ use crate::api::generic;
 use crate::api::task::{COMPLETE, reservations};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{GenericResource, Node, Resources, Task};
+
+/// A map with a fast hash function. Its keys must not be chosen by clients.
+pub(super) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
 /// The position of a node in `Nodes`. It is reused once the node is removed and its tasks have
 /// terminated.

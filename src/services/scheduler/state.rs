@@ -7,14 +7,14 @@
 //! A placement counts against its node as soon as it is decided, and is *tentative* until the store
 //! event of its commit arrives. Until then, older events for that task are ignored.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use super::debounce::Debounce;
 use super::failures::RecentFailures;
-use super::nodes::{NodeIndex, Nodes, TaskUsage};
+use super::nodes::{HashMap, NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
 use super::volumes::{CLUSTER, Volumes};

@@ -1,6 +1,7 @@
 //! Selection of the tasks that no longer fit their node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use crate::api::constraint::{self, Constraint};
 use crate::api::generic;
@@ -23,6 +24,30 @@ struct ServiceConstraints {
 }
 
 impl Evictor {
+    /// Returns the IDs of the nodes for which [`Evictor::tasks_to_evict`] finds any. One scan of
+    /// all tasks takes a fraction of the time of looking up those of every node.
+    pub(crate) fn nodes_to_evict_from(
+        &mut self,
+        view: &ReadTx,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let mut nodes = HashMap::new();
+        view.each::<Node>(By::All, |node| {
+            let available = node.description().resources().clone();
+            nodes.insert(node.id.clone(), (Arc::clone(node), available));
+        })?;
+        let mut node_ids = BTreeSet::new();
+        view.try_each(By::All, |task: Arc<Task>| {
+            if let Some((node, available)) = nodes.get_mut(&task.node_id)
+                && is_evictable(&task)
+                && !(self.may_stay(view, &task, node)? && try_reserve(available, &task))
+            {
+                node_ids.insert(task.node_id.clone());
+            }
+            Ok::<(), StoreError>(())
+        })?;
+        Ok(node_ids)
+    }
+
     /// Returns the IDs of the tasks that violate a constraint or exceed the node's capacity. Older
     /// tasks get capacity first. Tasks that were created for this node but are still pending, such
     /// as those of global services, hold no capacity yet and come last.
@@ -32,7 +57,7 @@ impl Evictor {
         node: &Node,
     ) -> Result<Vec<String>, StoreError> {
         let mut tasks = view.find::<Task>(By::NodeId(node.id.clone()))?;
-        tasks.retain(|task| task::is_runnable(task) && task::observed_state(task) < COMPLETE);
+        tasks.retain(|task| is_evictable(task));
         tasks.sort_by_cached_key(|task| {
             let is_pending = task::observed_state(task) < ASSIGNED;
             (is_pending, task::creation_key(task), task.id.clone())
@@ -70,6 +95,11 @@ impl Evictor {
             _ => matches_task_spec(),
         })
     }
+}
+
+/// Returns true if the task has neither terminated nor been told to stop.
+pub(super) fn is_evictable(task: &Task) -> bool {
+    task::is_runnable(task) && task::observed_state(task) < COMPLETE
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it

@@ -14,14 +14,14 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::lifecycle;
-use crate::api::task::{self, COMPLETE, REJECTED};
+use crate::api::task::{self, REJECTED};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::storage::{
-    Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
+    Action, AnyObject, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
-use eviction::Evictor;
+use eviction::{Evictor, is_evictable};
 
 /// Status error of an evicted task, as in SwarmKit.
 const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
@@ -66,8 +66,7 @@ impl Reconciler for Enforcer {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        let nodes = view.find::<Node>(By::All)?.into_iter();
-        self.changed_nodes = nodes.map(|node| node.id.clone()).collect();
+        self.changed_nodes = Evictor::default().nodes_to_evict_from(view)?;
         self.due = (!self.changed_nodes.is_empty()).then_some(now.instant);
         Ok(())
     }
@@ -136,7 +135,7 @@ impl Reconciler for Enforcer {
 /// Marks a task as rejected, unless it has terminated or is already shutting down.
 fn reject(tx: &mut Tx, id: &str, pass: &Pass) -> Result<(), StoreError> {
     lifecycle::edit(tx, id, |task: &mut Task| {
-        if !task::is_runnable(task) || task::observed_state(task) >= COMPLETE {
+        if !is_evictable(task) {
             return false;
         }
         let status = task.status.get_or_insert_default();

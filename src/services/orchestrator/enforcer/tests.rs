@@ -6,7 +6,7 @@ use super::eviction::Evictor;
 use crate::api::generic;
 use crate::api::task::{COMPLETE, PENDING, RUNNING};
 use crate::api::types::{
-    GenericResource, Meta, Node, ResourceRequirements, Resources, Task, TaskSpec, TaskStatus,
+    GenericResource, Meta, Node, Placement, ResourceRequirements, Resources, Task, TaskSpec, TaskStatus,
 };
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
@@ -114,4 +114,48 @@ async fn pending_task_does_not_evict_a_running_one() {
     description.resources.get_or_insert_default().nano_cpus = 4_000_000_000;
     let tasks_to_evict = store.view(|view| Evictor::default().tasks_to_evict(view, &node));
     assert_eq!(tasks_to_evict.expect("read"), ["waiting"]);
+}
+
+#[tokio::test]
+async fn scan_finds_the_nodes_with_tasks_to_evict() {
+    let store = TestStore::new();
+    let on = |node_id: &str, id: &str, cpus: i64| Task {
+        node_id: node_id.to_owned(),
+        ..task(id, 0, cpus, Vec::new())
+    };
+    let mut finished = on("full", "finished", 4);
+    finished.status.get_or_insert_default().state = COMPLETE;
+    let mut misplaced = on("relabelled", "misplaced", 0);
+    misplaced.spec.get_or_insert_default().placement = Some(Placement {
+        constraints: vec!["node.labels.zone==a".to_owned()],
+        ..Placement::default()
+    });
+    let tasks = [
+        finished,
+        misplaced,
+        on("full", "a", 2),
+        on("full", "b", 2),
+        on("shrunk", "c", 2),
+        on("shrunk", "d", 3),
+        on("removed", "e", 9),
+    ];
+    let stored: Result<(), StoreError> = store
+        .update(|tx: &mut Tx| {
+            for id in ["empty", "full", "relabelled", "shrunk"] {
+                let mut node: Node = objects::node(id);
+                let description = node.description.get_or_insert_default();
+                description.resources.get_or_insert_default().nano_cpus = 4_000_000_000;
+                tx.create(node)?;
+            }
+            tasks
+                .into_iter()
+                .try_for_each(|task| tx.create(task).map(drop))
+        })
+        .await;
+    stored.expect("create");
+    let node_ids = store.view(|view| Evictor::default().nodes_to_evict_from(view));
+    assert_eq!(
+        Vec::from_iter(node_ids.expect("read")),
+        ["relabelled", "shrunk"]
+    );
 }
