@@ -164,6 +164,14 @@ impl AsRef<str> for Update {
 }
 
 impl Update {
+    /// Returns the number of node attachments that the update writes again without a change.
+    pub(crate) fn kept_attachments(&self) -> u32 {
+        match self {
+            Update::Node { keep, .. } => keep.len() as u32,
+            _ => 0,
+        }
+    }
+
     /// Applies the update to the current version of its object.
     pub(crate) fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<ApplyOutcome, StoreError> {
         match self {

@@ -10,8 +10,8 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use self::testutil::Harness;
-use super::{AUDIT_DELAY, Allocator};
-use crate::api::types::{Network, Task, TaskState};
+use super::{AUDIT_DELAY, Allocator, PAUSE_MAX};
+use crate::api::types::{Network, Node, Task, TaskState};
 use crate::services::leader::reconcile::Reconciler as _;
 use crate::services::leader::{Ready, Term};
 use crate::services::testutil::scaled;
@@ -292,4 +292,30 @@ fn oversized_task_reports_an_error() {
             .run("task t net=a net=b")
             .contains("task t: NEW task is too large")
     );
+}
+
+#[test]
+fn node_with_many_attachments_gets_new_ones_in_batches() {
+    let mut harness = Harness::new();
+    let attachments = |harness: &Harness| harness.get::<Node>("m").unwrap().attachments.len();
+    harness.execute("node m");
+    for n in 0..103 {
+        harness.execute(&format!("network n{n}; task t{n} net=n{n}"));
+    }
+    harness.run_until_idle();
+    // There is no pause while the node is small.
+    for n in 0..=100 {
+        harness.execute(&format!("assign t{n} m"));
+        let pass = harness.plan().unwrap();
+        harness.perform(pass);
+    }
+    for n in [101, 102] {
+        harness.execute(&format!("assign t{n} m"));
+        assert!(harness.plan().is_none());
+    }
+    assert_eq!(attachments(&harness), 101);
+    harness.now.instant += PAUSE_MAX;
+    let pass = harness.plan().unwrap();
+    harness.perform(pass);
+    assert_eq!(attachments(&harness), 103);
 }

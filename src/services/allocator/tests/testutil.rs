@@ -121,7 +121,9 @@ impl Harness {
             if let Some(pass) = self.plan() {
                 self.perform(pass);
             }
-            self.allocator.work_due.is_none()
+            let due = self.allocator.work_due;
+            self.now.instant = due.unwrap_or(self.now.instant).max(self.now.instant);
+            due.is_none()
         });
         assert!(is_idle, "the allocator does not converge");
         let rebuilt = self
