@@ -208,7 +208,8 @@ impl Run {
     }
 
     /// Measures the time from killing the leader until a new service's task is assigned to a node,
-    /// and until all nodes are ready.
+    /// until all nodes are ready, and until each has started a new task. Fails if a task was
+    /// replaced.
     pub async fn new_leader(&mut self) -> Result<()> {
         self.create_large_services().await?;
         let testbed = &mut self.testbed;
@@ -229,7 +230,17 @@ impl Run {
 
         self.testbed.wait_nodes_ready(killed_at).await?;
         let work = format!("{} nodes ready on the new leader", self.nodes);
-        self.record(&stopwatch, work).await
+        self.record(&stopwatch, work).await?;
+
+        let spec = service_spec(self.nodes, bare_container(), None);
+        let service_id = services::create_service(&self.testbed.control, spec).await?;
+        self.testbed.wait_running(&[service_id], self.nodes).await?;
+        let work = "a new task runs on every node".to_owned();
+        self.record(&stopwatch, work).await?;
+        let stored = self.testbed.stored_tasks().await?;
+        let replaced = stored.saturating_sub(self.tasks + 1 + self.nodes);
+        ensure!(replaced == 0, "{replaced} tasks were replaced");
+        Ok(())
     }
 
     /// Measures `swarmctl config ls` with `total_mb` of configs.

@@ -6,7 +6,8 @@ use super::eviction::Evictor;
 use crate::api::generic;
 use crate::api::task::{COMPLETE, PENDING, RUNNING};
 use crate::api::types::{
-    GenericResource, Meta, Node, Placement, ResourceRequirements, Resources, Task, TaskSpec, TaskStatus,
+    GenericResource, Meta, Node, Placement, ResourceRequirements, Resources, Task, TaskSpec,
+    TaskStatus,
 };
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
