@@ -9,19 +9,25 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use swarm_manager::api::admin::ListHistoryRequest;
+use prost::Message as _;
+use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::admin::history_client::HistoryClient;
+use swarm_manager::api::admin::{HistoryRecord, ListHistoryRequest};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;
+use swarm_manager::node::{self, NodeConfig};
 use swarm_manager::services::history::BYTES_LABEL;
+use swarm_manager::storage::{By, StoreError};
 use tonic::transport::Channel;
 
 const SWARMD: &str = env!("CARGO_BIN_EXE_swarmd");
 const RECORDS: usize = 1_000_000;
 const CALLERS: usize = 100;
+/// The write rates are the medians of this many runs, which alternate between the programs.
+const ROUNDS: usize = 5;
 /// Long enough for the first sweep of the history, which reads all of it.
-const SETTLING_TIME: Duration = Duration::from_secs(30);
+const SETTLING_TIME: Duration = Duration::from_secs(20);
 
 struct Manager {
     process: Child,
@@ -78,6 +84,14 @@ impl Manager {
         };
         join_all((0..callers).map(caller)).await;
         (callers * (count + 1)) as f64 / started.elapsed().as_secs_f64()
+    }
+
+    /// Returns the user and system time so far, in microseconds.
+    fn cpu_us(&self) -> f64 {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.id())).unwrap();
+        // Fields 14 and 15, in hundredths of a second.
+        let ticks = stat.split_whitespace().skip(13).take(2);
+        ticks.map(|ticks| ticks.parse::<f64>().unwrap() * 1e4).sum()
     }
 
     fn resident_mb(&self) -> u64 {
@@ -155,40 +169,127 @@ fn force(spec: &mut ServiceSpec) {
     spec.task.get_or_insert_default().force_update += 1;
 }
 
+/// Adds [`RECORDS`] copies of the records of `force` to a stopped manager's history. It writes
+/// hundreds per transaction, because a million requests would take many minutes.
+async fn add_records(dir: &Path) {
+    let config = NodeConfig {
+        state_dir: dir.join("state"),
+        join_addr: None,
+        join_token: None,
+        hostname: None,
+        listen_remote: "127.0.0.1:0".parse().unwrap(),
+        advertise_remote: None,
+        control_socket: dir.join("control.sock"),
+        control_group: None,
+        metrics: None,
+        ui: None,
+        availability: node_spec::Availability::Active,
+        network: Default::default(),
+        raft_tick: Duration::from_millis(100),
+        heartbeat_ticks: 1,
+        election_ticks: 10,
+        allow_engine_managers: false,
+        gossip: false,
+        backups: Default::default(),
+        keys: Default::default(),
+        executor: Executor::None,
+    };
+    let node = node::Node::start(config).await.unwrap();
+    node.ready().await.unwrap();
+    let store = node.manager().unwrap().store().clone();
+    let rows = store.view(|view| view.find::<Resource>(By::IdPrefix("history/o/".into())));
+    let decode = |row: &Resource| HistoryRecord::decode(&*row.payload.as_ref().unwrap().value);
+    let mut rows = rows.unwrap();
+    rows.retain(|row| decode(row).unwrap().verb == "force");
+    let (first_index, mut batch) = (store.applied(), store.batch());
+    for index in (first_index..).take(RECORDS / rows.len()) {
+        let copied = batch.update::<_, StoreError>(|tx| {
+            for row in &rows {
+                let (mut row, mut record) = (Resource::clone(row), decode(row).unwrap());
+                record.index = index;
+                row.id = format!("{}/{:016x}", row.id.rsplit_once('/').unwrap().0, !index);
+                row.payload.as_mut().unwrap().value = record.encode_to_vec();
+                tx.create(row)?;
+            }
+            Ok(())
+        });
+        copied.await.unwrap();
+    }
+    batch.commit().await.unwrap();
+    drop(store);
+    node.stop().await.unwrap();
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+async fn compare_writes(parent: &OsStr) {
+    const UPDATES_PER_CALLER: usize = 150;
+    let baseline = std::env::var_os("SWARM_BENCH_BASELINE");
+    let programs = baseline.as_deref().into_iter().chain([SWARMD.as_ref()]);
+    let mut results = Vec::from_iter(programs.map(|program| (program, Vec::new())));
+    for _ in 0..ROUNDS {
+        for (program, runs) in &mut results {
+            let dir = tempfile::tempdir_in(parent).unwrap();
+            let manager = Manager::start(program, dir.path()).await;
+            let serial = manager.write("serial", 1, 500, relabel).await;
+            let cpu_before = manager.cpu_us();
+            let parallel = manager.write("parallel", CALLERS, UPDATES_PER_CALLER, relabel);
+            let parallel = parallel.await;
+            let cpu = (manager.cpu_us() - cpu_before) / (CALLERS * UPDATES_PER_CALLER) as f64;
+            runs.push([serial, parallel, cpu]);
+        }
+    }
+    for (program, runs) in results {
+        let [serial, parallel, cpu] = [0, 1, 2].map(|i| median(runs.iter().map(|run| run[i])));
+        println!(
+            "{program:?}: {serial:.0} updates/s; with {CALLERS} callers {parallel:.0}/s and \
+             {cpu:.0} µs of CPU each"
+        );
+    }
+}
+
+async fn measure_size(parent: &OsStr, is_large: bool) {
+    let dir = tempfile::tempdir_in(parent).unwrap();
+    let start = || Manager::start(SWARMD.as_ref(), dir.path());
+    start().await.write("web", CALLERS, 1, force).await;
+    if is_large {
+        add_records(dir.path()).await;
+    }
+    // Enough to compact the raft log, so that a start reads the same entries in both cases.
+    start().await.write("other", CALLERS, 210, force).await;
+    let mut start_times = Vec::new();
+    for _ in 0..3 {
+        start_times.push(start().await.start_time.as_secs_f64());
+    }
+    let manager = start().await;
+    let request = ListHistoryRequest {
+        object: "web7".into(),
+        limit: 100,
+        ..Default::default()
+    };
+    let (started, mut client) = (Instant::now(), HistoryClient::new(manager.channel.clone()));
+    let listed = client.list_history(request).await.unwrap().into_inner();
+    let list_time = started.elapsed();
+    tokio::time::sleep(SETTLING_TIME).await;
+    println!(
+        "with {} more records: start {:.0} ms, {} records of one object {list_time:.1?}, {} MB \
+         resident",
+        if is_large { RECORDS } else { 0 },
+        median(start_times.into_iter()) * 1e3,
+        listed.records.len(),
+        manager.resident_mb()
+    );
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let parent = std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into());
-    let new_dir = || tempfile::tempdir_in(&parent).unwrap();
-    let baseline = std::env::var_os("SWARM_BENCH_BASELINE");
-    for _ in 0..3 {
-        for program in baseline.as_deref().into_iter().chain([SWARMD.as_ref()]) {
-            let dir = new_dir();
-            let manager = Manager::start(program, dir.path()).await;
-            let serial = manager.write("serial", 1, 2000, relabel).await;
-            let parallel = manager.write("parallel", CALLERS, 300, relabel).await;
-            println!("{program:?}: {serial:.0} updates/s, {parallel:.0} with {CALLERS} callers");
-        }
-    }
-    let dir = new_dir();
-    for (prefix, count) in [("few", 0), ("many", RECORDS / CALLERS)] {
-        let manager = Manager::start(SWARMD.as_ref(), dir.path()).await;
-        manager.write(prefix, CALLERS, count, force).await;
-        drop(manager);
-        let manager = Manager::start(SWARMD.as_ref(), dir.path()).await;
-        let request = ListHistoryRequest {
-            object: format!("{prefix}7"),
-            limit: 100,
-            ..Default::default()
-        };
-        let (started, mut client) = (Instant::now(), HistoryClient::new(manager.channel.clone()));
-        client.list_history(request).await.unwrap();
-        let list_time = started.elapsed();
-        tokio::time::sleep(SETTLING_TIME).await;
-        println!(
-            "{} records: start {:.0?}, one object's history {list_time:.1?}, {} MB resident",
-            CALLERS * (count + 1),
-            manager.start_time,
-            manager.resident_mb()
-        );
+    compare_writes(&parent).await;
+    for is_large in [false, true] {
+        measure_size(&parent, is_large).await;
     }
 }

@@ -13,7 +13,7 @@ use super::unlock::UnlockArgs;
 use crate::api::admin::*;
 use crate::api::time;
 use crate::identity::NodeKey;
-use crate::services::history::{actor_text, query};
+use crate::services::history::query::{self, actor_text};
 use crate::storage::backup::{self, Backup};
 use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir};
 use crate::storage::inspect::Inspection;
@@ -27,7 +27,8 @@ const COLUMNS: [&str; 7] = [
 /// The selection of changes to list.
 #[derive(clap::Args)]
 pub struct ListArgs {
-    /// NAME or KIND/NAME, where KIND is service, secret, config, network, node, cluster or token
+    /// NAME or KIND/NAME, where KIND is service, secret, config, network, node, cluster, token or
+    /// volume
     object: Option<String>,
     /// Only the objects of this stack
     #[arg(long, value_name = "NAME")]
@@ -157,15 +158,12 @@ pub fn read_offline<R>(
     passphrase: &PassphraseArgs,
     read: impl FnOnce(&ReadTx) -> anyhow::Result<R>,
 ) -> anyhow::Result<R> {
-    const KEY_FILE: &str = "certificates/swarm-node.key";
     let (keys, temporary) = (unlock.read()?, TempDir::with_prefix("swarm-history-")?);
     let mut path = path.to_owned();
     if path.join(BACKUP_FILE).exists() {
         let backup = Backup::open(&path, passphrase.read()?.as_ref())?;
         if backup.is_sealed() {
-            let key_file = backup.read_small_file(KEY_FILE)?;
-            let key = NodeKey::parse(&key_file, KEY_FILE, "when the backup was made", &keys)?;
-            let ring = key.ring()?;
+            let ring = NodeKey::of_backup(&backup, &keys)?.ring()?;
             path = temporary.path().join("state");
             ByteProgress::track(|observer| backup::restore(&backup, &path, &ring, observer))?
                 .commit()?;

@@ -37,7 +37,7 @@ const REQUESTS_MAX: usize = 4096;
 /// A limit on new proposals while disk space is short.
 pub(crate) struct Restriction {
     pub error: ProposeError,
-    /// Whether deletions are exempt. They free space, so they may use the disk's reserve.
+    /// Whether requests that free space are exempt, and may use the disk's reserve.
     pub allows_deletions: bool,
 }
 
@@ -178,7 +178,7 @@ impl Inbox {
             return Err(ProposeError::Stopped);
         }
         if let Some(restriction) = &state.restriction
-            && !(restriction.allows_deletions && is_deletion(&proposal.data))
+            && !(restriction.allows_deletions && frees_space(&proposal.data))
         {
             return Err(restriction.error.clone());
         }
@@ -249,6 +249,10 @@ impl Inbox {
         self.state.lock().restriction = restriction;
     }
 
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.state.lock().restriction.is_some()
+    }
+
     pub(crate) fn is_stopping(&self) -> bool {
         self.state.lock().stopping
     }
@@ -304,16 +308,18 @@ impl Inbox {
     }
 }
 
-/// Returns whether an encoded request removes an object and creates none, apart from the resources
-/// and the extension in which the history records the removal.
-fn is_deletion(data: &[u8]) -> bool {
-    let is_removal = |change: &RawAction| change.action == Some(Action::Remove);
+/// Returns whether an encoded request removes an object or changes the cluster's settings, which
+/// limit the history. It must create nothing but the records of that change.
+fn frees_space(data: &[u8]) -> bool {
+    let frees = |change: &RawAction| {
+        change.action == Some(Action::Remove) || matches!(change.target, Some((Table::Cluster, _)))
+    };
     let is_creation = |change: &RawAction| {
         let is_record = matches!(change.target, Some((Table::Resource | Table::Extension, _)));
         change.action == Some(Action::Create) && !is_record
     };
     proposal::decode(data.to_vec().into()).is_ok_and(|request| {
-        request.actions.iter().any(is_removal) && !request.actions.iter().any(is_creation)
+        request.actions.iter().any(frees) && !request.actions.iter().any(is_creation)
     })
 }
 

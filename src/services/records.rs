@@ -56,18 +56,23 @@ pub(crate) fn resource<R: Record>(id: &str, record: &R) -> Resource {
     }
 }
 
+/// Builds the extension that declares the kind of `R`.
+pub(crate) fn extension<R: Record>(id: String) -> Extension {
+    Extension {
+        id,
+        annotations: Some(Annotations {
+            name: R::KIND.to_owned(),
+            ..Default::default()
+        }),
+        description: R::DESCRIPTION.to_owned(),
+        ..Default::default()
+    }
+}
+
 /// Creates the extension that declares the kind of `R` if it does not exist.
 pub(crate) fn ensure_kind<R: Record>(tx: &mut Tx) -> Result<(), StoreError> {
     if tx.count::<Extension>(By::Name(R::KIND.to_owned()))? == 0 {
-        tx.create(Extension {
-            id: ids::new_id(),
-            annotations: Some(Annotations {
-                name: R::KIND.to_owned(),
-                ..Default::default()
-            }),
-            description: R::DESCRIPTION.to_owned(),
-            ..Default::default()
-        })?;
+        tx.create(extension::<R>(ids::new_id()))?;
     }
     Ok(())
 }

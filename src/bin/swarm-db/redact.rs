@@ -3,7 +3,6 @@
 
 use serde_json::Value;
 
-use swarm_manager::api::naming::HISTORY_ID_PREFIX;
 use swarm_manager::cli::output;
 use swarm_manager::storage::{AnyObject, Table};
 
@@ -27,7 +26,7 @@ pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Val
     if !show_secrets {
         let has_payload = matches!(object.table(), Table::Secret | Table::Config);
         redact(&mut json, has_payload);
-        if object.id().starts_with(HISTORY_ID_PREFIX) {
+        if object.is_history() {
             json["payload"] = HIDDEN.into();
         }
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
 
 use crate::context::{Context, RESPONSE_BYTES_MAX};
@@ -93,6 +93,12 @@ pub async fn run(context: &mut Context, args: Args) -> Result<()> {
         Some(Command::Restore(args)) => return restore(client, format, args).await,
         Some(Command::Purge { object }) => {
             let response = client.purge_history(PurgeHistoryRequest { object }).await?;
+            if response.get_ref().still_exists {
+                eprintln!(
+                    "Warning: the object still exists, with its current spec and data. To erase \
+                     those, remove or change it and purge it again."
+                );
+            }
             let count = response.into_inner().erased_records;
             let text = format!("Erased {count} records. Backups keep theirs.\n");
             (text, serde_json::json!({ "erasedRecords": count }))
@@ -127,12 +133,8 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
     let rows = plan.steps.iter();
     let rows = rows.map(|step| cells![step.action, step.kind, step.name, step.note]);
     let text = output::table(&["ACTION", "KIND", "NAME", "NOTE"], rows);
-    output::print_text_or_message(
-        format,
-        &text,
-        "swarmmanager.v1.RestoreHistoryResponse",
-        &plan,
-    )?;
+    let type_name = "swarmmanager.v1.RestoreHistoryResponse";
+    output::print_text_or_message(format, &text, type_name, &plan)?;
     let is_unchanged = plan.steps.iter().all(|step| step.action == "keep");
     let mut obstacles = plan.obstacles;
     if obstacles.is_empty() && !args.dry_run {
@@ -144,18 +146,11 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
     for obstacle in &obstacles {
         eprintln!("In the way: {}", sanitize(obstacle));
     }
-    if !obstacles.is_empty() {
-        bail!("cannot restore; nothing was changed");
+    ensure!(obstacles.is_empty(), "cannot restore; nothing was changed");
+    match (args.dry_run, is_unchanged) {
+        (true, _) => eprintln!("Dry run: nothing was changed."),
+        (false, true) => eprintln!("Nothing to change."),
+        (false, false) => eprintln!("Restored."),
     }
-    eprintln!(
-        "{}",
-        if args.dry_run {
-            "Dry run: nothing was changed."
-        } else if is_unchanged {
-            "Nothing to change."
-        } else {
-            "Restored."
-        }
-    );
     Ok(())
 }

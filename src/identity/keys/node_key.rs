@@ -10,6 +10,8 @@ use zeroize::Zeroizing;
 use super::dek::DekHeaders;
 use super::key_file::{Kek, KeyFile, ParsedKeyFile};
 use super::unlock_key::UnlockKey;
+use crate::api::time;
+use crate::storage::backup::Backup;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -33,6 +35,19 @@ impl NodeKey {
         let content = std::fs::read(&path).map(Zeroizing::new);
         let content = content.with_context(|| format!("cannot read the node key {name}"))?;
         NodeKey::parse(&content, &name, "when the node stopped", keys)
+    }
+
+    /// Reads the key file of a backup, trying each of the unlock `keys`.
+    pub fn of_backup(backup: &Backup, keys: &[UnlockKey]) -> anyhow::Result<NodeKey> {
+        const KEY_FILE: &str = "certificates/swarm-node.key";
+        let name = backup.path().join(KEY_FILE).display().to_string();
+        let created = time::rfc3339_secs(backup.header().created_unix_s);
+        let mut valid_when = format!("at {created}, when the backup was made");
+        if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
+            valid_when +=
+                &format!(" (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)");
+        }
+        NodeKey::parse(&backup.read_small_file(KEY_FILE)?, &name, &valid_when, keys)
     }
 
     /// Unlocks a key file's contents. Errors mention the file's `name`, and `valid_when`, a phrase

@@ -1,10 +1,10 @@
 //! Tracking of low and exhausted disk space.
 //!
-//! With less free space than `Config::reserve_bytes`, only deletions are accepted. If a write to
-//! the log or the store finds the disk full, all proposals are rejected and the transactions in
-//! flight fail; those already in the log are still applied later. Reads continue in both cases, and
-//! a leader transfers leadership. A leader that cannot write its log stops sending messages
-//! instead, and is replaced after an election timeout.
+//! With less free space than `Config::reserve_bytes`, only deletions and cluster settings are
+//! accepted. If a write to the log or the store finds the disk full, all proposals are rejected and
+//! the transactions in flight fail; those already in the log are still applied later. Reads continue
+//! in both cases, and a leader transfers leadership. A leader that cannot write its log stops
+//! sending messages instead, and is replaced after an election timeout.
 
 use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::ProposeError;
@@ -89,7 +89,8 @@ impl DiskSpace {
         };
         let shortage = (free < required).then(|| {
             format!(
-                "{} MiB free at {}; writes stop below {} MiB and resume at {} MiB: free some space",
+                "{} MiB free at {}; writes stop below {} MiB and resume at {} MiB: free some \
+                 space, or remove unused objects and run `swarmctl cluster update --history-size 1m`",
                 free >> 20,
                 self.dir.display(),
                 stop_below >> 20,

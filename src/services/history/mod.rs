@@ -20,23 +20,20 @@ pub mod query;
 mod record;
 mod retention;
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::records::{self, Record};
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL, lower};
-use crate::api::types::{Extension, Resource};
+use crate::api::types::{Extension, Resource, Service};
 use crate::identity::pki::cert::sha256;
 use crate::storage::{AnyObject, By, ReadTx, StoreError};
 
-pub use query::actor_text;
-pub(crate) use query::recent;
-pub(crate) use record::{record, record_purge, record_rollback, retain};
+pub(crate) use record::{append, record, record_rollback, retain};
 #[cfg(test)]
 pub(crate) use retention::Settings;
 pub use retention::{BYTES_LABEL, RETENTION_LABEL, SECRET_RETENTION_LABEL, SPECS_LABEL};
-pub(crate) use retention::{Retention, check_settings, erase, erase_all};
+pub(crate) use retention::{Retention, erase, erase_all};
 
 impl Record for HistoryRecord {
     const KIND: &'static str = "swarmmanager.history";
@@ -53,41 +50,57 @@ const DATA: &str = "d/";
 const HORIZON_ID: &str = "history/horizon";
 
 /// The values of [`HistoryRecord::verb`].
-mod verb {
+pub(crate) mod verb {
     pub(super) const CREATE: &str = "create";
     pub(super) const UPDATE: &str = "update";
     pub(super) const SCALE: &str = "scale";
     pub(super) const FORCE: &str = "force";
     pub(super) const ROLLBACK: &str = "rollback";
-    pub(super) const REMOVE: &str = "remove";
+    pub(crate) const REMOVE: &str = "remove";
     pub(super) const EXISTING: &str = "existing";
     /// Also the kind under which purges are filed, which leaves the purged object without records.
-    pub(super) const PURGE: &str = "purge";
+    pub(crate) const PURGE: &str = "purge";
 }
 
 /// Returns the prefix of the IDs of an object's rows in `part`, which is [`CHANGES`] or [`DATA`].
-fn id_prefix(extension: &Extension, part: &str, kind: &str, name: &str) -> String {
-    let labels = &extension.annotations().labels;
-    let salt = labels.get(SALT_LABEL).map_or("", String::as_str);
+/// `extension` has the ID [`EXTENSION_ID`]; without it, there are no rows.
+fn id_prefix(extension: Option<Arc<Extension>>, part: &str, kind: &str, name: &str) -> String {
+    let labels = extension.as_ref().map(|each| &each.annotations().labels);
+    let salt = labels.and_then(|labels| labels.get(SALT_LABEL));
+    let salt = salt.map_or("", String::as_str);
     let digest = sha256(format!("{salt}/{kind}/{}", lower(name)).as_bytes());
     let hash = data_encoding::HEXLOWER.encode(&digest[..16]);
     format!("{HISTORY_ID_PREFIX}{part}{hash}/")
 }
 
-/// Calls `f` with each row whose ID starts with `prefix`, in ID order, until it breaks.
+/// Calls `f` with the ID and record of the first `limit` rows whose ID starts with `prefix`.
 fn scan(
     view: &ReadTx,
     prefix: String,
-    mut f: impl FnMut(&str, HistoryRecord) -> ControlFlow<()>,
+    mut limit: usize,
+    mut f: impl FnMut(&str, HistoryRecord),
 ) -> Result<(), StoreError> {
-    let result = view.try_each(
-        By::IdPrefix(prefix),
-        |row: Arc<Resource>| match records::read(&row).map(|record| f(&row.id, record)) {
-            Some(ControlFlow::Break(())) => Err(None::<StoreError>),
-            _ => Ok(()),
-        },
-    );
+    let result = view.try_each(By::IdPrefix(prefix), |row: Arc<Resource>| {
+        limit = limit.checked_sub(1).ok_or(None::<StoreError>)?;
+        if let Some(record) = records::read(&row) {
+            f(&row.id, record);
+        }
+        Ok::<(), Option<StoreError>>(())
+    });
     result.err().flatten().map_or(Ok(()), Err)
+}
+
+/// Decodes the record in a row, or returns an empty one.
+fn record_in(row: Option<Arc<Resource>>) -> HistoryRecord {
+    row.and_then(|row| records::read(&row)).unwrap_or_default()
+}
+
+/// Returns the kind, name and ID of each secret and config that a service uses.
+fn references(service: &Service) -> impl Iterator<Item = (&'static str, &String, &String)> {
+    let container = service.spec().task().container();
+    let (secrets, configs) = (container.secrets.iter(), container.configs.iter());
+    let secrets = secrets.map(|each| ("secret", &each.secret_name, &each.secret_id));
+    secrets.chain(configs.map(|each| ("config", &each.config_name, &each.config_id)))
 }
 
 /// Returns the stack of an object, or an empty string.

@@ -1,20 +1,19 @@
 //! Reading the history, on a running manager or from the files of a stopped one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::record::{describe, is_current, rescale};
-use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, id_prefix, scan, stack_of, verb};
+use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, verb};
+use super::{id_prefix, record_in, references, scan, stack_of};
 use crate::api::admin::*;
-use crate::api::naming::HISTORY_ID_PREFIX;
+use crate::api::naming::{HISTORY_ID_PREFIX, lower};
 use crate::api::time::timestamp_nanos;
-use crate::api::types::{Config, Extension, Network, Resource, Secret, Service};
-use crate::services::records;
+use crate::api::types::{Config, Network, Secret, Service};
 use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Table};
 
-const KINDS: [&str; 7] = [
-    "service", "secret", "config", "network", "node", "cluster", "token",
+const KINDS: [&str; 8] = [
+    "service", "secret", "config", "network", "node", "cluster", "token", "volume",
 ];
 const LIMIT_MAX: u32 = 100_000;
 /// Maximum time between two removals that are undone together. `docker stack rm` sends one request
@@ -49,33 +48,21 @@ pub fn object_of(record: &HistoryRecord) -> Option<AnyObject> {
 }
 
 /// Returns the newest `limit` records of an object, newest first.
-pub(crate) fn recent(
-    view: &ReadTx,
-    table: Table,
-    name: &str,
-    limit: usize,
-) -> Result<Vec<HistoryRecord>, StoreError> {
-    records_of(view, table.name(), name, limit)
-}
-
-fn records_of(
+pub(crate) fn records_of(
     view: &ReadTx,
     kind: &str,
     name: &str,
     limit: usize,
 ) -> Result<Vec<HistoryRecord>, StoreError> {
+    let prefix = id_prefix(view.get(EXTENSION_ID)?, CHANGES, kind, name);
     let mut records = Vec::new();
-    if let Some(extension) = view.get::<Extension>(EXTENSION_ID)? {
-        let prefix = id_prefix(&extension, CHANGES, kind, name);
-        scan(view, prefix, |_, record| {
-            if records.len() == limit {
-                return ControlFlow::Break(());
-            }
-            records.push(record);
-            ControlFlow::Continue(())
-        })?;
-    }
-    Ok(records)
+    scan(view, prefix, limit, |_, record| records.push(record)).map(|()| records)
+}
+
+/// Calls `f` with every record.
+fn each_record(view: &ReadTx, mut f: impl FnMut(HistoryRecord)) -> Result<(), StoreError> {
+    let prefix = [HISTORY_ID_PREFIX, CHANGES].concat();
+    scan(view, prefix, usize::MAX, |_, record| f(record))
 }
 
 /// Splits `NAME` or `KIND/NAME` into the possible kinds and the name.
@@ -101,12 +88,9 @@ pub(crate) fn resolve(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>,
         let names = Vec::from_iter(matches.into_keys()).join(" or ");
         return Err(Unanswerable(format!("{name} is ambiguous; use {names}")));
     }
-    let missing = || {
-        Unanswerable(format!(
-            "no object {object} has a history; see `swarmctl history`, or use --stack for a stack"
-        ))
-    };
-    matches.into_values().next().ok_or_else(missing)
+    matches.into_values().next().ok_or(Unanswerable(format!(
+        "no object {object} has a history; see `swarmctl history`, or use --stack for a stack"
+    )))
 }
 
 /// Returns whether a change was made at or before `point`.
@@ -142,10 +126,7 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
         }
     };
     if request.object.is_empty() {
-        scan(view, [HISTORY_ID_PREFIX, CHANGES].concat(), |_, record| {
-            add(record);
-            ControlFlow::Continue(())
-        })?;
+        each_record(view, add)?;
     } else {
         let (kinds, name) = parse(&request.object);
         for kind in kinds.iter().chain([&verb::PURGE]) {
@@ -192,32 +173,19 @@ fn state(
 
 /// Adds the data to a record of a secret or config, from the object itself if it still exists.
 fn with_data(view: &ReadTx, mut record: HistoryRecord) -> Result<HistoryRecord, QueryError> {
-    let HistoryRecord {
-        kind,
-        name,
-        object_id,
-        ..
-    } = &record;
-    let extension = view.get::<Extension>(EXTENSION_ID)?.unwrap_or_default();
-    let row = view.get::<Resource>(&(id_prefix(&extension, DATA, kind, name) + object_id))?;
-    let retained = row.and_then(|row| object_of(&records::read(&row)?));
-    let gone = |what| Unanswerable(format!("{kind} {name}: its {what} is no longer kept"));
+    let (kind, name, id) = (&record.kind, &record.name, &record.object_id);
+    let gone = |what| Unanswerable(format!("{kind} {name}: its {what} is not kept"));
     let mut object = object_of(&record).ok_or_else(|| gone("spec"))?;
-    match &mut object {
-        AnyObject::Secret(secret) if secret.spec().driver.is_none() => {
-            let retained = retained.as_ref().and_then(Secret::from_any).cloned();
-            let source = view.get::<Secret>(object_id)?.or(retained);
-            let data = source.ok_or_else(|| gone("value"))?.spec().data.clone();
-            Arc::make_mut(secret).spec.get_or_insert_default().data = data;
-        }
-        AnyObject::Config(config) => {
-            let retained = retained.as_ref().and_then(Config::from_any).cloned();
-            let source = view.get::<Config>(object_id)?.or(retained);
-            let data = source.ok_or_else(|| gone("data"))?.spec().data.clone();
-            Arc::make_mut(config).spec.get_or_insert_default().data = data;
-        }
-        _ => {}
-    }
+    let live = match &object {
+        AnyObject::Secret(it) if it.spec().driver.is_none() => view.get(id)?.map(AnyObject::Secret),
+        AnyObject::Config(_) => view.get(id)?.map(AnyObject::Config),
+        _ => return Ok(record),
+    };
+    let row = view.get(&(id_prefix(view.get(EXTENSION_ID)?, DATA, kind, name) + id))?;
+    let mut source = live.or(object_of(&record_in(row)));
+    let kept = source.as_mut().and_then(AnyObject::data_mut);
+    let (data, kept) = object.data_mut().zip(kept).ok_or_else(|| gone("value"))?;
+    std::mem::swap(data, kept);
     record.object = object.encode();
     Ok(record)
 }
@@ -259,57 +227,48 @@ pub fn select(
     view: &ReadTx,
     request: &RestoreHistoryRequest,
 ) -> Result<HistorySelection, QueryError> {
-    let RestoreHistoryRequest {
-        object, stack, at, ..
-    } = request;
+    let (object, stack) = (&request.object, &request.stack);
     let histories = if stack.is_empty() {
         vec![resolve(view, object)?]
     } else {
         stack_histories(view, stack)?
     };
+    let is_selected = |record: &HistoryRecord| stack.is_empty() || record.stack == *stack;
     let mut services = stack_objects::<Service>(view, stack)?;
     let mut states = Vec::new();
-    if let Some(at) = at {
-        let horizon = view.get::<Resource>(HORIZON_ID)?;
-        if let Some(horizon) = horizon.and_then(|row| records::read::<HistoryRecord>(&row))
-            && !stack.is_empty()
-            && !is_by(&horizon, at)
-        {
+    let problem = if let Some(at) = &request.at {
+        let horizon = record_in(view.get(HORIZON_ID)?);
+        if !stack.is_empty() && !is_by(&horizon, at) {
             return Err(Unanswerable(format!(
                 "the history is complete only from index {}; restore single objects, or use \
                  --from with a backup",
                 horizon.index
             )));
         }
-        let is_in_stack = |record: &HistoryRecord| stack.is_empty() || record.stack == *stack;
         for records in &histories {
             // Only a service without records is known to have existed unchanged.
-            let is_recorded = |id: &str| records.iter().any(|record| record.object_id == id);
-            services.retain(|service| !is_recorded(service.id()));
+            services.retain(|service| records.iter().all(|each| each.object_id != service.id()));
             let state = state(records, up_to(records, at));
-            states.extend(state.map(|state| state.filter(is_in_stack)).transpose());
+            states.extend(state.map(|state| state.filter(is_selected)).transpose());
         }
+        "did not exist at that point"
     } else {
-        let removals = latest_removals(&histories, stack);
+        let records = histories.into_iter().flatten().filter(is_selected);
+        let removals = latest_removals(records.collect());
         let time = removals.last().and_then(|first| first.time);
-        let time = timestamp_nanos(&time.unwrap_or_default());
         services.retain(|service| {
             let created_at = service.meta().and_then(|meta| meta.created_at);
-            timestamp_nanos(&created_at.unwrap_or_default()) < time
+            created_at.as_ref().map(timestamp_nanos) < time.as_ref().map(timestamp_nanos)
         });
-        states.extend(removals.into_iter().cloned().map(Ok));
-    }
+        states.extend(removals.into_iter().map(Ok));
+        "has no recorded removal; to go back to an earlier spec, add --at"
+    };
     if states.is_empty() && services.is_empty() {
-        let problem = match at {
-            Some(_) => "did not exist at that point",
-            None => "has no recorded removal; to go back to an earlier spec, add --at",
-        };
         return Err(Unanswerable(format!("{object}{stack} {problem}")));
     }
-    let mut selection = collect(view, states)?;
+    let mut selection = collect(view, states, request.at.is_some())?;
     let names = services.iter().filter_map(|service| service.name());
     selection.services.extend(names.map(String::from));
-    selection.may_update = at.is_some();
     Ok(selection)
 }
 
@@ -326,57 +285,29 @@ pub fn select_current(view: &ReadTx, stack: &str) -> Result<HistorySelection, Qu
     if states.is_empty() {
         return Err(Unanswerable(format!("it has no stack {stack}")));
     }
-    Ok(HistorySelection {
-        may_update: true,
-        ..collect(view, states)?
-    })
+    let may_update = true;
+    collect(view, states, may_update)
 }
 
-/// Completes the states with their data, and turns those that are missing into obstacles.
+/// Completes the states with their data, turns those that are missing into obstacles, and replaces
+/// each summary with a note for the plan.
+///
+/// A secret or config gets the version that the selected services use, if they agree. After a
+/// rollback, the name holds the data that failed, and restored services would find that.
 fn collect(
     view: &ReadTx,
-    mut states: Vec<Result<HistoryRecord, QueryError>>,
+    states: Vec<Result<HistoryRecord, QueryError>>,
+    may_update: bool,
 ) -> Result<HistorySelection, QueryError> {
-    choose_versions(&mut states);
-    let mut selection = HistorySelection::default();
-    for state in states {
-        match state.and_then(|record| with_data(view, record)) {
-            Ok(record) => {
-                if record.kind == Table::Service.name() {
-                    selection.services.push(record.name.clone());
-                }
-                selection.records.push(record);
-            }
-            Err(Unanswerable(obstacle)) => selection.obstacles.push(obstacle),
-            Err(error) => return Err(error),
-        }
+    let objects = Vec::from_iter(states.iter().flatten().filter_map(object_of));
+    let services = objects.iter().filter_map(Service::from_any);
+    let mut used: BTreeMap<String, BTreeSet<&String>> = BTreeMap::new();
+    for (kind, name, id) in services.clone().flat_map(|service| references(service)) {
+        used.entry(format!("{kind}/{name}")).or_default().insert(id);
     }
-    Ok(selection)
-}
-
-/// Points each secret and config at the version that the selected services use, if they agree, and
-/// replaces every summary with a note for the plan. After a rollback, the name holds the data that
-/// failed, and restored services would find that.
-fn choose_versions(states: &mut [Result<HistoryRecord, QueryError>]) {
-    let mut used: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
-    let mut add = |table: Table, name: &str, id: &str| {
-        let key = (table.name().to_owned(), name.to_owned());
-        used.entry(key).or_default().insert(id.to_owned());
-    };
-    for object in states.iter().flatten().filter_map(object_of) {
-        if let AnyObject::Service(service) = object {
-            let container = service.spec().task().container();
-            for secret in &container.secrets {
-                add(Table::Secret, &secret.secret_name, &secret.secret_id);
-            }
-            for config in &container.configs {
-                add(Table::Config, &config.config_name, &config.config_id);
-            }
-        }
-    }
-    for record in states.iter_mut().flatten() {
-        let ids = used.remove(&(record.kind.clone(), record.name.clone()));
-        let note = match Vec::from_iter(ids.unwrap_or_default()).as_slice() {
+    let mut choose_version = |mut record: HistoryRecord| {
+        let ids = used.remove(&format!("{}/{}", record.kind, record.name));
+        let note = match Vec::from_iter(ids.unwrap_or_default())[..] {
             [id] if *id != record.object_id => {
                 record.object_id.clone_from(id);
                 "the earlier version that its services used"
@@ -385,7 +316,22 @@ fn choose_versions(states: &mut [Result<HistoryRecord, QueryError>]) {
             _ => "the newest version; some services used an earlier one",
         };
         record.summary = note.into();
+        record
+    };
+    let names = services.map(|service| service.spec().annotations().name.clone());
+    let mut selection = HistorySelection {
+        services: names.collect(),
+        may_update,
+        ..Default::default()
+    };
+    for state in states {
+        match state.and_then(|record| with_data(view, choose_version(record))) {
+            Ok(record) => selection.records.push(record),
+            Err(Unanswerable(obstacle)) => selection.obstacles.push(obstacle),
+            Err(error) => return Err(error),
+        }
     }
+    Ok(selection)
 }
 
 /// Returns the existing objects of a stack; none if `stack` is empty.
@@ -407,37 +353,30 @@ pub(crate) fn stack_objects<T: StoreObject>(
 
 /// Returns the records of each object that has ever belonged to a stack. Reads the whole history.
 fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>, StoreError> {
-    let mut objects = Vec::new();
-    scan(view, [HISTORY_ID_PREFIX, CHANGES].concat(), |_, record| {
+    let mut objects = BTreeSet::new();
+    each_record(view, |record| {
         if record.stack == stack && record.verb != verb::PURGE {
-            let object = (record.kind, record.name.to_lowercase());
-            if objects.last() != Some(&object) {
-                objects.push(object);
-            }
+            objects.insert((record.kind, lower(&record.name)));
         }
-        ControlFlow::Continue(())
     })?;
-    let histories = objects.iter();
-    histories
-        .map(|(kind, name)| records_of(view, kind, name, LIMIT_MAX as usize))
-        .collect()
+    let records =
+        |(kind, name): (String, String)| records_of(view, &kind, &name, LIMIT_MAX as usize);
+    objects.into_iter().map(records).collect()
 }
 
 /// Returns the latest uninterrupted series of removals, newest first. What a restore has pruned
 /// does not count, so that the restore can be repeated.
-fn latest_removals<'a>(histories: &'a [Vec<HistoryRecord>], stack: &str) -> Vec<&'a HistoryRecord> {
-    let mut records = Vec::from_iter(histories.iter().flatten());
-    records.retain(|record| {
-        record.verb != verb::EXISTING && (stack.is_empty() || record.stack == stack)
-    });
+fn latest_removals(mut records: Vec<HistoryRecord>) -> Vec<HistoryRecord> {
+    records.retain(|record| record.verb != verb::EXISTING);
     records.sort_by_key(|record| std::cmp::Reverse(record.index));
     let seconds = |record: &HistoryRecord| record.time.unwrap_or_default().seconds;
-    let mut removals: Vec<&HistoryRecord> = Vec::new();
+    let mut removals: Vec<HistoryRecord> = Vec::new();
     for record in records {
         let is_removal = record.verb == verb::REMOVE && !record.by_restore;
-        if let Some(later) = removals.last()
-            && (!is_removal || seconds(later).saturating_sub(seconds(record)) > REMOVAL_GAP_SECONDS)
-        {
+        let gap = removals
+            .last()
+            .map(|later| seconds(later).saturating_sub(seconds(&record)));
+        if gap.is_some_and(|gap| !is_removal || gap > REMOVAL_GAP_SECONDS) {
             break;
         }
         removals.extend(is_removal.then_some(record));

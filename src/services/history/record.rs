@@ -1,13 +1,13 @@
 //! Derivation of history records from the changes of a transaction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message as _;
 
 use super::retention::Settings;
-use super::{CHANGES, DATA, EXTENSION_ID, SALT_LABEL, id_prefix, stack_of, verb};
-use crate::api::admin::{HistoryRecord, StoredJoinToken};
+use super::{CHANGES, DATA, EXTENSION_ID, SALT_LABEL, id_prefix, references, stack_of, verb};
+use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::naming::{VERSION_OF_LABEL, node_display_name};
 use crate::api::task::replicas;
 use crate::api::types::update_status::UpdateState;
@@ -20,6 +20,8 @@ use crate::storage::{Action, AnyObject, By, Change, StoreError, StoreObject as _
 /// The part of a transaction that specs and data leave free for records without them. History must
 /// not make a transaction too large.
 const RESERVED_BYTES: usize = 16 << 10;
+/// The largest spec or data that is kept while the disk is nearly full, so that removals free space.
+const LOW_DISK_BYTES_MAX: usize = 16 << 10;
 
 /// An object before and after a transaction; `None` if it does not exist for clients.
 type Edit<'a> = (Option<&'a AnyObject>, Option<&'a AnyObject>);
@@ -65,7 +67,7 @@ pub(crate) fn record(
 fn is_removal_implied(tx: &Tx, object: &AnyObject) -> Result<bool, StoreError> {
     match Node::from_any(object).and_then(|node| pair::engine_id(node)) {
         Some(engine_id) => Ok(tx.get::<Node>(engine_id)?.is_none()),
-        None => Ok(object.kind().is_some()),
+        None => Ok(object.kind() == Some(StoredJoinToken::KIND)),
     }
 }
 
@@ -87,8 +89,7 @@ pub(crate) fn record_rollback(
     before: &Service,
     after: Arc<Service>,
 ) -> Result<(), StoreError> {
-    let name = &before.spec().annotations().name;
-    if before.spec == after.spec || !has_history(tx, "service", name)? {
+    if before.spec == after.spec || !has_history(tx, "service", &after.spec().annotations().name)? {
         return Ok(());
     }
     let before = AnyObject::Service(Arc::new(before.clone()));
@@ -96,47 +97,30 @@ pub(crate) fn record_rollback(
     record_edit(tx, &HistoryRecord::default(), (Some(&before), Some(&after)))
 }
 
-/// Records the purge of the object whose newest record is `newest`.
-pub(crate) fn record_purge(
-    tx: &mut Tx,
-    author: &HistoryRecord,
-    newest: HistoryRecord,
-) -> Result<(), StoreError> {
-    let record = HistoryRecord {
-        verb: verb::PURGE.into(),
-        kind: newest.kind,
-        name: newest.name,
-        stack: newest.stack,
-        ..author.clone()
-    };
-    let record = stamped(tx, record)?;
-    append(tx, verb::PURGE, record)
-}
-
 /// Keeps the data of a secret or config that the transaction deletes, if it has a history.
 pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> {
-    let is_kept = match object {
-        AnyObject::Config(_) => true,
-        AnyObject::Secret(_) => {
-            let cluster = tx.find::<Cluster>(By::All)?.pop();
-            !Settings::of(cluster.as_deref()).secret_retention.is_zero()
+    let settings = |clusters: Vec<Arc<Cluster>>| Settings::of(clusters.last().map(Arc::as_ref));
+    let annotations = match object {
+        AnyObject::Config(config) => config.spec().annotations(),
+        AnyObject::Secret(secret) if !settings(tx.find(By::All)?).secret_retention.is_zero() => {
+            secret.spec().annotations()
         }
-        _ => false,
+        _ => return Ok(()),
     };
-    let Some(annotations) = object.annotations().filter(|_| is_kept) else {
-        return Ok(());
-    };
-    let kind = object.table().name();
-    let name = annotations.labels.get(VERSION_OF_LABEL);
+    let (kind, name) = (
+        object.table().name(),
+        annotations.labels.get(VERSION_OF_LABEL),
+    );
     let name = name.unwrap_or(&annotations.name);
     let row = HistoryRecord {
+        index: tx.stamp().version,
+        time: Some(tx.stamp().now),
         kind: kind.into(),
         object: object.encode(),
         ..Default::default()
     };
     if fits(tx, &row) && has_history(tx, kind, name)? {
-        let id = id_prefix(&*extension(tx)?, DATA, kind, name) + object.id();
-        let row = stamped(tx, row)?;
+        let id = id_prefix(tx.get(EXTENSION_ID)?, DATA, kind, name) + object.id();
         tx.create(records::resource(&id, &row))?;
     }
     Ok(())
@@ -147,62 +131,59 @@ fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: Edit) -> Result<(), St
         return Ok(());
     };
     let mut record = describe(object, |id| tx.get(id))?;
-    // An object that is older than the history gets a record of its state until now.
-    if let Some(before) = edit.0
-        && !has_history(tx, &record.kind, &record.name)?
-    {
+    // An object that is older than the history gets a record of its spec until now.
+    if let Some(before) = edit.0.filter(|_| !record.object.is_empty()) {
         let meta = before.meta().copied().unwrap_or_default();
-        // An earlier step of this transaction may have written the object, but the transaction's
-        // index belongs to the record of the edit.
-        let (index, _) = tx.stamp().unwrap_or_default();
         let version = meta.version.unwrap_or_default().index;
-        let existing = HistoryRecord {
-            index: version.min(index.saturating_sub(1)),
-            time: meta.updated_at,
-            verb: verb::EXISTING.into(),
-            ..describe(before, |id| tx.get(id))?
-        };
-        append(tx, &record.kind, existing)?;
+        // Looking for the record of that version is much cheaper than looking for any.
+        let last = tx.get::<Resource>(&change_id(tx, &record.kind, &record.name, version)?)?;
+        if last.is_none() && !has_history(tx, &record.kind, &record.name)? {
+            let existing = HistoryRecord {
+                // An earlier step of this transaction may have written the object, but the
+                // transaction's index belongs to the record of the edit.
+                index: version.min(tx.stamp().version.saturating_sub(1)),
+                time: meta.updated_at,
+                verb: verb::EXISTING.into(),
+                ..describe(before, |id| tx.get(id))?
+            };
+            put(tx, existing)?;
+        }
+    }
+    if let (Some(before), Some(after)) = edit {
+        record.summary = format!("{:.300}", summary(before, after).join(", "));
     }
     let verb = match edit {
         (None, _) => verb::CREATE,
         (_, None) => verb::REMOVE,
-        (Some(AnyObject::Service(old)), Some(AnyObject::Service(new))) => {
-            service_verb(old, new, &mut record)
-        }
-        (Some(before), Some(after)) => {
-            record.summary = summary(before, after).join(", ");
-            verb::UPDATE
-        }
+        (Some(AnyObject::Service(old)), Some(AnyObject::Service(new))) => service_verb(old, new),
+        _ => verb::UPDATE,
     };
+    if let (AnyObject::Service(new), verb::SCALE | verb::FORCE) = (object, verb) {
+        (record.replicas, record.force_update) = (replicas(new), new.spec().task().force_update);
+        record.object = Vec::new();
+    }
     record.verb = verb.into();
     (record.actor, record.by_restore) = (author.actor.clone(), author.by_restore);
-    let record = stamped(tx, record)?;
-    append(tx, &record.kind.clone(), record)
+    append(tx, record)
 }
 
-/// Classifies a service update and summarizes it in `record`. Drops a spec that can be derived.
-fn service_verb(old: &Service, new: &Service, record: &mut HistoryRecord) -> &'static str {
-    let image = &new.spec().task().container().image;
-    if *image != old.spec().task().container().image {
-        let without_digest = image.split('@').next().unwrap_or_default();
-        record.summary = format!("image {without_digest:.200}");
-    }
+/// Classifies an update that changed a service's spec.
+fn service_verb(old: &Service, new: &Service) -> &'static str {
+    let force_update = new.spec().task().force_update;
+    let is_rescaled = || {
+        let mut rescaled = old.spec().clone();
+        rescale(&mut rescaled, replicas(new), force_update);
+        rescaled == *new.spec()
+    };
     if new.update_status().state() == UpdateState::RollbackStarted {
-        return verb::ROLLBACK;
+        verb::ROLLBACK
+    } else if replicas(old) != replicas(new) && is_rescaled() {
+        verb::SCALE
+    } else if old.spec().task().force_update != force_update && is_rescaled() {
+        verb::FORCE
+    } else {
+        verb::UPDATE
     }
-    let (count, force_update) = (replicas(new), new.spec().task().force_update);
-    let mut rescaled = old.spec().clone();
-    rescale(&mut rescaled, count, force_update);
-    if rescaled != *new.spec() {
-        return verb::UPDATE;
-    }
-    (record.object, record.replicas, record.force_update) = (Vec::new(), count, force_update);
-    if count == replicas(old) {
-        return verb::FORCE;
-    }
-    record.summary = format!("replicas {} to {count}", replicas(old));
-    verb::SCALE
 }
 
 /// Sets the fields that scaling and `--force` change.
@@ -215,35 +196,37 @@ pub(super) fn rescale(spec: &mut ServiceSpec, replicas: u64, force_update: u64) 
 
 /// Names the notable effects of an update, including all that a record's spec does not show.
 fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
-    let effects = match (before, after) {
+    let mut effects = Vec::new();
+    let mut add = |applies: bool, text: &str| effects.extend(applies.then(|| text.to_owned()));
+    match (before, after) {
+        (AnyObject::Service(old), AnyObject::Service(new)) => {
+            let [was, image] = [old, new].map(|each| &each.spec().task().container().image);
+            let without_digest = image.split('@').next().unwrap_or_default();
+            add(was != image, &format!("image {without_digest}"));
+            let (was, count) = (replicas(old), replicas(new));
+            add(was != count, &format!("replicas {was} to {count}"));
+            let used = BTreeSet::from_iter(references(old));
+            for reference @ (kind, name, _) in references(new) {
+                add(!used.contains(&reference), &format!("{kind} {name}"));
+            }
+        }
         (AnyObject::Cluster(old), AnyObject::Cluster(new)) => {
-            let (old_root, new_root) = (old.root_ca(), new.root_ca());
-            let tokens_differ = old_root.join_tokens != new_root.join_tokens;
-            let roots_differ = old_root.root_rotation != new_root.root_rotation;
-            vec![
-                (tokens_differ, "new join token"),
-                (old.unlock_keys != new.unlock_keys, "unlock key changed"),
-                (roots_differ, "root CA rotation"),
-            ]
+            let (was, root) = (old.root_ca(), new.root_ca());
+            add(was.join_tokens != root.join_tokens, "new join token");
+            add(old.unlock_keys != new.unlock_keys, "unlock key changed");
+            add(was.root_rotation != root.root_rotation, "root CA rotation");
         }
         (AnyObject::Node(old), AnyObject::Node(new)) => {
-            let (old, new) = (old.spec(), new.spec());
-            let (availability, role) = (new.availability(), new.desired_role());
-            vec![
-                (
-                    old.availability() != availability,
-                    availability.as_str_name(),
-                ),
-                (old.desired_role() != role, role.as_str_name()),
-            ]
+            let (state, role) = (new.spec().availability(), new.spec().desired_role());
+            add(old.spec().availability() != state, state.as_str_name());
+            add(old.spec().desired_role() != role, role.as_str_name());
         }
         (AnyObject::Resource(old), AnyObject::Resource(new)) => {
-            vec![(old.payload != new.payload, "revoked")]
+            add(old.payload != new.payload, "revoked");
         }
-        _ => vec![(before.id() != after.id(), "new data")],
-    };
-    let effects = effects.into_iter().filter(|(applies, _)| *applies);
-    effects.map(|(_, text)| text.to_owned()).collect()
+        _ => add(before.id() != after.id(), "new data"),
+    }
+    effects
 }
 
 /// Returns whether an update changed anything that clients set.
@@ -274,10 +257,8 @@ fn subject(object: &AnyObject) -> Option<(&'static str, String)> {
         AnyObject::Resource(token) if token.kind == StoredJoinToken::KIND => {
             Some(("token", token.id.clone()))
         }
-        AnyObject::Resource(_)
-        | AnyObject::Extension(_)
-        | AnyObject::Task(_)
-        | AnyObject::Volume(_) => None,
+        AnyObject::Resource(row) => Some(("volume", records::read::<LocalVolume>(row)?.name)),
+        AnyObject::Extension(_) | AnyObject::Task(_) | AnyObject::Volume(_) => None,
         _ => Some((object.table().name(), object.name()?.into_owned())),
     }
 }
@@ -344,53 +325,47 @@ pub(super) fn describe(
     })
 }
 
-/// Sets a record's index and time to those of the transaction, and names the actor's host.
-fn stamped(tx: &Tx, mut record: HistoryRecord) -> Result<HistoryRecord, StoreError> {
-    let (index, time) = tx.stamp().unzip();
-    (record.index, record.time) = (index.unwrap_or_default(), time);
+/// Stores a record with the index and time of the transaction and the name of its actor's host.
+pub(crate) fn append(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
+    (record.index, record.time) = (tx.stamp().version, Some(tx.stamp().now));
     if let Some(actor) = &record.actor {
-        record.host = match tx.get::<Node>(&actor.node_id)? {
-            Some(node) => node_display_name(&*host_of(tx, &node)?),
-            None => actor.node_id.clone(),
-        };
+        let node = tx.get::<Node>(&actor.node_id)?;
+        let engine_id = node.as_deref().and_then(pair::engine_id);
+        let host = engine_id
+            .map_or(Ok(None), |id| tx.get::<Node>(id))?
+            .or(node);
+        record.host = host.map_or(actor.node_id.clone(), |host| node_display_name(&host));
     }
-    Ok(record)
+    put(tx, record)
 }
 
-/// Stores a record among those of `kind` and its name.
-fn append(tx: &mut Tx, kind: &str, mut record: HistoryRecord) -> Result<(), StoreError> {
+/// Stores a record, without its spec if that does not fit. Creates the extension on first use.
+fn put(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
+    if tx.get::<Extension>(EXTENSION_ID)?.is_none() {
+        let mut extension = records::extension::<HistoryRecord>(EXTENSION_ID.into());
+        let labels = &mut extension.annotations.get_or_insert_default().labels;
+        labels.insert(SALT_LABEL.into(), ids::new_id());
+        tx.create(extension)?;
+    }
     if !fits(tx, &record) {
         record.object = Vec::new();
     }
-    let prefix = id_prefix(&*extension(tx)?, CHANGES, kind, &record.name);
-    let id = format!("{prefix}{:016x}", !record.index);
+    let is_purge = record.verb == verb::PURGE;
+    let kind = if is_purge { verb::PURGE } else { &record.kind };
+    let id = change_id(tx, kind, &record.name, record.index)?;
     tx.create(records::resource(&id, &record)).map(drop)
+}
+
+fn change_id(tx: &Tx, kind: &str, name: &str, index: u64) -> Result<String, StoreError> {
+    let prefix = id_prefix(tx.get(EXTENSION_ID)?, CHANGES, kind, name);
+    Ok(format!("{prefix}{:016x}", !index))
 }
 
 fn fits(tx: &Tx, record: &HistoryRecord) -> bool {
     tx.request_bytes() + record.object.len() + RESERVED_BYTES <= MAX_REQUEST_BYTES
+        && (record.object.len() <= LOW_DISK_BYTES_MAX || !tx.stamp().is_low_on_disk)
 }
 
 fn has_history(tx: &Tx, kind: &str, name: &str) -> Result<bool, StoreError> {
-    match tx.get::<Extension>(EXTENSION_ID)? {
-        Some(extension) => tx.has_id_prefix::<Resource>(id_prefix(&extension, CHANGES, kind, name)),
-        None => Ok(false),
-    }
-}
-
-/// Returns the history's extension, which is created on first use.
-fn extension(tx: &mut Tx) -> Result<Arc<Extension>, StoreError> {
-    if let Some(extension) = tx.get(EXTENSION_ID)? {
-        return Ok(extension);
-    }
-    tx.create(Extension {
-        id: EXTENSION_ID.into(),
-        annotations: Some(Annotations {
-            name: HistoryRecord::KIND.into(),
-            labels: [(SALT_LABEL.into(), ids::new_id())].into(),
-            ..Default::default()
-        }),
-        description: HistoryRecord::DESCRIPTION.into(),
-        ..Default::default()
-    })
+    tx.has_id_prefix::<Resource>(id_prefix(tx.get(EXTENSION_ID)?, CHANGES, kind, name))
 }

@@ -3,21 +3,19 @@
 //! Writers only append. A sweep reads the whole history and deletes what has expired, so the limits
 //! can be exceeded until the next one.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message as _;
 
-use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, id_prefix, scan, verb};
+use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, id_prefix, record_in, scan, verb};
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::time;
-use crate::api::types::{Annotations, Cluster, Extension, Resource};
-use crate::api::validate::{self, Invalid};
-use crate::runtime::blocking;
+use crate::api::types::Cluster;
 use crate::services::bootstrap::default_cluster;
+use crate::services::leader::reconcile::read;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::records;
 use crate::storage::{ReadTx, Store, StoreError, Table, Tx};
@@ -32,10 +30,10 @@ pub const RETENTION_LABEL: &str = "swarmmanager.history-retention";
 pub const SECRET_RETENTION_LABEL: &str = "swarmmanager.history-secret-retention";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// A sweep is followed by a pause this many times as long, which bounds its share of the CPU.
-const PAUSE_FACTOR: u32 = 100;
-const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// The number of rows after which a scan stops collecting, to bound its memory.
+/// After a sweep, one check is skipped per this many rows, which bounds its share of the CPU.
+const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
+const SKIPPED_CHECKS_MAX: u64 = 29;
+/// The most rows that one scan collects for deletion, to bound its memory.
 const DELETIONS_MAX: usize = 50_000;
 /// The size of a row apart from its record: IDs, names, times and encryption.
 const ROW_OVERHEAD_BYTES: u64 = 350;
@@ -67,21 +65,6 @@ impl Settings {
     }
 }
 
-/// Rejects a cluster spec whose history labels are invalid.
-pub(crate) fn check_settings(annotations: &Annotations) -> Result<(), Invalid> {
-    for label in [SPECS_LABEL, BYTES_LABEL] {
-        if let Some(text) = annotations.labels.get(label)
-            && text.parse::<u64>().is_err()
-        {
-            return Err(Invalid::new(format!(
-                "label {label}: {text:?} is not a number"
-            )));
-        }
-    }
-    validate::duration_label(Some(annotations), RETENTION_LABEL)?;
-    validate::duration_label(Some(annotations), SECRET_RETENTION_LABEL)
-}
-
 /// The leader service that sweeps the history.
 pub(crate) struct Retention;
 
@@ -99,29 +82,29 @@ impl LeaderService for Retention {
     }
 }
 
-/// Sweeps whenever rows were added, the settings have changed or a row is due to expire.
+/// Sweeps whenever the settings have changed, and after a pause if rows were added or are due.
 async fn run(store: &Store) {
-    let (mut swept, mut due) = (None, i64::MAX);
+    let (mut swept_with, mut swept_rows, mut due, mut pause) = (None, 0, i64::MAX, 0u64);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let settings = Settings::of(store.view(default_cluster).ok().flatten().as_deref());
-        let (inputs, now) = ((store.len(Table::Resource), settings), time::now().seconds);
-        if swept == Some(inputs) && now < due {
+        let (rows, now) = (store.len(Table::Resource), time::now().seconds);
+        if swept_with == Some(settings) && (pause > 0 || (rows == swept_rows && now < due)) {
+            pause = pause.saturating_sub(1);
             continue;
         }
-        let started = Instant::now();
         match Retention::sweep(store, settings, now).await {
-            Ok(next) => (swept, due) = (Some(inputs), next),
+            Ok(next) => (swept_with, swept_rows, due) = (Some(settings), rows, next),
             Err(error) => tracing::warn!(%error, "cannot delete expired history"),
         }
-        tokio::time::sleep(PAUSE_MAX.min(started.elapsed() * PAUSE_FACTOR)).await;
+        pause = SKIPPED_CHECKS_MAX.min(store.len(Table::Resource) / ROWS_PER_SKIPPED_CHECK);
     }
 }
 
 /// The outcome of reading the whole history.
-#[derive(Default)]
 struct Survey {
-    expired: Vec<String>,
+    /// The IDs of the last [`DELETIONS_MAX`] expired rows.
+    expired: VecDeque<String>,
     /// The newest expired change before which the state of a stack can no longer be told.
     horizon: HistoryRecord,
     /// The bytes that remain, by the end of a range of indexes.
@@ -139,18 +122,9 @@ impl Retention {
     ) -> Result<i64, StoreError> {
         let mut first_index = 0;
         loop {
-            let view = store.view(ReadTx::clone);
-            let survey = blocking(move || survey(&view, settings, now, first_index)).await?;
-            let advance = |tx: &mut Tx| {
-                let stored = tx.get::<Resource>(HORIZON_ID)?;
-                let stored = stored.and_then(|row| records::read::<HistoryRecord>(&row));
-                if survey.horizon.index <= stored.unwrap_or_default().index {
-                    return Ok(());
-                }
-                records::put(tx, HORIZON_ID, &survey.horizon)
-            };
-            store.update(advance).await?;
-            delete(store, &survey.expired).await?;
+            let survey = read(store, move |view| survey(view, settings, now, first_index)).await?;
+            let advance = |tx: &mut Tx| records::put(tx, HORIZON_ID, &survey.horizon);
+            let deleted = delete(store, survey.expired, advance).await?;
             let mut total = 0;
             let excess = survey.bytes.iter().rev().find(|(_, bytes)| {
                 total += **bytes;
@@ -158,7 +132,7 @@ impl Retention {
             });
             match excess {
                 Some((end, _)) => first_index = *end,
-                None if survey.expired.len() < DELETIONS_MAX => return Ok(survey.due),
+                None if deleted < DELETIONS_MAX => return Ok(survey.due),
                 None => {}
             }
         }
@@ -173,33 +147,30 @@ fn survey(
     first_index: u64,
 ) -> Result<Survey, StoreError> {
     let mut survey = Survey {
+        expired: VecDeque::new(),
+        horizon: record_in(view.get(HORIZON_ID)?),
+        bytes: BTreeMap::new(),
         due: i64::MAX,
-        ..Survey::default()
     };
     let range_width = view.applied() / RANGES + 1;
-    let data_prefix = [HISTORY_ID_PREFIX, DATA].concat();
     // The object whose rows are being read, and whether its remaining rows have expired.
     let (mut object, mut specs, mut is_cut) = (String::new(), 0, false);
-    scan(view, HISTORY_ID_PREFIX.to_owned(), |id, record| {
-        if id == HORIZON_ID {
-            return ControlFlow::Continue(());
-        }
-        let is_data = id.starts_with(&data_prefix);
+    let mut visit = |id: &str, record: HistoryRecord| {
+        // Only the rows of retained data have no verb.
+        let is_data = record.verb.is_empty();
         let prefix = id.rsplit_once('/').map_or(id, |(prefix, _)| prefix);
         let is_newest = is_data || prefix != object;
         if is_newest {
-            if survey.expired.len() >= DELETIONS_MAX {
-                return ControlFlow::Break(());
-            }
             (object, specs, is_cut) = (prefix.to_owned(), 0, false);
         }
         let retention = match (&*record.kind, &*record.verb) {
-            ("secret", _) if is_data => Some(settings.secret_retention),
-            (_, verb::REMOVE | verb::PURGE) if is_newest => Some(settings.retention),
-            _ => is_data.then_some(settings.retention),
+            // A value must not outlast the records through which it can be purged.
+            ("secret", _) if is_data => settings.secret_retention.min(settings.retention),
+            (_, "" | verb::REMOVE | verb::PURGE) if is_newest => settings.retention,
+            _ => Duration::MAX,
         };
         let seconds = record.time.unwrap_or_default().seconds;
-        let expiry = retention.map_or(i64::MAX, |r| seconds.saturating_add_unsigned(r.as_secs()));
+        let expiry = seconds.saturating_add_unsigned(retention.as_secs());
         if !is_cut && (expiry <= now || record.index < first_index) {
             is_cut = true;
             if !is_data && record.verb != verb::PURGE && record.index > survey.horizon.index {
@@ -207,8 +178,11 @@ fn survey(
             }
         }
         if is_cut {
-            survey.expired.push(id.to_owned());
-            return ControlFlow::Continue(());
+            // Dropping from the front leaves each object's oldest rows, which must go first.
+            if survey.expired.len() == DELETIONS_MAX {
+                survey.expired.pop_front();
+            }
+            return survey.expired.push_back(id.to_owned());
         }
         survey.due = survey.due.min(expiry);
         let range_end = (record.index / range_width + 1) * range_width;
@@ -220,49 +194,64 @@ fn survey(
             specs += 1;
             is_cut = specs >= settings.specs && record.verb != verb::CREATE;
         }
-        ControlFlow::Continue(())
-    })?;
+    };
+    for part in [DATA, CHANGES] {
+        let prefix = [HISTORY_ID_PREFIX, part].concat();
+        scan(view, prefix, usize::MAX, &mut visit)?;
+    }
     Ok(survey)
 }
 
 /// Deletes rows in reverse order, so that an interruption leaves each object its newest records.
-async fn delete(store: &Store, ids: &[String]) -> Result<(), StoreError> {
-    let mut batch = store.batch();
+/// Returns their number. `note` runs in the transaction of the first deletion: no row goes without
+/// it, and a nearly full disk accepts it.
+async fn delete(
+    store: &Store,
+    ids: VecDeque<String>,
+    note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
+) -> Result<usize, StoreError> {
+    let (mut batch, mut note) = (store.batch(), Some(note));
     for id in ids.iter().rev() {
-        batch
-            .update(|tx: &mut Tx| records::delete::<HistoryRecord>(tx, id))
-            .await?;
+        let delete_row = |tx: &mut Tx| {
+            note.take().map_or(Ok(()), |note| note(tx))?;
+            records::delete::<HistoryRecord>(tx, id)
+        };
+        batch.update(delete_row).await?;
     }
-    batch.commit().await
+    batch.commit().await.map(|()| ids.len())
 }
 
-/// Deletes the rows that have an ID prefix now, and returns their number.
-async fn delete_prefix(store: &Store, prefix: String) -> Result<usize, StoreError> {
-    let view = store.view(ReadTx::clone);
-    let mut ids = Vec::new();
-    let find = move || {
-        let found = scan(&view, prefix, |id, _| {
-            ids.push(id.to_owned());
-            ControlFlow::Continue(())
-        });
-        found.map(|()| ids)
+/// Returns the IDs of the rows that start with `prefix`.
+async fn ids(store: &Store, prefix: String) -> Result<VecDeque<String>, StoreError> {
+    let find = move |view: &ReadTx| {
+        let mut ids = VecDeque::new();
+        scan(view, prefix, usize::MAX, |id, _| {
+            ids.push_back(id.to_owned())
+        })
+        .map(|()| ids)
     };
-    let ids = blocking(find).await?;
-    delete(store, &ids).await?;
-    Ok(ids.len())
+    read(store, find).await
 }
 
-/// Deletes an object's retained data and its records. Returns the number of records.
-pub(crate) async fn erase(store: &Store, kind: &str, name: &str) -> Result<usize, StoreError> {
-    let extension = store.view(|view| view.get::<Extension>(EXTENSION_ID))?;
-    let extension = extension.unwrap_or_default();
-    delete_prefix(store, id_prefix(&extension, DATA, kind, name)).await?;
-    delete_prefix(store, id_prefix(&extension, CHANGES, kind, name)).await
+/// Deletes an object's retained data and then its records, and returns the number of both. `note`
+/// runs in the first transaction.
+pub(crate) async fn erase(
+    store: &Store,
+    kind: &str,
+    name: &str,
+    note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
+) -> Result<usize, StoreError> {
+    let mut rows = VecDeque::new();
+    for part in [CHANGES, DATA] {
+        let extension = store.view(|view| view.get(EXTENSION_ID))?;
+        let found = ids(store, id_prefix(extension, part, kind, name)).await?;
+        rows.extend(found);
+    }
+    delete(store, rows, note).await
 }
 
-/// Deletes the whole history.
-pub(crate) async fn erase_all(store: &Store) -> Result<(), StoreError> {
-    delete_prefix(store, HISTORY_ID_PREFIX.to_owned())
-        .await
-        .map(drop)
+/// Deletes the whole history, and returns the number of its rows.
+pub(crate) async fn erase_all(store: &Store) -> Result<usize, StoreError> {
+    let rows = ids(store, HISTORY_ID_PREFIX.to_owned()).await?;
+    delete(store, rows, |_| Ok(())).await
 }

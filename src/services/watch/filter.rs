@@ -4,7 +4,6 @@ use std::collections::HashSet;
 
 use tonic::Status;
 
-use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::types::WatchActionKind;
 use crate::api::types::select_by::By;
 use crate::api::types::watch_request::WatchEntry;
@@ -82,7 +81,7 @@ impl Filter {
 
     pub(crate) fn matches(&self, change: &Change) -> bool {
         change.object.table() == self.table
-            && !change.object.id().starts_with(HISTORY_ID_PREFIX)
+            && !change.object.is_history()
             && self.action_mask & action_bit(change.action) != 0
             && self
                 .conditions

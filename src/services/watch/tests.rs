@@ -176,6 +176,31 @@ async fn old_object_is_sent_on_request_but_not_for_replayed_events() {
 }
 
 #[tokio::test]
+async fn history_is_not_sent_live_or_on_resumption() {
+    const KIND: &str = "swarmmanager.history";
+    let test = TestStore::new();
+    let store = test.store();
+    let extension = Extension {
+        id: "history".into(),
+        annotations: annotations(KIND),
+        ..Default::default()
+    };
+    create(&store, [extension]).await;
+    let (version, request) = (store.applied(), request(KIND, CREATE, vec![]));
+    let live = watch(&store, request.clone()).await;
+    let row = |id: &str| Resource {
+        id: id.into(),
+        annotations: annotations(id),
+        kind: KIND.into(),
+        ..Default::default()
+    };
+    create(&store, ["history/d/hash/secret", "other"].map(row)).await;
+    for messages in [live, watch(&store, resuming(version, &request)).await] {
+        assert_eq!(ids(next(&mut messages.unwrap()).await), ["other"]);
+    }
+}
+
+#[tokio::test]
 async fn filters_select_objects() {
     let test = TestStore::new();
     let store = test.store();

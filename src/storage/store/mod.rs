@@ -248,10 +248,11 @@ impl Store {
         let state = self.inner.state.load_full();
         let (overlay, tx_start) = pipeline.begin(position, state.applied.index);
         drop(pipeline);
-        let now = time::now();
-        let stamp = tx_start
-            .object_version
-            .map(|version| Stamp { version, now });
+        let stamp = tx_start.object_version.map(|version| Stamp {
+            version,
+            now: time::now(),
+            is_low_on_disk: position.is_some_and(|position| position.is_low_on_disk),
+        });
         (Tx::new(state, overlay, Mode::Propose(stamp)), tx_start)
     }
 

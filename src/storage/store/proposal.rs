@@ -39,6 +39,8 @@ pub(crate) struct Position {
     pub commit: u64,
     /// Index of the last entry in the local log.
     pub last: u64,
+    /// Whether proposals are restricted for lack of disk space.
+    pub is_low_on_disk: bool,
 }
 
 /// An error reading past changes from the log.

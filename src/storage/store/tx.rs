@@ -32,10 +32,12 @@ pub(crate) enum Mode {
 }
 
 /// The version and time to set on written objects.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Stamp {
     pub version: u64,
     pub now: Timestamp,
+    /// Whether the leader is so short of disk space that it accepts only what frees some.
+    pub is_low_on_disk: bool,
 }
 
 /// The sequence number of a transaction's own entries in an [`Overlay`]. Pending transactions,
@@ -99,11 +101,11 @@ impl Tx {
         self.reader().has_id_prefix(T::TABLE, &prefix)
     }
 
-    /// Returns the version and time that written objects get, if the store sets them.
-    pub(crate) fn stamp(&self) -> Option<(u64, Timestamp)> {
+    /// Returns the version and time that written objects get, or zeros if the store sets none.
+    pub(crate) fn stamp(&self) -> Stamp {
         match self.mode {
-            Mode::Propose(Some(Stamp { version, now })) => Some((version, now)),
-            _ => None,
+            Mode::Propose(Some(stamp)) => stamp,
+            _ => Stamp::default(),
         }
     }
 
@@ -111,7 +113,7 @@ impl Tx {
     pub fn create<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
         let mut object = Arc::new(object);
         self.check_create(&T::into_any(object.clone()))?;
-        if let Mode::Propose(Some(Stamp { version, now })) = self.mode {
+        if let Mode::Propose(Some(Stamp { version, now, .. })) = self.mode {
             let meta = Arc::make_mut(&mut object)
                 .meta_mut()
                 .get_or_insert_default();
@@ -129,7 +131,7 @@ impl Tx {
     pub fn update<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
         let mut object = Arc::new(object);
         let old = self.check_update(&T::into_any(object.clone()))?;
-        if let Mode::Propose(Some(Stamp { version, now })) = self.mode {
+        if let Mode::Propose(Some(Stamp { version, now, .. })) = self.mode {
             let old_meta = old.meta().copied().unwrap_or_default();
             let stored = old_meta.version.unwrap_or_default().index;
             let given = object.version();
@@ -182,22 +184,15 @@ impl Tx {
                 "cannot delete extension because objects of this type exist in the data store",
             ));
         }
-        // Replay needs only the ID. Without the data, the entry has room for the history's copy.
+        // Replay needs only the ID. Without the data, the entry takes little of a full disk, and has
+        // room for the history's copy.
         let mut sent = old.clone();
-        match &mut sent {
-            AnyObject::Secret(secret) => Arc::make_mut(secret)
-                .spec
-                .get_or_insert_default()
-                .data
-                .clear(),
-            AnyObject::Config(config) => Arc::make_mut(config)
-                .spec
-                .get_or_insert_default()
-                .data
-                .clear(),
-            _ => {}
+        if let Some(data) = sent.data_mut() {
+            *data = Vec::new();
         }
         let payload = Bytes::from(sent.encode());
+        // Many such removals fit into one entry, and nothing reads the data of a history row.
+        let old = if old.is_history() { sent } else { old };
         self.record(Action::Remove, old.clone(), payload, Some(old))
     }
 
@@ -205,7 +200,7 @@ impl Tx {
     fn check_create(&self, object: &AnyObject) -> Result<(), StoreError> {
         let table = object.table();
         self.check_kind(object)?;
-        if table.has_unique_names() {
+        if table.has_unique_names() && !object.is_history() {
             let name = object.name().unwrap_or_default();
             let is_reserved = table == Table::Extension && self.is_built_in_kind(&name);
             if self.name_owner(table, &name)?.is_some() || is_reserved {

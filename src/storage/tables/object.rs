@@ -8,6 +8,7 @@ use prost::Message as _;
 use super::keys::KeyList;
 use super::schemas::{Schema, index_keys};
 use super::table::Table;
+use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::types::{
     Annotations, Cluster, Config, Extension, Meta, Network, Node, Resource, Secret, Service, Task,
     Volume,
@@ -108,3 +109,23 @@ macro_rules! store_objects {
 store_objects!(
     Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume
 );
+
+impl AnyObject {
+    /// Returns whether this is a row of the history; see [`HISTORY_ID_PREFIX`].
+    pub fn is_history(&self) -> bool {
+        matches!(self, AnyObject::Resource(row) if row.id.starts_with(HISTORY_ID_PREFIX))
+    }
+
+    /// Returns the data of a secret, config or history row, which may be large and confidential.
+    pub(crate) fn data_mut(&mut self) -> Option<&mut Vec<u8>> {
+        let is_history = self.is_history();
+        Some(match self {
+            AnyObject::Secret(secret) => &mut Arc::make_mut(secret).spec.as_mut()?.data,
+            AnyObject::Config(config) => &mut Arc::make_mut(config).spec.as_mut()?.data,
+            AnyObject::Resource(row) if is_history => {
+                &mut Arc::make_mut(row).payload.as_mut()?.value
+            }
+            _ => return None,
+        })
+    }
+}

@@ -126,3 +126,31 @@ fn automatic_rollback_is_recorded_without_an_actor() {
         ["-", "-", "rollback", "service/web", "image", "web:1"]
     );
 }
+
+#[test]
+fn limits_are_set_and_tokens_are_recorded_without_their_text() {
+    let node = Swarmd::start(&[]);
+    let try_sh = shell(&node);
+    let sh = |script: &str| try_sh(script).expect(script);
+    sh(
+        "ctl cluster update --history-specs 7 --history-size 2m --history-retention 3h \
+        --history-secret-retention 0s",
+    );
+    let cluster = node.ctl_json(&["cluster", "inspect"]);
+    let labels = &cluster["spec"]["annotations"]["labels"];
+    let values = ["specs", "bytes", "retention", "secret-retention"]
+        .map(|name| labels[format!("swarmmanager.history-{name}")].clone());
+    assert_eq!(values, ["7", "2097152", "3h", "0s"]);
+
+    let purge = sh("printf x | ctl secret create key -; ctl history purge key");
+    assert_contains(&purge, "Warning: the object still exists");
+    let refusal = try_sh("ctl secret rm key; ctl history restore key").unwrap_err();
+    assert_contains(&refusal, "secret key: its value is not kept");
+
+    let token = node.ctl(&["token", "create"]);
+    node.ctl(&["token", "revoke", token.trim()]);
+    let changes = sh("ctl history | awk '$6 ~ /^token/ {printf \"%s %s;\", $5, $7}'");
+    assert_eq!(changes, "create ;update revoked;");
+    let secret = token.trim().rsplit('-').next().unwrap();
+    assert!(!sh("ctl history --format json").contains(secret));
+}

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::Outcome;
-use swarm_manager::api::time;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
@@ -14,9 +13,6 @@ use swarm_manager::identity::NodeKey;
 use swarm_manager::node::daemon::adopt_address;
 use swarm_manager::storage::backup::{self, Backup};
 use swarm_manager::storage::dir::remedy::Remedy;
-
-/// The path of the node's key file within a backup.
-const KEY_FILE: &str = "certificates/swarm-node.key";
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -41,17 +37,7 @@ pub struct Args {
 /// Restores the backup and prints the command that starts the manager.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let backup = Backup::open(&args.backup, args.passphrase.read()?.as_ref())?;
-    let key_file = backup.read_small_file(KEY_FILE)?;
-    let name = args.backup.join(KEY_FILE).display().to_string();
-    let created = time::rfc3339_secs(backup.header().created_unix_s);
-    let mut key_valid_when = format!("at {created}, when the backup was made");
-    if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
-        let _ = write!(
-            key_valid_when,
-            " (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)"
-        );
-    }
-    let ring = NodeKey::parse(&key_file, &name, &key_valid_when, &args.unlock.read()?)?.ring()?;
+    let ring = NodeKey::of_backup(&backup, &args.unlock.read()?)?.ring()?;
     warn_if_ca_passphrase_missing(backup.manifest());
     let staging =
         ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;

@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 use super::{ControlResult, ControlService};
 use crate::api::admin::history_server::History;
 use crate::api::admin::*;
-use crate::services::history::{self, query};
+use crate::services::history::{self, query, verb};
 use crate::storage::Tx;
 
 #[tonic::async_trait]
@@ -55,15 +55,22 @@ impl History for ControlService {
 }
 
 impl ControlService {
-    /// Records the purge first, so that no record is ever erased without a trace.
     async fn purge(&self, object: String) -> ControlResult<PurgeHistoryResponse> {
         let records = self.list(move |view| Ok(query::resolve(view, &object)?));
         let mut records = records.await?.into_inner().into_iter();
         let newest = records.next().unwrap_or_default();
-        let (kind, name, author) = (newest.kind.clone(), newest.name.clone(), self.author());
-        self.update(move |tx: &mut Tx| Ok(history::record_purge(tx, &author, newest)?))
-            .await?;
-        let erased_records = history::erase(&self.store, &kind, &name).await? as u64;
-        Ok(PurgeHistoryResponse { erased_records })
+        let purge = HistoryRecord {
+            verb: verb::PURGE.into(),
+            kind: newest.kind.clone(),
+            name: newest.name.clone(),
+            stack: newest.stack,
+            ..self.author()
+        };
+        let note = |tx: &mut Tx| history::append(tx, purge);
+        let erased = history::erase(&self.store, &newest.kind, &newest.name, note).await?;
+        Ok(PurgeHistoryResponse {
+            erased_records: erased as u64,
+            still_exists: newest.verb != verb::REMOVE,
+        })
     }
 }

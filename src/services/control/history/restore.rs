@@ -20,7 +20,7 @@ use crate::services::control::{
 };
 use crate::services::history::{query, stack_of};
 use crate::services::orchestrator::updater::records::delete_history;
-use crate::storage::{AnyObject, By, ReadTx, StoreError, StoreObject, Tx};
+use crate::storage::{AnyObject, By, StoreError, StoreObject, Tx};
 
 /// The kinds that can be restored, in an order in which each follows those that it refers to.
 const KINDS: [&str; 4] = ["network", "config", "secret", "service"];
@@ -51,11 +51,13 @@ impl ControlService {
                 Some(selection) => selection,
                 None => query::select(view, &request)?,
             };
-            let mut added = names_in_stack(view, &request.stack)?;
+            let services = query::stack_objects::<Service>(view, &request.stack)?;
+            let names = services.iter().filter_map(AnyObject::name);
+            let mut added = Vec::from_iter(names.map(String::from));
             added.retain(|name| !selection.services.contains(name));
-            Ok((selection, added, request.stack))
+            Ok((selection, added))
         });
-        let (mut selection, added, stack) = read.await?.into_inner();
+        let (mut selection, added) = read.await?.into_inner();
         let position = |kind: &str| KINDS.iter().position(|each| *each == kind);
         let records = &mut selection.records;
         records.sort_by_key(|record| (position(&record.kind), record.name.clone()));
@@ -63,7 +65,6 @@ impl ControlService {
         let pruned = added.iter().filter(|_| prune).map(|name| HistoryRecord {
             kind: "service".into(),
             name: name.clone(),
-            stack: stack.clone(),
             ..Default::default()
         });
         let (records, mut steps) = (Vec::from_iter(pruned.chain(selection.records)), Vec::new());
@@ -77,7 +78,16 @@ impl ControlService {
         };
         let trial = self.store.update(|tx: &mut Tx| {
             for step in &steps {
-                step.attempt(tx, &mut response);
+                let (kind, name) = (step.record.kind.clone(), step.record.name.clone());
+                match step.run(tx) {
+                    Ok(action) => response.steps.push(RestoreStep {
+                        action: action.into(),
+                        kind,
+                        name,
+                        note: step.record.summary.clone(),
+                    }),
+                    Err(error) => response.obstacles.push(format!("{kind} {name}: {error}")),
+                }
             }
             Err::<(), _>(None::<StoreError>)
         });
@@ -102,18 +112,23 @@ impl ControlService {
     }
 
     /// Does what must precede a step's transaction.
-    async fn prepare(&self, record: HistoryRecord, may_update: bool) -> ControlResult<Step> {
+    async fn prepare(&self, mut record: HistoryRecord, may_update: bool) -> ControlResult<Step> {
         let object = query::object_of(&record);
-        let by_name = By::Name(record.name.clone());
-        let existing = self.store.view(|view| view.find::<Service>(by_name))?.pop();
-        let id = existing.filter(|_| record.kind == "service");
-        let id = id.map_or_else(ids::new_id, |service| service.id.clone());
         if let Some(AnyObject::Network(_)) = object {
             let host_subnets = self.members.host_subnets(&self.security).await;
             self.allocator.set_host_subnets(host_subnets);
         }
+        let by_name = By::Name(record.name.clone());
+        let existing = self.store.view(|view| view.find::<Service>(by_name))?.pop();
         let wanted = object.as_ref().and_then(Service::from_any);
-        let endpoint = wanted.and_then(|service| service.spec().endpoint.as_ref());
+        let spec = wanted.map(|service| service.spec());
+        let had_credentials = spec.is_some_and(|it| it.task().container().pull_options.is_some());
+        if had_credentials && existing.is_none() {
+            record.summary = "without its registry credentials".into();
+        }
+        let id = existing.filter(|_| record.kind == "service");
+        let id = id.map_or_else(ids::new_id, |service| service.id.clone());
+        let endpoint = spec.and_then(|spec| spec.endpoint.as_ref());
         let ports = service::claim_ports(self.ports.clone(), &id, endpoint).await?;
         Ok(Step {
             record,
@@ -125,46 +140,7 @@ impl ControlService {
     }
 }
 
-fn names_in_stack(view: &ReadTx, stack: &str) -> Result<Vec<String>, StoreError> {
-    let services = query::stack_objects::<Service>(view, stack)?;
-    let names = services.iter().filter_map(AnyObject::name);
-    Ok(names.map(String::from).collect())
-}
-
 impl Step {
-    /// Runs the step, and adds it or all that stands in its way to `response`.
-    fn attempt(&self, tx: &mut Tx, response: &mut RestoreHistoryResponse) {
-        let HistoryRecord { kind, name, .. } = &self.record;
-        let mut errors = Vec::new();
-        let mut note = self.record.summary.as_str();
-        if let Some(AnyObject::Service(wanted)) = &self.object {
-            let mut spec = wanted.spec().clone();
-            let conflicts = self.ports.conflicts(tx);
-            for found in [resolve(tx, &mut spec), conflicts] {
-                errors.extend(found.unwrap_or_else(|error| vec![error]));
-            }
-            let is_new = tx.get::<Service>(&self.id).is_ok_and(|old| old.is_none());
-            if is_new && spec.task().container().pull_options.is_some() {
-                note = "without its registry credentials";
-            }
-        }
-        match self.run(tx) {
-            Ok(action) => response.steps.push(RestoreStep {
-                action: action.into(),
-                kind: kind.clone(),
-                name: name.clone(),
-                note: note.into(),
-            }),
-            Err(error) => errors.push(error),
-        }
-        for error in errors {
-            let obstacle = format!("{kind} {name}: {error}");
-            if !response.obstacles.contains(&obstacle) {
-                response.obstacles.push(obstacle);
-            }
-        }
-    }
-
     /// Brings the object into the desired state, and returns the action taken.
     fn run(&self, tx: &mut Tx) -> ControlResult<&'static str> {
         match &self.object {
@@ -175,12 +151,8 @@ impl Step {
             }
             Some(AnyObject::Service(wanted)) => self.restore_service(tx, wanted.spec().clone()),
             Some(AnyObject::Network(wanted)) => self.restore_network(tx, Network::clone(wanted)),
-            Some(AnyObject::Secret(wanted)) => {
-                self.restore_data(tx, Secret::clone(wanted), |a, b| a.spec == b.spec)
-            }
-            Some(AnyObject::Config(wanted)) => {
-                self.restore_data(tx, Config::clone(wanted), |a, b| a.spec == b.spec)
-            }
+            Some(AnyObject::Secret(wanted)) => self.restore_data(tx, Secret::clone(wanted)),
+            Some(AnyObject::Config(wanted)) => self.restore_data(tx, Config::clone(wanted)),
             _ => Err(ControlError::invalid(
                 "only services, secrets, configs and networks can be restored",
             )),
@@ -191,78 +163,71 @@ impl Step {
         Ok(tx.find::<T>(By::Name(self.record.name.clone()))?.pop())
     }
 
-    /// Fails unless the existing object may be updated, and returns its version.
-    fn check_update<T: StoreObject>(&self, existing: &Arc<T>) -> ControlResult<Version> {
-        if stack_of(&T::into_any(existing.clone())) != self.record.stack {
-            return Err(ControlError::precondition(
-                "the name is taken outside its stack",
-            ));
-        }
-        if !self.may_update {
-            return Err(ControlError::precondition(
-                "the name is taken; remove that object, or replace its spec with --at",
-            ));
-        }
-        Ok(Version {
-            index: existing.version(),
-        })
+    /// Fails unless the existing object may be updated.
+    fn check_update<T: StoreObject>(&self, existing: &Arc<T>) -> ControlResult<()> {
+        let reason = if stack_of(&T::into_any(existing.clone())) != self.record.stack {
+            "the name is taken outside its stack"
+        } else if !self.may_update {
+            "the name is taken; remove that object, or replace its spec with --at"
+        } else {
+            return Ok(());
+        };
+        Err(ControlError::precondition(reason))
     }
 
     fn restore_network(&self, tx: &mut Tx, mut wanted: Network) -> ControlResult<&'static str> {
-        match self.existing::<Network>(tx)? {
-            Some(existing) if existing.spec == wanted.spec && !existing.pending_delete => {
-                Ok("keep")
-            }
-            _ => {
-                network::validate_spec(wanted.spec())?;
-                wanted.id.clone_from(&self.id);
-                network::create(tx, wanted).map(|_| "create")
-            }
-        }
-    }
-
-    fn restore_data<T: Versioned>(
-        &self,
-        tx: &mut Tx,
-        mut wanted: T,
-        is_equal: impl Fn(&T, &T) -> bool,
-    ) -> ControlResult<&'static str> {
-        wanted.check()?;
-        let Some(existing) = self.existing::<T>(tx)? else {
-            wanted.id_mut().clone_from(&self.id);
-            return create_named(tx, wanted).map(|_| "create");
-        };
-        if is_equal(&existing, &wanted) {
+        let existing = self.existing::<Network>(tx)?;
+        if existing.is_some_and(|it| it.spec == wanted.spec && !it.pending_delete) {
             return Ok("keep");
         }
-        let version = self.check_update(&existing)?;
-        existing.id().clone_into(wanted.id_mut());
-        let is_rotation = true;
-        versions::update(tx, wanted, version, is_rotation).map(|_| "update")
+        network::validate_spec(wanted.spec())?;
+        wanted.id.clone_from(&self.id);
+        network::create(tx, wanted).map(|_| "create")
     }
 
+    fn restore_data<T: Versioned>(&self, tx: &mut Tx, mut new: T) -> ControlResult<&'static str> {
+        new.check()?;
+        let Some(existing) = self.existing::<T>(tx)? else {
+            new.id_mut().clone_from(&self.id);
+            return create_named(tx, new).map(|_| "create");
+        };
+        existing.id().clone_into(new.id_mut());
+        *new.meta_mut() = existing.meta().copied();
+        if *existing == new {
+            return Ok("keep");
+        }
+        self.check_update(&existing)?;
+        *new.meta_mut() = None;
+        let (index, is_rotation) = (existing.version(), true);
+        versions::update(tx, new, Version { index }, is_rotation).map(|_| "update")
+    }
+
+    /// Fails with all that stands in the way.
     fn restore_service(&self, tx: &mut Tx, mut spec: ServiceSpec) -> ControlResult<&'static str> {
-        let missing = resolve(tx, &mut spec)?;
+        let mut errors = resolve(tx, &mut spec)?;
         let existing = self.existing::<Service>(tx)?;
         // Registry credentials are not recorded. An existing service keeps its own.
         if let Some(container) = container_mut(&mut spec) {
             let current = existing.as_ref().map(|service| service.spec().task());
             container.pull_options = current.and_then(|task| task.container().pull_options.clone());
         }
-        let version = match &existing {
-            Some(existing) if *existing.spec() == spec => return Ok("keep"),
-            Some(existing) => Some(self.check_update(existing)?),
-            None => None,
-        };
-        missing.into_iter().try_for_each(Err::<(), _>)?;
+        if existing.as_ref().is_some_and(|it| *it.spec() == spec) {
+            return Ok("keep");
+        }
+        errors.extend(existing.as_ref().and_then(|it| self.check_update(it).err()));
+        errors.extend(self.ports.conflicts(tx)?);
+        if !errors.is_empty() {
+            let texts = Vec::from_iter(errors.iter().map(ControlError::to_string));
+            return Err(ControlError::precondition(texts.join("; ")));
+        }
         validate::service::check(&spec)?;
         let id = self.id.clone();
-        let Some(version) = version else {
+        let Some(index) = existing.map(|service| service.version()) else {
             return service::create(tx, id, spec, &self.ports).map(|_| "create");
         };
         let change = ServiceUpdate {
             id,
-            version,
+            version: Version { index },
             spec,
             rollback: false,
         };

@@ -35,7 +35,7 @@ use crate::services::control::lookup::{default_cluster, load_root_ca};
 use crate::services::control::{ControlService, fetch_for_update, required};
 use crate::services::records::{self, Record};
 use crate::services::scheduler::volumes::stored::{self as volumes, Edit};
-use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
+use crate::storage::{BATCH_CHANGES_MAX, By, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
@@ -305,10 +305,11 @@ impl Nodes for ControlService {
         &self,
         request: Request<ReleaseVolumeRequest>,
     ) -> Result<Response<ReleaseVolumeResponse>, Status> {
+        let control = self.acting_for(&request)?;
         let name = request.into_inner().name;
         let not_found = ControlError::not_found("record of volume", required(&name)?);
         let has_name = move |volume: &LocalVolume| volume.name == name;
-        match edit_volumes(self, has_name, Edit::Release).await? {
+        match edit_volumes(&control, has_name, Edit::Release).await? {
             0 => Err(not_found.into()),
             _ => Ok(Response::new(ReleaseVolumeResponse {})),
         }
@@ -335,10 +336,15 @@ async fn edit_volumes(
     let found = control.list(move |tx| Ok(volumes::list(tx, matches)?));
     let found = found.await?.into_inner().into_iter();
     let writes = found.map(|volume| volumes::Write((volume.name, volume.slot), edit.clone()));
-    let (writes, store) = (Vec::from_iter(writes), control.store.clone());
-    let count = writes.len();
-    let write = async move { Ok(volumes::write(&store, writes).await?) };
-    control.write(write).await.map(|()| count)
+    let (writes, writer) = (Vec::from_iter(writes), control.clone());
+    let write = async move {
+        for chunk in writes.chunks(BATCH_CHANGES_MAX) {
+            let edit = |tx: &mut Tx| chunk.iter().try_for_each(|it| volumes::write_one(tx, it));
+            writer.transact(|tx: &mut Tx| Ok(edit(tx)?)).await?;
+        }
+        Ok(writes.len())
+    };
+    control.write(write).await
 }
 
 /// Combines a revocation with its removal record.

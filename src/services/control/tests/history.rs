@@ -1,19 +1,24 @@
 //! Recording, retention, restore and purge of the history.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use proptest::prelude::*;
 use prost::Message as _;
 
 use super::*;
 use crate::api::admin::history_server::History;
+use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{
     Actor, GetHistoryDiffRequest, HistoryPoint, HistoryRecord, ListHistoryRequest,
-    PurgeHistoryRequest, RestoreHistoryRequest, RestoreHistoryResponse,
+    PurgeHistoryRequest, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreHistoryResponse,
+    VolumeCopy,
 };
 use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
 use crate::api::time;
 use crate::services::history::{self, Retention, Settings, query};
+use crate::services::leader::{LeaderService as _, Ready, Term};
+use crate::services::scheduler::volumes::stored::{self, Edit, Write};
 
 const VALUE: &[u8] = b"needle-value";
 const DAY: i64 = 86_400;
@@ -251,7 +256,7 @@ async fn removed_stack_comes_back_even_if_the_restore_is_interrupted() {
     assert_eq!(f.all::<Secret>()[0].spec().data, VALUE);
     assert_eq!(f.all::<Config>()[0].spec().data.len(), 1_023_999);
     let last = f.changes("web").await.pop().unwrap();
-    assert_eq!(history::actor_text(&last), "bob@m1");
+    assert_eq!(query::actor_text(&last), "bob@m1");
     assert!(last.by_restore);
 
     let applied = f.store.applied();
@@ -282,16 +287,15 @@ async fn incomplete_restore_names_every_obstacle_and_changes_nothing() {
     let applied = f.store.applied();
     let obstacles = f.undo(shop()).await.obstacles;
     let expected = [
-        "secret key: its value is no longer kept",
+        "secret key: its value is not kept",
         "config conf: the name is taken outside its stack",
-        "service web: secret key not found",
-        "service web: port '80' is already in use by service 'other'",
-        "service web: port '81' is already in use by service 'other'",
+        "service web: secret key not found; port '80' is already in use by service 'other'",
     ];
     assert_eq!(obstacles.len(), expected.len(), "{obstacles:?}");
     for (obstacle, expected) in obstacles.iter().zip(expected) {
         assert!(obstacle.starts_with(expected), "{obstacle}");
     }
+    assert!(obstacles[2].contains("; port '81' is"), "{obstacles:?}");
     assert_eq!(f.store.applied(), applied);
 }
 
@@ -313,6 +317,7 @@ async fn earlier_point_brings_back_its_secret_and_prunes_only_on_request() {
     f.set_service("web", Some(f.web_spec())).await;
     f.set_image("added", "added:1").await;
     assert_eq!(f.verbs("key").await, ["create", "update"]);
+    assert_eq!(f.changes("web").await[1].summary, "secret key");
 
     let response = f.undo(RestoreHistoryRequest { at, ..shop() }).await;
     assert_eq!(
@@ -432,10 +437,15 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
 
         if is_purged {
             let object = "key".to_owned();
-            ok(f.control
-                .purge_history(by("bob", PurgeHistoryRequest { object }))
-                .await);
+            let entries = f.store.proposer().history().len();
+            let purge = f
+                .control
+                .purge_history(by("bob", PurgeHistoryRequest { object }));
+            assert!(!ok(purge.await).still_exists);
             assert_eq!(f.verbs("key").await, ["purge"]);
+            // The deletion does not write the value to the raft log again.
+            let log = f.store.proposer().history().split_off(entries);
+            assert!(!log.iter().any(|(_, entry)| contains(entry, VALUE)));
         } else {
             f.sweep_after(DAY + 1, &[]).await;
             assert_eq!(f.verbs("key").await, ["create", "remove"]);
@@ -522,7 +532,7 @@ async fn pair_is_recorded_as_one_node() {
     };
     control.update(demote).await.unwrap();
     let demotion = f.changes("host").await.remove(1);
-    assert_eq!(history::actor_text(&demotion), "alice@host");
+    assert_eq!(query::actor_text(&demotion), "alice@host");
     assert_eq!(demotion.summary, "WORKER");
     let remove = |tx: &mut Tx| -> ControlResult<()> {
         tx.delete::<Node>("m1")?;
@@ -569,6 +579,54 @@ async fn limits_delete_the_oldest_records_and_restores_notice() {
     assert_eq!(f.changes("").await[0].index, indexes[5]);
     history::erase_all(&f.store).await.unwrap();
     assert!(f.all::<Resource>().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
+    let f = Fixture::new();
+    f.put([default_cluster()]).await;
+    let term = Term {
+        raft_term: 1,
+        store: f.store.store(),
+        cluster_id: "cluster".into(),
+        node_id: "m1".into(),
+        cancel: Default::default(),
+    };
+    tokio::spawn(Retention.run(term, Ready(tokio::sync::oneshot::channel().0)));
+    let count_after_deploys = async |tags: std::ops::Range<u32>| {
+        for tag in tags {
+            f.set_image("web", &format!("web:{tag}")).await;
+        }
+        tokio::time::sleep(Duration::from_secs(25)).await;
+        f.changes("web").await.len()
+    };
+    assert_eq!(count_after_deploys(0..5).await, 5);
+    let limit = |tx: &mut Tx| -> ControlResult<()> {
+        let mut cluster = fetch_for_update::<Cluster>(tx, "cluster")?;
+        let spec = cluster.spec.get_or_insert_default();
+        spec.annotations = labelled("default", &[(history::SPECS_LABEL, "2")]);
+        Ok(tx.update(cluster).map(drop)?)
+    };
+    f.store.update(limit).await.unwrap();
+    assert_eq!(count_after_deploys(5..5).await, 2);
+    assert_eq!(count_after_deploys(5..8).await, 2);
+}
+
+#[tokio::test]
+async fn release_of_a_volume_is_recorded_once() {
+    let f = Fixture::new();
+    let copy = VolumeCopy::default();
+    let writes = [1, 2].map(|slot| Write(("data".into(), slot), Edit::Use(copy.clone())));
+    stored::write(&f.store, writes.into()).await.unwrap();
+    let request = by(
+        "alice",
+        ReleaseVolumeRequest {
+            name: "data".into(),
+        },
+    );
+    ok(Nodes::release_volume(&f.control, request).await);
+    assert_eq!(f.verbs("volume/data").await, ["remove"]);
+    assert_eq!(query::actor_text(&f.changes("").await[0]), "alice@m1");
 }
 
 #[tokio::test]
@@ -664,7 +722,7 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
     f.store.release();
     assert_eq!(f.service_specs(), specs);
     let records = f.changes("").await;
-    let line = |r: &HistoryRecord| format!("{} {} {}", history::actor_text(r), r.verb, r.name);
+    let line = |r: &HistoryRecord| format!("{} {} {}", query::actor_text(r), r.verb, r.name);
     assert_eq!(Vec::from_iter(records.iter().map(line)), log);
     for (record, state) in records.iter().zip(states) {
         if !state.is_empty() {

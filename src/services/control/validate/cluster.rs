@@ -27,9 +27,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
             "modification of cluster name is not allowed: it must be {DEFAULT_CLUSTER:?}"
         )));
     }
-    super::limits::max_replicas(spec)?; // Checks that the replica limit label parses.
     super::labels::check_values(spec.annotations())?;
-    crate::services::history::check_settings(spec.annotations())?;
     check_raft_ticks(spec)
 }
 

@@ -3,11 +3,13 @@
 //! On a service, secret or config, any other label with that prefix, or with nearly the name of a
 //! setting, is rejected, because a misspelled setting would have no effect.
 
+use super::limits::MAX_REPLICAS_LABEL;
 use crate::api::task::SCHEDULE_LABEL;
 use crate::api::time;
 use crate::api::types::{Annotations, ServiceSpec};
 use crate::api::validate::{Invalid, duration_label, nearest};
 use crate::services::control::node::gc::DOWN_NODE_RETENTION_LABEL;
+use crate::services::history::{BYTES_LABEL, RETENTION_LABEL, SECRET_RETENTION_LABEL, SPECS_LABEL};
 use crate::services::orchestrator::jobs::cron::Schedule;
 use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
@@ -79,6 +81,10 @@ pub(super) fn check_values(annotations: &Annotations) -> Result<(), Invalid> {
             SCHEDULE_LABEL => Schedule::check(value, time::now().seconds)?,
             DELAY_MAX_LABEL | DOWN_NODE_RETENTION_LABEL | FAILED_TASK_RETENTION_LABEL => {
                 duration_label(Some(annotations), key)?;
+            }
+            RETENTION_LABEL | SECRET_RETENTION_LABEL => duration_label(Some(annotations), key)?,
+            BYTES_LABEL | MAX_REPLICAS_LABEL | SPECS_LABEL if value.parse::<u64>().is_err() => {
+                return Err(Invalid(format!("label {key}: {value:?} is not a number")));
             }
             _ => {}
         }

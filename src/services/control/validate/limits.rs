@@ -3,7 +3,7 @@
 use prost::Message as _;
 
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Cluster, ClusterSpec, ServiceSpec};
+use crate::api::types::{Cluster, ServiceSpec};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Tx};
@@ -49,26 +49,13 @@ impl TaskTotals {
     }
 }
 
-/// Returns the cluster's replica limit, or an error if its label is not a number.
-pub(super) fn max_replicas(spec: &ClusterSpec) -> ControlResult<u64> {
-    let Some(text) = spec.annotations().labels.get(MAX_REPLICAS_LABEL) else {
-        return Ok(DEFAULT_MAX_REPLICAS);
-    };
-    text.parse().map_err(|_| {
-        ControlError::invalid(format!(
-            "label {MAX_REPLICAS_LABEL}: {text:?} is not a number"
-        ))
-    })
-}
-
 /// Rejects a spec that exceeds a limit. A service that is already above it can be updated as long
 /// as it does not grow.
 pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> ControlResult<()> {
-    let replicas_max = tx
-        .find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?
-        .first()
-        .and_then(|cluster| max_replicas(cluster.spec()).ok())
-        .unwrap_or(DEFAULT_MAX_REPLICAS);
+    let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
+    let labels = clusters.first().map(|c| &c.spec().annotations().labels);
+    let setting = labels.and_then(|labels| labels.get(MAX_REPLICAS_LABEL)?.parse::<u64>().ok());
+    let replicas_max = setting.unwrap_or(DEFAULT_MAX_REPLICAS);
     // A replica limit below the default does not lower the completion and size limits.
     let base = replicas_max.max(DEFAULT_MAX_REPLICAS);
     let completions_max = base.saturating_mul(COMPLETIONS_PER_REPLICA);

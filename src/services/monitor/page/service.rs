@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::api::{failures, naming};
-use crate::services::history;
-use crate::storage::{By, ReadTx, StoreError, Table};
+use crate::services::history::query::{actor_text, records_of};
+use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of tasks sent. Waiting tasks come first, then failed and running ones.
 const TASKS_MAX: usize = 100;
@@ -39,9 +39,9 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
         format!("{published} → {target}/{protocol} ({mode})").to_lowercase()
     });
     let name = &service.spec().annotations().name;
-    let changes = history::recent(view, Table::Service, name, CHANGES_MAX)?;
+    let changes = records_of(view, "service", name, CHANGES_MAX)?;
     let changes = changes.iter().map(|change| {
-        let (time, actor) = (change.time.unwrap_or_default(), history::actor_text(change));
+        let (time, actor) = (change.time.unwrap_or_default(), actor_text(change));
         json!({ "time": time.seconds, "actor": actor, "verb": change.verb, "text": change.summary })
     });
     Ok(json!({

@@ -78,7 +78,8 @@ pub(crate) async fn write(store: &Store, writes: Vec<Write>) -> Result<(), Store
     results.map(drop)
 }
 
-fn write_one(tx: &mut Tx, Write((name, slot), edit): &Write) -> Result<(), StoreError> {
+/// Applies one edit.
+pub(crate) fn write_one(tx: &mut Tx, Write((name, slot), edit): &Write) -> Result<(), StoreError> {
     // Hashed, because the store ignores the case of names, and Engines do not.
     let hash = digest(&SHA256, format!("{name}/{slot}").as_bytes());
     let id = to_base36(hash.as_ref(), ID_LEN);
