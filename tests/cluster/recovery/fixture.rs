@@ -1,4 +1,4 @@
-//! On-disk compatibility with the state directory and backup in `tests/data/recovered`.
+//! On-disk compatibility with the frozen state directories and backups in `tests/data`.
 
 use crate::harness::members::{config_count, create_config, status};
 use crate::harness::swarmd::Swarmd;
@@ -6,20 +6,32 @@ use crate::harness::{assert_contains, stdout};
 use crate::recovery::mistakes::{FORCE, quarantined_copies, swarm_db};
 use swarm_manager::identity::Clock;
 
-/// The Unix time at which the files were written. The clock starts there, so that the certificates
-/// never expire.
-const WRITTEN_AT_UNIX_SECS: i64 = 1_798_266_963;
+/// A directory in `tests/data`, and the Unix time at which its files were written. The clock starts
+/// there, so that neither the certificates nor the history ever expire.
+struct Fixture(&'static str, i64);
+
+const RECOVERED: Fixture = Fixture("recovered", 1_798_266_963);
+const RELEASE_0_2_0: Fixture = Fixture("release-0.2.0", 1_798_288_811);
+/// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
-fn unpack() -> Swarmd {
-    let mut node = Swarmd::prepare(&[]);
+fn unpack(Fixture(name, written_at): Fixture, flags: &[&str]) -> Swarmd {
+    let mut node = Swarmd::prepare(flags);
     node.enable_test_clock();
-    node.set_clock(WRITTEN_AT_UNIX_SECS - Clock::system().unix_secs());
-    node.flags.push(FORCE.to_owned());
+    node.set_clock(written_at - Clock::system().unix_secs());
     let mut tar = assert_cmd::Command::new("tar");
-    tar.args(["-xzf", "tests/data/recovered/manager.tar.gz", "-C"]);
-    tar.arg(node.dir.path()).assert().success();
+    tar.args(["--no-same-owner", "-xzf"]);
+    tar.arg(format!("tests/data/{name}/manager.tar.gz"));
+    tar.arg("-C").arg(node.dir.path()).assert().success();
     node
+}
+
+/// Runs `swarm-db` in the node's directory and with its clock, and returns the output.
+fn offline(node: &Swarmd, args: &str) -> String {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"));
+    command.current_dir(node.dir.path()).args(args.split(' '));
+    command.env("SWARM_BACKUP_PASSPHRASE", "correct horse");
+    stdout(command.envs(node.env.clone()).output().unwrap()).unwrap()
 }
 
 async fn assert_serves_fixture(node: &mut Swarmd) {
@@ -32,7 +44,7 @@ async fn assert_serves_fixture(node: &mut Swarmd) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_directory_opens_and_its_used_flag_stays_ignored() {
-    let mut node = unpack();
+    let mut node = unpack(RECOVERED, &[FORCE]);
     let copy = quarantined_copies(&node).remove(0);
     let configs = stdout(swarm_db("ls", &[&copy, "config".as_ref()]));
     assert_contains(&configs.unwrap(), "settings");
@@ -42,9 +54,47 @@ async fn state_directory_opens_and_its_used_flag_stays_ignored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_is_restored() {
-    let mut node = unpack();
+    let mut node = unpack(RECOVERED, &[FORCE]);
     std::fs::remove_dir_all(node.state_dir()).unwrap();
     let backup = node.dir.path().join("backup");
     stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
     assert_serves_fixture(&mut node).await;
+}
+
+/// Asserts that `state` is intact and has the objects of [`RELEASE_0_2_0`], and that a manager
+/// serves and changes them.
+async fn assert_serves_release(node: &mut Swarmd, configs: usize) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+    let secret = offline(node, "get state secret password --show-secrets");
+    assert_contains(&secret, &data_encoding::BASE64.encode(b"s3cret"));
+    assert_contains(&offline(node, "get state network backend"), "10.50.0.0/24");
+    assert_contains(&offline(node, "get state service cache"), "LOG=");
+    // The header, 42 running tasks and two that an update has replaced.
+    assert_eq!(offline(node, "ls state task").lines().count(), 1 + 44);
+
+    node.start_and_wait_ready();
+    assert_contains(&node.ctl(&["service", "ls"]), "nginx:1.26");
+    assert_eq!(config_count(node).await, configs);
+    node.ctl(&["history", "restore", "service/old"]);
+    assert_contains(&node.ctl(&["service", "ls"]), "busybox:1");
+    node.stop();
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_directory_of_the_first_release_starts() {
+    let mut node = unpack(RELEASE_0_2_0, &[]);
+    assert_contains(&offline(&node, "ls state config"), "unflushed");
+    assert_contains(&offline(&node, "log state --from 47"), "create config");
+    assert_serves_release(&mut node, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_of_the_first_release_are_restored() {
+    let mut node = unpack(RELEASE_0_2_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    offline(&node, "restore encrypted-backup state");
+    offline(&node, "restore backup other");
+    assert_contains(&offline(&node, "verify other --index"), "63 objects");
+    assert_serves_release(&mut node, 1).await;
 }
