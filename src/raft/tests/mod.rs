@@ -6,6 +6,7 @@ mod faulty_group;
 mod group;
 mod members;
 mod on_disk;
+mod rejections;
 mod rpc;
 mod sim;
 mod single_member;
