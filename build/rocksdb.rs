@@ -38,8 +38,25 @@ pub fn link() {
         fs::rename(build_dir.join("librocksdb.a"), archive).expect("writable target directory");
         fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
     }
+    link_table_verifier();
     println!("cargo:rustc-link-search=native={}", dir.display());
     println!("cargo:rustc-link-lib=static:-bundle=rocksdb");
+}
+
+/// Compiles and links the one RocksDB call that its C API lacks.
+fn link_table_verifier() {
+    const SOURCE: &str = "build/verify_table.cc";
+    println!("cargo:rerun-if-changed={SOURCE}");
+    cc::Build::new()
+        .file(SOURCE)
+        .include(path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR").join("rocksdb/include"))
+        .cpp(true)
+        .cpp_link_stdlib(None)
+        .std("c++20")
+        .define("NDEBUG", "1")
+        .flags(["-include", "cstdint", "-w"])
+        .debug(false)
+        .compile("verify_table");
 }
 
 /// Writes `librocksdb.a` to `build_dir`.

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use super::crypto::seal::{DekRing, KeyId, SealError};
 use crate::storage::StoreError;
 use crate::storage::db::{Changes, ColumnFamily, Db, DbError, meta};
-use crate::storage::dir::files;
+use crate::storage::dir::state_dir;
 use crate::storage::store::Store;
 use crate::storage::tables::{Table, records, rows};
 
@@ -70,11 +70,8 @@ pub enum RotationError {
     Log(String),
     #[error("cannot rotate the data key: {0}")]
     Store(#[from] StoreError),
-    #[error(
-        "data key rotation is waiting for disk space: {free_mib} MiB free, {needed_mib} MiB \
-         needed; all data remains readable"
-    )]
-    NoSpace { free_mib: u64, needed_mib: u64 },
+    #[error("data key rotation is waiting for disk space (all data remains readable): {0}")]
+    NoSpace(String),
     #[error("data key rotation was interrupted; it will resume at the next start")]
     Interrupted,
 }
@@ -281,17 +278,8 @@ impl Step {
 /// Fails unless the reserve plus `extra` bytes are free. RocksDB cannot continue after the disk
 /// fills up during a write.
 fn require_space(store: &Store, extra: u64) -> Result<(), RotationError> {
-    let db = store.db();
-    let free = files::free_bytes(db.path())
-        .map_err(|error| StoreError::inaccessible(format!("cannot query free space: {error}")))?;
-    let needed = RESERVE_BYTES.saturating_add(extra);
-    if free < needed {
-        return Err(RotationError::NoSpace {
-            free_mib: free >> 20,
-            needed_mib: needed.div_ceil(1 << 20),
-        });
-    }
-    Ok(())
+    state_dir::require_free(store.db().path(), RESERVE_BYTES.saturating_add(extra))
+        .map_err(|error| RotationError::NoSpace(error.to_string()))
 }
 
 /// Reseals the next few rows.

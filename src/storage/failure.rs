@@ -35,15 +35,17 @@ impl FailureKind {
         }
     }
 
-    pub(crate) fn of_rocksdb(error: &rocksdb::Error) -> FailureKind {
-        use rocksdb::ErrorKind::{Corruption, InvalidArgument, NotFound, NotSupported};
-        match error.kind() {
-            Corruption | InvalidArgument | NotFound | NotSupported => FailureKind::Corruption,
+    /// Classifies the text of a RocksDB status, which starts with its code.
+    pub(crate) fn of_rocksdb(status: &str) -> FailureKind {
+        match status.split(':').next().unwrap_or_default() {
+            "Corruption" | "Invalid argument" | "NotFound" | "Not implemented" => {
+                FailureKind::Corruption
+            }
             // RocksDB's C API exposes an OS error only as its `strerror` text.
             _ => FailureKind::of_matching_errno(|errno| {
                 let message = errno.to_string();
                 let text = message.split(" (os error").next();
-                text.is_some_and(|text| error.as_ref().contains(text))
+                text.is_some_and(|text| status.contains(text))
             }),
         }
     }

@@ -45,7 +45,7 @@ fn verify(dir: &Path, ring: &DekRing) -> Result<Verification, String> {
     let inspection = Inspection::open(dir, ring, &RaftStoreOptions::default());
     let inspection = inspection.map_err(|error| error.to_string())?;
     inspection
-        .verify(&mut |_| {})
+        .verify(&mut |_, _, _| {})
         .map_err(|error| error.to_string())
 }
 

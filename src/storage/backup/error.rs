@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::storage::db::DbError;
+use crate::storage::db::{DbError, ROCKSDB_VERSION};
 use crate::storage::dir::state_dir::StateDirError;
 use crate::storage::failure::FailureKind;
 use crate::storage::log::LogError;
@@ -12,15 +12,8 @@ use crate::storage::{OpenError, StoreError};
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error(
-        "not enough space for a backup in {dir}: {free_mib} MiB are free and {needed_mib} \
-         MiB are needed; free some space or choose another directory"
-    )]
-    NoSpace {
-        dir: String,
-        free_mib: u64,
-        needed_mib: u64,
-    },
+    #[error("not enough space for a backup: {0} or choose another directory")]
+    NoSpace(StateDirError),
     #[error("{path} is not a complete backup ({reason}); choose another from `swarmctl backup ls`")]
     Incomplete { path: PathBuf, reason: String },
     #[error(
@@ -44,14 +37,10 @@ pub enum BackupError {
         supported: u32,
     },
     #[error(
-        "the backup {path} was written by RocksDB {found}, but this release has {supported}; \
-         restore it with a newer release"
+        "the backup {path} was written by RocksDB {found}, but this release has \
+         {ROCKSDB_VERSION}; restore it with a newer release"
     )]
-    NewerRocksDb {
-        path: PathBuf,
-        found: String,
-        supported: String,
-    },
+    NewerRocksDb { path: PathBuf, found: String },
     #[error("the backup {path} is sealed; give its passphrase")]
     NeedsPassphrase { path: PathBuf },
     #[error("the passphrase does not open the backup {path}")]
@@ -95,7 +84,7 @@ impl BackupError {
 
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
-            BackupError::NoSpace { .. } => true,
+            BackupError::NoSpace(_) => true,
             BackupError::StateDir(error) => error.kind() == FailureKind::NoSpace,
             _ => false,
         }

@@ -13,8 +13,8 @@ use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
 use super::error::BackupError;
 use super::manifest::FileEntry;
 use super::progress::ProgressMeter;
-use crate::storage::dir::files::{free_bytes, if_exists};
-use crate::storage::dir::state_dir::FILE_MODE;
+use crate::storage::dir::files::if_exists;
+use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
 /// after a full disk, plus headroom for writes during the backup.
@@ -122,15 +122,10 @@ pub(crate) fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), Backup
 
 /// Fails unless `needed` bytes are available on the file system of `dir`.
 pub(crate) fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
-    let free = free_bytes(dir).map_err(BackupError::io("query the free space of", dir))?;
-    if free < needed {
-        return Err(BackupError::NoSpace {
-            dir: dir.display().to_string(),
-            free_mib: free >> 20,
-            needed_mib: needed.div_ceil(1 << 20),
-        });
-    }
-    Ok(())
+    state_dir::require_free(dir, needed).map_err(|error| match error {
+        StateDirError::NoSpace { .. } => BackupError::NoSpace(error),
+        error => error.into(),
+    })
 }
 
 /// Creates a file that must not exist yet.

@@ -40,7 +40,7 @@ const ALLOWED_PATHS: [&str; 5] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
     pub product_version: String,
-    /// The RocksDB version; empty if unknown.
+    /// The version of RocksDB in the release that wrote the backup.
     pub database_version: String,
     pub cluster_id: String,
     pub node_id: String,

@@ -7,10 +7,9 @@ use super::error::BackupError;
 use super::files::{create, require_free, sync_and_evict};
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
-use super::write::linked_rocksdb_version;
 use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Db, DbOptions, active};
+use crate::storage::db::{Db, DbOptions, ROCKSDB_VERSION, active};
 use crate::storage::dir::files;
 use crate::storage::dir::staging::Staging;
 use crate::storage::dir::state_dir::{self, StateDir};
@@ -19,6 +18,7 @@ use crate::storage::log::{Identity, LogOptions, RaftLog};
 const STAGING: &str = ".restoring";
 /// Space for an empty raft log and the working files of RocksDB and raft-engine.
 const OVERHEAD_BYTES: u64 = 32 << 20;
+
 /// Verifies a backup and restores it inside `target`, an absent or empty directory. The caller
 /// must commit the result. `ring` must decrypt the backup's database. A manager starts from the
 /// restored directory only by a forced recovery.
@@ -28,7 +28,7 @@ pub fn restore(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<Staging, BackupError> {
-    check_rocksdb_version(backup, ring)?;
+    check_rocksdb_version(backup)?;
     Staging::check(target, STAGING)?;
     backup.verify(observe)?;
     let staging = Staging::begin(target, STAGING)?;
@@ -39,20 +39,14 @@ pub fn restore(
 }
 
 /// Rejects a backup from a newer major version of RocksDB.
-fn check_rocksdb_version(backup: &Backup, ring: &DekRing) -> Result<(), BackupError> {
-    let found = &backup.header().database_version;
-    let supported = linked_rocksdb_version(ring)?;
+fn check_rocksdb_version(backup: &Backup) -> Result<(), BackupError> {
+    let found = backup.header().database_version.clone();
     let major = |version: &str| version.split('.').next()?.parse::<u32>().ok();
-    match (major(found), major(&supported)) {
-        (Some(backup_major), Some(linked_major)) if backup_major > linked_major => {
-            Err(BackupError::NewerRocksDb {
-                path: backup.path().to_owned(),
-                found: found.clone(),
-                supported,
-            })
-        }
-        _ => Ok(()),
+    if major(&found) > major(ROCKSDB_VERSION) {
+        let path = backup.path().to_owned();
+        return Err(BackupError::NewerRocksDb { path, found });
     }
+    Ok(())
 }
 
 /// Durably copies the backup's files to `staging`, verifying each again.

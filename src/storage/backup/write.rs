@@ -3,9 +3,8 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{env, fs, io};
+use std::{fs, io};
 
-use tempfile::TempDir;
 use time::OffsetDateTime;
 
 use super::cipher::{Cipher, Passphrase};
@@ -17,10 +16,9 @@ use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
 use super::retention::PartialLock;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{ColumnFamily, Db, DbOptions, active};
+use crate::storage::db::{ColumnFamily, Db, DbOptions, ROCKSDB_VERSION, active};
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE};
-use crate::storage::log::LogPosition;
 use crate::storage::membership::GroupMember;
 use crate::storage::store::summary;
 use crate::storage::tables::{Table, rows};
@@ -31,8 +29,6 @@ const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 const SMALL_FILES_MAX: usize = 64;
 /// Block cache size for reading a checkpoint once.
 const READ_CACHE_BYTES: usize = 8 << 20;
-/// The key of the version line in RocksDB's OPTIONS file.
-const VERSION_KEY: &str = "rocksdb_version=";
 
 /// The destination and options of a backup.
 pub struct Plan<'a> {
@@ -190,7 +186,7 @@ fn write_contents(
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
     let partial = &plan.directory.join(name.partial().to_string());
-    let checkpoint = verify_checkpoint(database, ring, observe)?;
+    let (applied, mut manifest) = verify_checkpoint(source, database, ring, observe)?;
     drop_deleted_secrets(database, ring)?;
     let db_files = file_sizes(database)?;
     let active = active::active_text(active::FIRST_NUMBER);
@@ -221,32 +217,19 @@ fn write_contents(
     }
     let content = Content::Bytes(active.as_bytes());
     writer.add("raft/db/ACTIVE", FILE_MODE, content, &mut meter)?;
-    let entries = writer.files;
+    manifest.files = writer.files;
     for directory in [&db_dir, "raft/db", "raft", "certificates"] {
         state_dir::sync_dir(&partial.join(directory))?;
     }
     let header = BackupHeader {
         product_version: env!("CARGO_PKG_VERSION").to_owned(),
-        database_version: rocksdb_version(database, &db_files),
+        database_version: ROCKSDB_VERSION.to_owned(),
         cluster_id: source.cluster_id.clone(),
         node_id: source.node_id.clone(),
         created_unix_s: name.started_at.unix_timestamp(),
-        applied: checkpoint.applied.index,
-        bytes: entries.iter().map(|file| file.bytes).sum(),
+        applied,
+        bytes: manifest.files.iter().map(|file| file.bytes).sum(),
         credentials: source.credentials.clone(),
-    };
-    let manifest = Manifest {
-        raft_id: source.raft_id,
-        epoch: source.epoch,
-        address: source.address.clone(),
-        applied_term: checkpoint.applied.term,
-        term: source.term.max(checkpoint.applied.term),
-        members: checkpoint.members,
-        objects: checkpoint.objects,
-        locked: source.locked,
-        unlock_key_fingerprint: source.unlock_key_fingerprint.clone(),
-        ca_key_encrypted: checkpoint.ca_key_encrypted,
-        files: entries,
     };
     fail::fail_point!("backup::before_manifest");
     let text = manifest::encode(&header, &manifest, cipher.as_ref())?;
@@ -316,22 +299,15 @@ fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
     Ok(false)
 }
 
-/// Metadata read from a checkpoint.
-struct CheckpointInfo {
-    applied: LogPosition,
-    members: Vec<GroupMember>,
-    ca_key_encrypted: bool,
-    /// Number of objects by table.
-    objects: std::collections::BTreeMap<String, u64>,
-}
-
-/// Verifies a checkpoint's table files and returns its metadata. The manifest's hashes only show
-/// that a backup is a faithful copy, and a copy of corrupt files would displace intact backups.
+/// Verifies a checkpoint's table files. Returns its applied index, and a manifest that lists no files
+/// yet. The manifest's hashes only show that a backup is a faithful copy, and a copy of corrupt
+/// files would displace intact backups.
 fn verify_checkpoint(
+    source: &SourceInfo,
     database: &Path,
     ring: &DekRing,
     observe: Observer<'_>,
-) -> Result<CheckpointInfo, BackupError> {
+) -> Result<(u64, Manifest), BackupError> {
     let db = open_checkpoint(database, ring)?;
     let tables = db.table_files()?;
     let total = tables.iter().map(|table| table.bytes).sum();
@@ -340,7 +316,23 @@ fn verify_checkpoint(
         db.verify_table(table)?;
         meter.advance(table.bytes as usize)?;
     }
-    read_checkpoint_info(&db)
+    let applied = db.applied()?;
+    let summary = summary::Summary::load(&db.view())?;
+    let objects = Table::ALL.map(|table| (table.name().to_owned(), summary.count(table)));
+    let manifest = Manifest {
+        raft_id: source.raft_id,
+        epoch: source.epoch,
+        address: source.address.clone(),
+        applied_term: applied.term,
+        term: source.term.max(applied.term),
+        members: GroupMember::list(&rows::read_membership(&db.view())?),
+        objects: objects.into(),
+        locked: source.locked,
+        unlock_key_fingerprint: source.unlock_key_fingerprint.clone(),
+        ca_key_encrypted: is_ca_key_encrypted(&db)?,
+        files: Vec::new(),
+    };
+    Ok((applied.index, manifest))
 }
 
 /// Opens a checkpoint for reading, which also proves that `ring` decrypts it.
@@ -350,21 +342,6 @@ fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>, BackupErr
         ..DbOptions::default()
     };
     Ok(Arc::new(Db::open_read_only(database, ring, &options)?))
-}
-
-fn read_checkpoint_info(db: &Arc<Db>) -> Result<CheckpointInfo, BackupError> {
-    let applied = db.applied()?;
-    let membership = rows::read_membership(&db.view())?;
-    let counts = summary::Summary::load(&db.view())?;
-    Ok(CheckpointInfo {
-        ca_key_encrypted: is_ca_key_encrypted(db)?,
-        applied,
-        members: GroupMember::list(&membership),
-        objects: Table::ALL
-            .into_iter()
-            .map(|table| (table.name().to_owned(), counts.count(table)))
-            .collect(),
-    })
 }
 
 /// Lists a database's file names and sizes, sorted by name.
@@ -381,24 +358,4 @@ fn file_sizes(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     }
     listing.sort();
     Ok(listing)
-}
-
-/// Returns the linked RocksDB version. Creates a temporary database, because RocksDB exposes its
-/// version only in the OPTIONS file.
-pub(super) fn linked_rocksdb_version(ring: &DekRing) -> Result<String, BackupError> {
-    let temporary = TempDir::with_prefix("swarm-backup-")
-        .map_err(BackupError::io("create a directory in", &env::temp_dir()))?;
-    let path = temporary.path().join("db");
-    drop(Db::create(&path, ring, &DbOptions::default())?);
-    Ok(rocksdb_version(&path, &file_sizes(&path)?))
-}
-
-/// Reads the RocksDB version from a database's newest OPTIONS file. It is empty if unknown.
-fn rocksdb_version(database: &Path, db_files: &[(String, u64)]) -> String {
-    let mut names = db_files.iter().map(|(name, _)| name);
-    let newest = names.rfind(|name| name.starts_with("OPTIONS-"));
-    let text = newest.and_then(|name| fs::read_to_string(database.join(name)).ok());
-    let mut lines = text.iter().flat_map(|text| text.lines());
-    let version = lines.find_map(|line| line.trim().strip_prefix(VERSION_KEY));
-    version.unwrap_or_default().trim().to_owned()
 }

@@ -37,8 +37,8 @@ pub enum DbError {
     MissingRecord { path: String, record: String },
     #[error("the database {0} has lost some writes, but holds later ones; {ADVICE_CORRUPT}")]
     LostWrites(String),
-    #[error("the database file {path} is corrupt at offset {offset}")]
-    CorruptTable { path: String, offset: u64 },
+    #[error("the database file {path} is corrupt: {reason}")]
+    CorruptTable { path: String, reason: String },
     #[error(
         "the database {path} has layout {found}, this release knows layout {supported}; start the \
          release that wrote it"
@@ -80,7 +80,7 @@ const ADVICE_RETRY: &str = "try again";
 
 /// Wraps a RocksDB error with the operation, path and remedy.
 pub(super) fn rocksdb_error(operation: &str, path: &Path, error: rocksdb::Error) -> DbError {
-    let kind = FailureKind::of_rocksdb(&error);
+    let kind = FailureKind::of_rocksdb(error.as_ref());
     let advice = match kind {
         FailureKind::NoSpace => ADVICE_FULL,
         _ if error.kind() == ErrorKind::IOError => ADVICE_IO,

@@ -35,9 +35,7 @@ use rocksdb::{
     BottommostLevelCompaction, Cache, CompactOptions, DB, IteratorMode, PrefixRange, ReadOptions,
     WriteBatch, WriteOptions,
 };
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use tempfile::TempDir;
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
@@ -46,7 +44,7 @@ use super::failure::FailureKind;
 use super::log::LogPosition;
 use error::rocksdb_error;
 use lease::PathLease;
-use options::{database_options, family_descriptors, temp_file_error};
+use options::{database_options, family_descriptors};
 
 pub(crate) use error::DbError;
 pub use options::DbOptions;
@@ -73,6 +71,9 @@ pub mod meta {
     /// The sealed key for index hashes.
     pub(crate) const INDEX_KEY: &[u8] = b"index-key";
 }
+
+/// The version of the linked RocksDB, which its C API does not tell.
+pub(super) const ROCKSDB_VERSION: &str = "11.8.1";
 
 /// The row and index format version, also called the *layout*. Increment it on every incompatible
 /// change.
@@ -131,16 +132,14 @@ pub struct TableFile {
     pub family: ColumnFamily,
     pub path: PathBuf,
     pub bytes: u64,
-    /// Smallest key of its rows.
-    pub first_key: Vec<u8>,
 }
 
 /// An open database. Thread-safe, but writers of rows must hold `Store::lock_applier`.
 pub struct Db {
     db: DB,
     path: PathBuf,
-    /// The failure of a WAL append. RocksDB 7.8 aborts if that file is written or synced again, so
-    /// the database must be reopened.
+    /// The failure of a WAL append. RocksDB answers a sync of that file with an error that hides
+    /// the cause and stops all writes for good, so the database must be reopened.
     wal_error: OnceLock<DbError>,
     /// The number of the last write batch. Locked during a write.
     last_batch: Mutex<u64>,
@@ -152,16 +151,16 @@ pub struct Db {
     options: DbOptions,
     /// Removes a replaced database. Declared after `db`, so it runs after the files are closed.
     cleanup: DirCleanup,
-    /// Declared last, so that its resource is held until the files are closed and removed.
     mode: OpenMode,
+    /// Declared last, so that it is held until the files are closed and removed.
+    _lease: Option<PathLease>,
 }
 
-/// The way a database was opened, with the resource that it holds until it is closed.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum OpenMode {
-    /// See [`PathLease::acquire`].
-    ReadWrite { _lease: Option<PathLease> },
-    /// RocksDB writes its info log even when read-only, so the log goes to a temporary directory.
-    ReadOnly { _info_log_dir: TempDir },
+    Create,
+    ReadWrite,
+    ReadOnly,
 }
 
 /// The settings that are chosen when a database is created and stored in its `meta` records.
@@ -214,17 +213,6 @@ impl Drop for DirCleanup {
 impl Db {
     /// Durably creates an empty database. `path` must be absent or an empty directory.
     pub fn create(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
-        let lease = PathLease::acquire(path);
-        state_dir::create_dir(path)?;
-        let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        let mut rocksdb_options = database_options(path, options)?;
-        rocksdb_options.create_if_missing(true);
-        rocksdb_options.create_missing_column_families(true);
-        rocksdb_options.set_error_if_exists(true);
-        let db =
-            DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
-                .map_err(|error| rocksdb_error("create", path, error))?;
-
         let salt = new_salt().map_err(|error| seal_error(path, meta::SALT, error))?;
         let sealer = rows_sealer(path, ring, &salt)?;
         let index_key_error = |error| seal_error(path, meta::INDEX_KEY, error);
@@ -239,8 +227,7 @@ impl Db {
             sealer,
             hasher: IndexHasher::new(&index_key),
         };
-        let mode = OpenMode::ReadWrite { _lease: lease };
-        let db = Db::new(db, path, settings, cache, options, mode);
+        let db = Db::open_in(OpenMode::Create, path, options, |_| Ok(settings))?;
         let mut changes = db.changes();
         changes.put(ColumnFamily::Meta, meta::SALT, &salt);
         changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
@@ -252,15 +239,8 @@ impl Db {
 
     /// Opens an existing database for reading and writing.
     pub fn open(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
-        let lease = PathLease::acquire(path);
-        let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        let rocksdb_options = database_options(path, options)?;
-        let db =
-            DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
-                .map_err(|error| rocksdb_error("open", path, error))?;
-        let settings = Settings::read(&db, path, ring)?;
-        let mode = OpenMode::ReadWrite { _lease: lease };
-        let db = Db::new(db, path, settings, cache, options, mode);
+        let settings = |db: &DB| Settings::read(db, path, ring);
+        let db = Db::open_in(OpenMode::ReadWrite, path, options, settings)?;
         *db.last_batch.lock() = db.check_batches()?;
         Ok(db)
     }
@@ -271,42 +251,47 @@ impl Db {
         ring: &DekRing,
         options: &DbOptions,
     ) -> Result<Db, DbError> {
-        const FAIL_IF_WAL_EXISTS: bool = false;
-        let info_log_dir = TempDir::with_prefix("swarm-db-").map_err(temp_file_error(path))?;
-        let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        let mut rocksdb_options = database_options(path, options)?;
-        rocksdb_options.set_db_log_dir(info_log_dir.path());
-        let families = family_descriptors(options, &cache);
-        let db =
-            DB::open_cf_descriptors_read_only(&rocksdb_options, path, families, FAIL_IF_WAL_EXISTS)
-                .map_err(|error| rocksdb_error("open", path, error))?;
-        let settings = Settings::read(&db, path, ring)?;
-        let mode = OpenMode::ReadOnly {
-            _info_log_dir: info_log_dir,
-        };
-        Ok(Db::new(db, path, settings, cache, options, mode))
+        let settings = |db: &DB| Settings::read(db, path, ring);
+        Db::open_in(OpenMode::ReadOnly, path, options, settings)
     }
 
-    fn new(
-        db: DB,
-        path: &Path,
-        settings: Settings,
-        cache: Cache,
-        options: &DbOptions,
+    fn open_in(
         mode: OpenMode,
-    ) -> Db {
-        Db {
+        path: &Path,
+        options: &DbOptions,
+        settings: impl FnOnce(&DB) -> Result<Settings, DbError>,
+    ) -> Result<Db, DbError> {
+        const FAIL_IF_WAL_EXISTS: bool = false;
+        let is_writable = mode != OpenMode::ReadOnly;
+        let lease = is_writable.then(|| PathLease::acquire(path)).flatten();
+        let cache = Cache::new_lru_cache(options.block_cache_bytes);
+        let families = family_descriptors(options, &cache);
+        let mut db_options = database_options(options);
+        if mode == OpenMode::Create {
+            state_dir::create_dir(path)?;
+            db_options.create_if_missing(true);
+            db_options.create_missing_column_families(true);
+            db_options.set_error_if_exists(true);
+        }
+        let db = if is_writable {
+            DB::open_cf_descriptors(&db_options, path, families)
+        } else {
+            DB::open_cf_descriptors_read_only(&db_options, path, families, FAIL_IF_WAL_EXISTS)
+        };
+        let db = db.map_err(|error| rocksdb_error("open", path, error))?;
+        Ok(Db {
+            settings: settings(&db)?,
             db,
             path: path.to_owned(),
             wal_error: OnceLock::new(),
             last_batch: Mutex::new(0),
             corruption: OnceLock::new(),
-            settings,
             cache,
             options: *options,
             cleanup: DirCleanup::default(),
             mode,
-        }
+            _lease: lease,
+        })
     }
 
     /// Returns the number of the last write batch. Fails if earlier batches have been lost.
@@ -333,7 +318,7 @@ impl Db {
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self.mode, OpenMode::ReadOnly { .. })
+        self.mode == OpenMode::ReadOnly
     }
 
     /// Deletes the [`meta::INSTALLING`] record. Call it once the raft log is durably reset.
@@ -366,7 +351,7 @@ impl Db {
 
     /// Wraps the error of a read, and records it if it shows corruption.
     fn read_error(&self, operation: &str, error: rocksdb::Error) -> DbError {
-        if FailureKind::of_rocksdb(&error) == FailureKind::Corruption {
+        if FailureKind::of_rocksdb(error.as_ref()) == FailureKind::Corruption {
             self.record_corruption(&error);
         }
         rocksdb_error(operation, &self.path, error)
@@ -521,7 +506,6 @@ impl Db {
                 family: ColumnFamily::ALL.into_iter().find(has_name)?,
                 path: self.path.join(file.name.trim_start_matches('/')),
                 bytes: file.size as u64,
-                first_key: file.start_key.unwrap_or_default(),
             })
         });
         Ok(files.collect())
@@ -530,28 +514,16 @@ impl Db {
     /// Checks every block checksum of an SST file, and records any corruption. A file that a
     /// compaction has deleted meanwhile passes.
     pub(super) fn verify_table(&self, file: &TableFile) -> Result<(), DbError> {
-        let path = file.path.display().to_string();
-        let mut report = match table_file::verify(&file.path) {
-            Ok(report) => report,
-            Err(error) => {
-                let errno = Errno::from_io_error(&error);
-                let is_this_file = |live: &TableFile| live.path == file.path;
-                if errno == Some(Errno::NOENT) && !self.table_files()?.iter().any(is_this_file) {
-                    return Ok(());
-                }
-                let reason = format!("cannot read {path}: {error}");
-                if FailureKind::of_io(&error) == FailureKind::Corruption {
-                    self.record_corruption(&reason);
-                }
-                return Err(DbError::Files(reason));
-            }
-        };
-        let Some(region) = report.corruptions.pop() else {
+        let Err(error) = table_file::verify(&file.path) else {
             return Ok(());
         };
-        let offset = region.offset;
-        self.record_corruption(&format_args!("{} in {path}", region.reason));
-        Err(DbError::CorruptTable { path, offset })
+        if !self.table_files()?.contains(file) {
+            return Ok(());
+        }
+        if error.kind() == FailureKind::Corruption {
+            self.record_corruption(&error);
+        }
+        Err(error)
     }
 
     /// Reads all SST files to find corruption that no other read has met yet.

@@ -1,14 +1,16 @@
-//! RocksDB tuning: memory limits and column family options.
-
-use std::path::Path;
+//! RocksDB tuning: memory limits, column family options and the table format.
 
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Env,
-    LogLevel, Options,
+    BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DBCompressionType,
+    DBRecoveryMode, LogLevel, Options,
 };
 
 use super::ColumnFamily;
-use super::error::{DbError, rocksdb_error};
+
+// The format of SST files is pinned, because RocksDB's defaults change and an earlier release cannot
+// read a later format. The only compression is LZ4. To change any of these, change `raft/FORMAT`.
+pub(super) const TABLE_FORMAT_VERSION: i32 = 5;
+pub(super) const TABLE_CHECKSUM: ChecksumType = ChecksumType::XXH3;
 
 /// Memory and disk limits. No memory is allocated up front.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,74 +38,35 @@ impl Default for DbOptions {
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 
 /// Builds the database-wide options.
-pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Options, DbError> {
-    let mut db = wal_tracking_options(path)?;
+pub(super) fn database_options(options: &DbOptions) -> Options {
+    let mut db = Options::default();
+    // Without this, RocksDB silently ignores a missing or truncated WAL that had been synced.
+    db.set_track_and_verify_wals_in_manifest(true);
     db.set_paranoid_checks(true);
     db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     db.set_max_total_wal_size(options.wal_bytes);
     db.set_bytes_per_sync(WRITE_BACK_BYTES);
     db.set_wal_bytes_per_sync(WRITE_BACK_BYTES);
     db.set_db_write_buffer_size(options.write_buffer_bytes);
-    // The WAL keeps the families consistent, so atomic flushes are not needed. With them, RocksDB
-    // 7.8 built with assertions aborts if a flush, compaction or checkpoint overlaps an automatic
-    // flush.
-    db.set_atomic_flush(false);
     db.set_max_background_jobs(2);
     db.set_max_open_files(256);
     // Child processes must not keep a dead manager's files open.
     db.set_is_fd_close_on_exec(true);
     db.set_keep_log_file_num(3);
     db.set_max_log_file_size(4 << 20);
-    // RocksDB 7.8 with assertions, as Debian builds it, aborts on the next message after its info
-    // log hits a full disk. So log only the header; errors still reach the caller as statuses.
-    db.set_log_level(LogLevel::Header);
+    // Failed flushes and compactions, and write stalls.
+    db.set_log_level(LogLevel::Warn);
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
     // Keep the manifest small; the default is 1 GiB.
     db.set_max_manifest_file_size(1 << 20);
     db.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
-    Ok(db)
+    db
 }
 
 /// Bytes appended to a file after which RocksDB starts writeback. Otherwise dirty pages accumulate
 /// and stall the next sync, including the raft log's.
 const WRITE_BACK_BYTES: u64 = 512 << 10;
-
-/// An options file that enables WAL tracking in the manifest, which the Rust bindings cannot set.
-/// Without it, RocksDB silently ignores a missing or truncated WAL that had been synced.
-const WAL_TRACKING_OPTIONS: &str = "\
-[Version]
-  rocksdb_version=7.8.3
-  options_file_version=1.1
-[DBOptions]
-  track_and_verify_wals_in_manifest=true
-[CFOptions \"default\"]
-";
-
-/// Returns a function that wraps an I/O error on a temporary file. `path` is the database's path.
-pub(super) fn temp_file_error(path: &Path) -> impl FnOnce(std::io::Error) -> DbError {
-    move |error| {
-        DbError::Files(format!(
-            "cannot prepare the options of the database {}: {error}; is there space for temporary \
-             files?",
-            path.display()
-        ))
-    }
-}
-
-/// Loads [`WAL_TRACKING_OPTIONS`] through a temporary file.
-fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
-    let dir = tempfile::tempdir().map_err(temp_file_error(path))?;
-    std::fs::write(dir.path().join("OPTIONS-000001"), WAL_TRACKING_OPTIONS)
-        .map_err(temp_file_error(path))?;
-    let load_error = |error| rocksdb_error("set the options of", path, error);
-    let env = Env::new().map_err(load_error)?;
-    let cache = Cache::new_lru_cache(0);
-    let ignore_unknown_options = true;
-    let loaded = Options::load_latest(dir.path(), env, ignore_unknown_options, cache);
-    let (options, _families) = loaded.map_err(load_error)?;
-    Ok(options)
-}
 
 pub(super) fn family_descriptors(
     options: &DbOptions,
@@ -136,7 +99,6 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     // Most transactional lookups are for absent keys, which the filter answers cheaply.
     cf.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     cf.set_memtable_whole_key_filtering(true);
-    cf.set_level_compaction_dynamic_level_bytes(true);
     cf.set_target_file_size_base(8 << 20);
     // Keys are uniformly distributed, so each compaction of L0 rewrites all of L1. Compact rarely.
     cf.set_level_zero_file_num_compaction_trigger(8);
@@ -153,7 +115,8 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     // A full (not block-based) filter with 10 bits per key.
     table.set_bloom_filter(10.0, false);
     table.set_whole_key_filtering(true);
-    table.set_format_version(5);
+    table.set_format_version(TABLE_FORMAT_VERSION);
+    table.set_checksum_type(TABLE_CHECKSUM);
     cf.set_block_based_table_factory(&table);
     cf
 }

@@ -18,8 +18,6 @@ fn put(db: &Db, family: ColumnFamily, key: &[u8], value: &[u8]) {
     changes.commit().unwrap();
 }
 
-// With `atomic_flush` enabled, a RocksDB 7.8 built with assertions (as on Debian) would abort when
-// a manual flush overlaps an automatic one.
 #[test]
 fn flush_succeeds_while_automatic_flushes_are_queued() {
     let temp = tempfile::tempdir().unwrap();
@@ -189,6 +187,16 @@ fn writes_and_safety_options_survive_reopen() {
     for text in options {
         assert!(text.contains("track_and_verify_wals_in_manifest=true"));
         assert!(text.contains("atomic_flush=false") && text.contains("paranoid_checks=true"));
+        assert!(text.contains(&format!("rocksdb_version={ROCKSDB_VERSION}\n")));
+        // Each family has the pinned table format, and so has the default family.
+        for pinned in [
+            " format_version=5\n",
+            " checksum=kXXH3\n",
+            " compression=kNoCompression\n",
+        ] {
+            assert_eq!(text.matches(pinned).count(), 6, "{pinned}");
+        }
+        assert_eq!(text.matches("=kLZ4Compression").count(), 2);
     }
 }
 
@@ -302,4 +310,59 @@ fn create_waits_for_previous_database_to_close() {
     let new = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
     put(&new, ColumnFamily::Obj, b"key", b"value");
     reader.join().unwrap();
+}
+
+/// Creates a database whose only SST file of objects has 1,000 rows, and returns that file too.
+fn database_with_one_table(path: &Path) -> (Db, TableFile) {
+    let db = Db::create(path, &ring(), &DbOptions::default()).unwrap();
+    for number in 0..1000_u32 {
+        put(&db, ColumnFamily::Obj, &number.to_be_bytes(), &[1; 100]);
+    }
+    db.flush().unwrap();
+    let mut files = db.table_files().unwrap().into_iter();
+    let file = files.find(|file| file.family == ColumnFamily::Obj).unwrap();
+    (db, file)
+}
+
+// The open database has the index and the filter in its cache.
+#[test]
+fn corrupt_index_filter_or_footer_is_found_in_an_open_database() {
+    let temp = tempfile::tempdir().unwrap();
+    let (db, file) = database_with_one_table(&temp.path().join("db"));
+    db.verify_tables().unwrap();
+    let content = std::fs::read(&file.path).unwrap();
+    let (tail, footer) = (content.len() - 4000, content.len() - 53);
+    let flips = (tail..footer).step_by(100).chain(footer..content.len());
+    // In the checksum type, this bit turns XXH3 into none.
+    for (offset, bit) in flips.flat_map(|offset| [(offset, 0x04), (offset, 0x80)]) {
+        let mut corrupt = content.clone();
+        corrupt[offset] ^= bit;
+        std::fs::write(&file.path, corrupt).unwrap();
+        let kind = db.verify_table(&file).map_err(|error| error.kind());
+        assert_eq!(kind, Err(FailureKind::Corruption), "{offset}, bit {bit}");
+    }
+}
+
+#[test]
+fn scan_resumes_right_after_each_corrupt_block() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let (db, file) = database_with_one_table(&path);
+    drop(db);
+    let mut content = std::fs::read(&file.path).unwrap();
+    for offset in [50_000, 90_000] {
+        content[offset] ^= 1;
+    }
+    std::fs::write(&file.path, content).unwrap();
+    let db = Arc::new(Db::open_read_only(&path, &ring(), &DbOptions::default()).unwrap());
+    let (mut rows, mut errors) = (0, 0);
+    let view = db.view();
+    let result = view.all_rows(ColumnFamily::Obj).each_readable::<()>(|row| {
+        rows += u32::from(row.is_ok());
+        errors += u32::from(row.is_err());
+        Ok(())
+    });
+    assert_eq!((result, errors), (Ok(()), 2));
+    // A block of 4 KiB holds fewer than 40 rows.
+    assert!((920..1000).contains(&rows), "{rows}");
 }

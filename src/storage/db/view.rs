@@ -133,6 +133,52 @@ impl<'a> Rows<'a> {
         Ok(self.iterator.item())
     }
 
+    /// Calls `visit` with each remaining row, and with an error for each range of keys that cannot
+    /// be read, until it fails.
+    pub(crate) fn each_readable<E>(
+        mut self,
+        mut visit: impl FnMut(Result<Row<'_>, DbError>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut position = Some(0);
+        while let Some(last) = position {
+            match self.next_row() {
+                Ok(Some((key, value))) => {
+                    let prefix = std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+                    position = Some(u128::from_be_bytes(prefix));
+                    visit(Ok((key, value)))?;
+                }
+                Ok(None) => break,
+                Err(error) => {
+                    visit(Err(error))?;
+                    position = self.skip_corruption(last);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves to the first position after `failed` at which the cursor can read again, and returns
+    /// it. A position is the first 16 bytes of a key, as a number. RocksDB cannot step over a
+    /// corrupt block, so this gallops past it and then bisects.
+    fn skip_corruption(&mut self, mut failed: u128) -> Option<u128> {
+        let mut is_readable = |position: u128| {
+            self.seek(&position.to_be_bytes());
+            self.iterator.status().is_ok()
+        };
+        let mut steps = (0..u128::BITS).map(|bit| failed.saturating_add(1 << bit));
+        let mut readable = steps.find(|position| *position > failed && is_readable(*position))?;
+        while failed + 1 < readable {
+            let middle = failed.midpoint(readable);
+            if is_readable(middle) {
+                readable = middle;
+            } else {
+                failed = middle;
+            }
+        }
+        self.seek(&readable.to_be_bytes());
+        Some(readable)
+    }
+
     /// Positions the cursor so that the next row is the first at or after `key`.
     pub(crate) fn seek(&mut self, key: &[u8]) {
         self.iterator.seek(key);

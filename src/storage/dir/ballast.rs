@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::state_dir::{StateDir, StateDirError};
+use super::state_dir::{self, StateDir, StateDirError};
 
 /// The name of the file in `raft/`.
 pub(super) const FILE_NAME: &str = "BALLAST";
@@ -40,15 +40,7 @@ pub(crate) fn require_space(dir: &StateDir, needed: u64) -> Result<(), StateDirE
     if dir.free_bytes()? < needed && release(dir) {
         tracing::warn!("disk is full; using the space that was held for this start");
     }
-    let free = dir.free_bytes()?;
-    if free < needed {
-        return Err(StateDirError::NoSpace {
-            path: dir.path().display().to_string(),
-            free_mib: free >> 20,
-            needed_mib: needed.div_ceil(1 << 20),
-        });
-    }
-    Ok(())
+    state_dir::require_free(dir.path(), needed)
 }
 
 /// Removes the file, and returns whether there was one.

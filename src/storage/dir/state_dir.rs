@@ -294,9 +294,26 @@ impl StateDir {
 
     /// Returns the bytes available on the directory's file system.
     pub(crate) fn free_bytes(&self) -> Result<u64, StateDirError> {
-        files::free_bytes(&self.path)
-            .map_err(|error| StateDirError::io("query the free space of", &self.path, error))
+        free_bytes(&self.path)
     }
+}
+
+fn free_bytes(path: &Path) -> Result<u64, StateDirError> {
+    let query_error = |error| StateDirError::io("query the free space of", path, error);
+    files::free_bytes(path).map_err(query_error)
+}
+
+/// Fails unless `needed` bytes are available on the file system of `path`.
+pub(crate) fn require_free(path: &Path, needed: u64) -> Result<(), StateDirError> {
+    let free = free_bytes(path)?;
+    if free < needed {
+        return Err(StateDirError::NoSpace {
+            path: path.display().to_string(),
+            free_mib: free >> 20,
+            needed_mib: needed.div_ceil(1 << 20),
+        });
+    }
+    Ok(())
 }
 
 /// Creates the state directory, or validates an existing one and sets its mode to 0700.

@@ -109,9 +109,8 @@ impl Inspection {
         log.map_err(|error| OpenError::Other(error.to_string()))
     }
 
-    /// Returns a view of the database, or `None` if it could not be opened.
-    fn view(&self) -> Option<View> {
-        self.stores.db.as_ref().ok().map(Db::view)
+    fn view(&self) -> Result<View, StoreError> {
+        Ok(self.require_database()?.view())
     }
 
     /// Returns the log's index range, which may be empty.
@@ -158,20 +157,18 @@ impl Inspection {
     }
 
     /// Streams a table's objects, or their read errors, to `f` in ID order. Returns an error if the
-    /// scan itself fails, but yields nothing if the database could not be opened.
+    /// scan itself fails.
     pub fn each_object(
         &self,
         table: Table,
         f: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.view()
-            .map_or(Ok(()), |view| lookup::each_object(&view, table, f))
+        lookup::each_object(&self.view()?, table, f)
     }
 
-    /// Reads an object by ID. Also returns `None` if the database could not be opened.
+    /// Reads an object by ID.
     pub fn object(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
-        self.view()
-            .map_or(Ok(None), |view| rows::read_object(&view, table, id))
+        rows::read_object(&self.view()?, table, id)
     }
 
     /// Calls `f` with each object that has this name, ignoring case.
@@ -188,10 +185,7 @@ impl Inspection {
         value: Option<&str>,
         f: impl Visitor,
     ) -> Result<(), LookupError> {
-        match self.view() {
-            Some(view) => lookup::each_in_index(&view, table, index, value, f),
-            None => check_lookup(table, index, value),
-        }
+        lookup::each_in_index(&self.view()?, table, index, value, f)
     }
 
     /// Computes the disk usage by streaming the raft log and all rows.
@@ -207,14 +201,12 @@ impl Inspection {
 
     /// Checks the indexes against the rows.
     pub fn check(&self) -> Result<check::Report, StoreError> {
-        check::check(&self.require_database()?.view())
+        check::check(&self.view()?)
     }
 
-    /// Counts a table's rows, including unreadable ones. Returns 0 if the database did not open.
+    /// Counts a table's rows, including unreadable ones.
     pub fn count(&self, table: Table) -> Result<u64, StoreError> {
-        let Some(view) = self.view() else {
-            return Ok(0);
-        };
+        let view = self.view()?;
         let mut cursor = rows::scan(&view, table);
         let mut count = 0;
         while cursor.next_row()?.is_some() {
@@ -231,8 +223,7 @@ pub fn diff(
     second: &Inspection,
     mut f: impl FnMut(Table, Difference) -> ControlFlow<()>,
 ) -> Result<Vec<DiffSummary>, StoreError> {
-    let first = first.require_database()?.view();
-    let second = second.require_database()?.view();
+    let (first, second) = (first.view()?, second.view()?);
     let summaries = Table::ALL
         .into_iter()
         .map(|table| diff_table(table, &first, &second, &mut f));

@@ -1,5 +1,6 @@
 //! Disk usage by table, column family and file kind.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use serde::Serialize;
 use super::entries;
 use crate::storage::StoreError;
 use crate::storage::db::{ColumnFamily, Db};
+use crate::storage::dir::files::total_file_bytes;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::{Overlay, RaftLog};
 use crate::storage::recovery::{self, ReadOnlyStores};
@@ -131,7 +133,7 @@ fn log_stats(log: &RaftLog<Overlay>) -> LogStats {
         last: log.last_index(),
         entries: 0,
         entry_bytes: 0,
-        file_bytes: directory_bytes(log.dir()),
+        file_bytes: log.size_bytes(),
         changes: Vec::from(Table::ALL.map(|table| TableChanges {
             table: table.name(),
             changes: 0,
@@ -164,7 +166,7 @@ fn reclaimable(dir: &StateDir, stats: &Stats) -> Reclaimable {
     Reclaimable {
         table_file_bytes: stats.families.iter().map(obsolete_bytes).sum(),
         log_file_bytes: stats.log.as_ref().map_or(0, compacted_bytes),
-        leftover_bytes: unused.iter().map(|path| directory_bytes(path)).sum(),
+        leftover_bytes: unused.iter().map(|path| total_file_bytes(path, "")).sum(),
     }
 }
 
@@ -246,50 +248,26 @@ fn kind_of(path: &Path) -> &'static str {
     }
 }
 
-/// Maximum number of directory entries to visit.
-const FILES_MAX: usize = 1_000_000;
-
-fn file_stats(dir: &Path) -> Vec<FileStats> {
-    let mut kinds: Vec<FileStats> = Vec::new();
-    let mut visited_count = 0;
-    each_file(dir, dir, &mut visited_count, &mut |path, bytes| {
-        let kind = kind_of(path);
-        match kinds.iter_mut().find(|stats| stats.kind == kind) {
-            Some(stats) => {
-                stats.files += 1;
-                stats.bytes += bytes;
+/// Measures the files below `root`, the largest kind first. Skips unreadable entries and symlinks.
+fn file_stats(root: &Path) -> Vec<FileStats> {
+    let mut kinds = BTreeMap::<_, (u64, u64)>::new();
+    let mut directories = vec![root.to_owned()];
+    while let Some(dir) = directories.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let path = entry.path();
+            match entry.metadata() {
+                Ok(metadata) if metadata.is_dir() => directories.push(path),
+                Ok(metadata) if metadata.is_file() => {
+                    let kind = kind_of(path.strip_prefix(root).unwrap_or(&path));
+                    let (files, bytes) = kinds.entry(kind).or_default();
+                    (*files, *bytes) = (*files + 1, *bytes + metadata.len());
+                }
+                _ => {}
             }
-            None => kinds.push(FileStats {
-                kind,
-                files: 1,
-                bytes,
-            }),
-        }
-    });
-    kinds.sort_by_key(|stats| std::cmp::Reverse(stats.bytes));
-    kinds
-}
-
-fn directory_bytes(dir: &Path) -> u64 {
-    file_stats(dir).iter().map(|kind| kind.bytes).sum()
-}
-
-/// Calls `f` with the size of each file below `dir` and its path relative to `root`. Skips
-/// unreadable entries and symlinks.
-fn each_file(root: &Path, dir: &Path, visited_count: &mut usize, f: &mut impl FnMut(&Path, u64)) {
-    let entries = fs::read_dir(dir).into_iter().flatten();
-    for entry in entries.flatten() {
-        *visited_count += 1;
-        if *visited_count > FILES_MAX {
-            return;
-        }
-        let path = entry.path();
-        match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => each_file(root, &path, visited_count, f),
-            Ok(metadata) if metadata.is_file() => {
-                f(path.strip_prefix(root).unwrap_or(&path), metadata.len());
-            }
-            _ => {}
         }
     }
+    let stats = |(kind, (files, bytes))| FileStats { kind, files, bytes };
+    let mut kinds = Vec::from_iter(kinds.into_iter().map(stats));
+    kinds.sort_by_key(|stats| std::cmp::Reverse(stats.bytes));
+    kinds
 }

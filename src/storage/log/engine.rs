@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use raft_engine::env::FileSystem;
-use raft_engine::{Config, Engine, ReadableSize, RecoveryMode};
+use raft_engine::{Config, Engine, ReadableSize, RecoveryMode, Version};
 
 use super::error::{ADVICE_CORRUPT, ADVICE_DISK, LogError};
 use super::scan::{self, Queue};
@@ -57,6 +57,8 @@ pub(crate) fn open_engine<F: FileSystem>(
     };
     let config = Config {
         dir: path.to_owned(),
+        // The format that `scan` parses.
+        format_version: Version::V2,
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         // 0 disables compression, which is useless for encrypted entries.
         batch_compression_threshold: ReadableSize(0),

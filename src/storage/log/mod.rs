@@ -662,6 +662,9 @@ impl RaftLog {
     }
 
     /// Reclaims the disk space of compacted entries. Call it after compaction and every minute.
+    ///
+    /// Takes `&mut self` because a read must not overlap it: raft-engine 0.4.2 would look for
+    /// entries in the files that it has removed (tikv/raft-engine#370).
     pub fn purge(&mut self) -> Result<(), LogError> {
         // Repeated purges without compaction make raft-engine rewrite most of the log, which takes
         // seconds.
@@ -698,7 +701,10 @@ impl RaftLog {
 
     /// Advances the watermark to the end of the log. Call it about once a second and at shutdown.
     pub fn update_watermark(&mut self) -> Result<(), LogError> {
-        self.set_watermark(self.watermark_at_end())
+        self.set_watermark(Watermark {
+            last: self.last,
+            hard_state_term: self.hard_state.term,
+        })
     }
 
     /// Persists the deferred commit index and the watermark at shutdown.
@@ -710,7 +716,10 @@ impl RaftLog {
     /// Durably writes a commit index that is only in memory.
     pub(crate) fn sync_commit(&mut self) -> Result<(), LogError> {
         if self.commit_unwritten {
-            self.write_hard_state(self.hard_state, "write the commit index of")?;
+            let mut batch = LogBatch::default();
+            self.put_record(&mut batch, key::HARD_STATE, &self.hard_state)?;
+            self.write(batch, "write the commit index of")?;
+            self.commit_unwritten = false;
         }
         Ok(())
     }
@@ -721,19 +730,6 @@ impl RaftLog {
             self.hard_state.commit = commit;
             self.commit_unwritten = true;
         }
-    }
-
-    fn write_hard_state(
-        &mut self,
-        hard_state: HardStateRecord,
-        operation: &'static str,
-    ) -> Result<(), LogError> {
-        let mut batch = LogBatch::default();
-        self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
-        self.write(batch, operation)?;
-        self.hard_state = hard_state;
-        self.commit_unwritten = false;
-        Ok(())
     }
 
     /// Switches to the ring's current key and durably reseals all entries. Returns their count, or
@@ -795,13 +791,6 @@ impl RaftLog {
         drop(log);
         remove_all_but_newest(&path).map_err(LogError::io("remove old files of", &path))?;
         Ok(true)
-    }
-
-    fn watermark_at_end(&self) -> Watermark {
-        Watermark {
-            last: self.last,
-            hard_state_term: self.hard_state.term,
-        }
     }
 
     /// Lowers the watermark to at most `index`. Call it before dropping the entries after `index`.

@@ -91,7 +91,7 @@ pub struct Identity {
 
 impl Identity {
     /// Creates an identity with the current time.
-    pub(crate) fn new(raft_id: u64, node_id: &str, cluster_id: &str, address: &str) -> Identity {
+    pub fn new(raft_id: u64, node_id: &str, cluster_id: &str, address: &str) -> Identity {
         Identity {
             raft_id,
             node_id: node_id.to_owned(),

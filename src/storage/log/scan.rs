@@ -7,15 +7,16 @@
 //! in full. [`scan`] finds the first such error at startup, but checks the entries' checksum only
 //! in each file's last batch. [`verify_all`] checks every checksum and lists all errors.
 //!
-//! In raft-engine 0.4 (format versions 1 and 2), a file is a header followed by batches. Sizes are
+//! In format version 2 of raft-engine, a file is a header followed by batches. Sizes are
 //! in bytes, and *items* are entry locations, commands and key-value records:
 //!
 //! ```text
 //! length 7 | compression 1 | items offset 8 | [entries, CRC-32 4] | items, CRC-32 4
 //! ```
 //!
-//! In version 2, the last checksum is XORed with the file number.
+//! The last checksum is XORed with the file's *signature*, the low 32 bits of its number.
 
+use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,9 @@ use std::{fmt, fs, io, iter};
 
 use prost::bytes::Buf as _;
 
-const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
+/// The start of a file, which ends in the format version. The header has 8 more bytes.
+const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5\0\0\0\0\0\0\0\x02";
+const FILE_HEADER_BYTES: usize = MAGIC.len() + 8;
 const BATCH_HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
 /// The smallest unit that a disk writes atomically.
@@ -99,7 +102,7 @@ pub(crate) struct Scan {
 pub(crate) struct Padding {
     /// The end of the corrupt batch.
     pub location: Location,
-    /// The file's [`signature`].
+    /// The file's signature.
     signature: u32,
 }
 
@@ -125,24 +128,9 @@ impl Padding {
 /// need not be readable.
 pub(crate) fn scan(dir: &Path, applied: u64) -> io::Result<Scan> {
     let mut result = Scan::default();
-    for queue in [Queue::Rewrite, Queue::Append] {
-        let files = list(dir, queue)?;
-        for (position, file) in files.iter().enumerate() {
-            if let Some(next) = files.get(position + 1)
-                && next.number != file.number + 1
-            {
-                let name = format!("{:0NUMBER_DIGITS$}{}", file.number + 1, queue.suffix());
-                result.report(Corruption {
-                    location: Location {
-                        file: dir.join(name),
-                        offset: 0,
-                    },
-                    reason: "the file is missing".into(),
-                });
-            }
-            let is_last = position + 1 == files.len();
-            scan_file(file, queue, is_last, applied, &mut result)?;
-        }
+    for file in list_all(dir)? {
+        result.corruption = result.corruption.or(file.missing_successor());
+        scan_file(&file, applied, &mut result)?;
     }
     Ok(result)
 }
@@ -154,13 +142,8 @@ impl Scan {
     }
 }
 
-fn scan_file(
-    file: &LogFile,
-    queue: Queue,
-    is_last: bool,
-    applied: u64,
-    result: &mut Scan,
-) -> io::Result<()> {
+fn scan_file(file: &LogFile, applied: u64, result: &mut Scan) -> io::Result<()> {
+    let queue = file.queue;
     let content = fs::read(&file.path)?;
     let mut batches = Batches::new(&content, file.number);
     let mut last_offset = batches.offset;
@@ -182,7 +165,7 @@ fn scan_file(
         last_entries_corrupt = false;
         result.paddings.push(Padding {
             location: file.at(batches.offset),
-            signature: signature(batches.version.unwrap_or_default(), file.number),
+            signature: batches.signature,
         });
     }
     // raft-engine also drops the last batch of a file if its entries do not match their checksum.
@@ -192,7 +175,7 @@ fn scan_file(
         None => return Ok(()),
     };
     let location = file.at(offset);
-    if !is_last {
+    if !file.is_last() {
         result.report(Corruption { location, reason });
     } else if queue == Queue::Append && batches.next_readable(offset + 1).is_some() {
         let reason = format!("{reason}, but readable data follows");
@@ -234,9 +217,28 @@ pub(crate) fn locate(dir: &Path, index: u64) -> Option<Location> {
 pub(crate) struct LogFile {
     pub number: u64,
     pub path: PathBuf,
+    queue: Queue,
+    /// The number of the next file that exists.
+    next: Option<u64>,
 }
 
 impl LogFile {
+    fn is_last(&self) -> bool {
+        self.next.is_none()
+    }
+
+    /// Reports the file after this one if it is missing and a later one exists.
+    fn missing_successor(&self) -> Option<Corruption> {
+        let number = self.number + 1;
+        self.next.filter(|next| *next != number)?;
+        let name = format!("{number:0NUMBER_DIGITS$}{}", self.queue.suffix());
+        let file = self.path.with_file_name(name);
+        Some(Corruption {
+            location: Location { file, offset: 0 },
+            reason: "the file is missing".into(),
+        })
+    }
+
     fn at(&self, offset: usize) -> Location {
         Location {
             file: self.path.clone(),
@@ -254,72 +256,53 @@ pub(crate) fn list_all(dir: &Path) -> io::Result<Vec<LogFile>> {
 
 /// Lists a queue's files in order.
 pub(crate) fn list(dir: &Path, queue: Queue) -> io::Result<Vec<LogFile>> {
-    let mut files = Vec::new();
+    let mut paths = BTreeMap::<u64, PathBuf>::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let number = path
             .file_name()
-            .and_then(|name| name.to_str())
-            .and_then(|name| name.strip_suffix(queue.suffix()))
+            .and_then(|name| name.to_str()?.strip_suffix(queue.suffix()))
             .filter(|digits| digits.len() == NUMBER_DIGITS)
             .and_then(|digits| digits.parse().ok());
-        if let Some(number) = number {
-            files.push(LogFile { number, path });
-        }
+        paths.extend(number.map(|number: u64| (number, path)));
     }
-    files.sort_by_key(|file| file.number);
-    Ok(files)
-}
-
-/// Returns the value that is XORed into the checksum of the items in the file with this `number`.
-fn signature(version: u64, number: u64) -> u32 {
-    if version >= 2 { number as u32 } else { 0 }
+    let mut numbers = paths.keys().copied().skip(1);
+    let files = paths.iter().map(|(number, path)| LogFile {
+        number: *number,
+        path: path.clone(),
+        queue,
+        next: numbers.next(),
+    });
+    Ok(files.collect())
 }
 
 /// The batches of one file, in order.
 struct Batches<'a> {
     content: &'a [u8],
-    number: u64,
-    /// `None` if the file header is corrupt.
-    version: Option<u64>,
-    /// Where the next batch begins.
+    signature: u32,
+    /// Where the next batch begins, or 0 if the file header is corrupt.
     offset: usize,
 }
 
 impl<'a> Batches<'a> {
     fn new(content: &'a [u8], number: u64) -> Batches<'a> {
-        let version = content
-            .strip_prefix(MAGIC)
-            .and_then(|rest| rest.first_chunk::<8>())
-            .map(|bytes| u64::from_be_bytes(*bytes))
-            .filter(|version| (1..=2).contains(version));
-        // The header is `MAGIC`, the 8-byte format version and, in version 2, 8 more bytes.
-        let offset = match version {
-            Some(1) => MAGIC.len() + 8,
-            Some(_) => MAGIC.len() + 16,
-            None => 0,
-        };
+        let has_header = content.starts_with(MAGIC) && content.len() >= FILE_HEADER_BYTES;
         Batches {
             content,
-            number,
-            version: version.filter(|_| offset <= content.len()),
-            offset,
+            signature: number as u32,
+            offset: if has_header { FILE_HEADER_BYTES } else { 0 },
         }
     }
 
     /// Finds the first readable batch at or after `offset`.
     fn next_readable(&self, mut offset: usize) -> Option<usize> {
-        // If the file header is corrupt, try both versions.
-        let versions = self.version.map_or(1..=2, |version| version..=version);
         while offset < self.content.len() {
             // Skip the megabytes of preallocated zeros at the end of an active file.
             while self.content[offset..].starts_with(&ZEROS) {
                 // A batch may start with up to seven zeros, so keep the block's last seven bytes.
                 offset += ZEROS.len() - (FIRST_WORD_BYTES - 1);
             }
-            let parse =
-                |version| Batch::parse(self.content, offset, signature(version, self.number));
-            if versions.clone().any(|version| parse(version).is_ok()) {
+            if Batch::parse(self.content, offset, self.signature).is_ok() {
                 return Some(offset);
             }
             offset += 1;
@@ -329,29 +312,19 @@ impl<'a> Batches<'a> {
 
     /// Returns whether the unreadable batch at `offset` cannot be a torn write.
     fn is_fully_written(&self, offset: usize) -> bool {
-        let signature = self.version.map(|version| signature(version, self.number));
-        let batch = signature.and_then(|signature| BadBatch::new(self.content, offset, signature));
-        batch.is_some_and(|batch| !batch.is_torn())
-    }
-
-    /// Continues at `offset`, after a corrupt region.
-    fn resume(&mut self, offset: usize) {
-        self.offset = offset;
-        // If the file header is corrupt, assume the current version.
-        self.version = self.version.or(Some(2));
+        let batch = BadBatch::new(self.content, offset, self.signature);
+        offset > 0 && batch.is_some_and(|batch| !batch.is_torn())
     }
 
     /// Parses the next batch, or returns `None` at the end of the file.
     fn next(&mut self) -> Result<Option<Batch<'a>>, String> {
-        let Some(version) = self.version else {
-            self.offset = 0;
+        if self.offset == 0 {
             return Err("corrupt file header".into());
-        };
+        }
         if self.offset >= self.content.len() {
             return Ok(None);
         }
-        let signature = signature(version, self.number);
-        let batch = Batch::parse(self.content, self.offset, signature)?;
+        let batch = Batch::parse(self.content, self.offset, self.signature)?;
         self.offset += batch.bytes;
         Ok(Some(batch))
     }
@@ -591,29 +564,19 @@ impl VerifyReport {
 /// Verifies all log files in `dir`, one at a time. Calls `progress` with the bytes read.
 pub(crate) fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<VerifyReport> {
     let mut result = VerifyReport::default();
-    for queue in [Queue::Rewrite, Queue::Append] {
-        let files = list(dir, queue)?;
-        for (position, file) in files.iter().enumerate() {
-            let content = std::fs::read(&file.path)?;
-            let is_last = position + 1 == files.len();
-            verify_file(file, &content, is_last, &mut result);
-            result.bytes += content.len() as u64;
-            progress(result.bytes);
-            if files
-                .get(position + 1)
-                .is_some_and(|next| next.number != file.number + 1)
-            {
-                result.add_corruption(Corruption {
-                    location: file.at(content.len()),
-                    reason: "the next file is missing".into(),
-                });
-            }
+    for file in list_all(dir)? {
+        let content = fs::read(&file.path)?;
+        verify_file(&file, &content, &mut result);
+        result.bytes += content.len() as u64;
+        progress(result.bytes);
+        if let Some(missing) = file.missing_successor() {
+            result.add_corruption(missing);
         }
     }
     Ok(result)
 }
 
-fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut VerifyReport) {
+fn verify_file(file: &LogFile, content: &[u8], result: &mut VerifyReport) {
     let mut batches = Batches::new(content, file.number);
     // The latest error. It is corruption if anything readable follows.
     let mut last_error = None;
@@ -642,14 +605,16 @@ fn verify_file(file: &LogFile, content: &[u8], is_last: bool, result: &mut Verif
                     }
                     break;
                 };
-                batches.resume(next);
+                batches.offset = next;
                 result.add_corruption(error(reason));
             }
         }
     }
     match last_error {
         // A bad file header is never a torn write.
-        Some(error) if !is_last || error.location.offset == 0 => result.add_corruption(error),
+        Some(error) if !file.is_last() || error.location.offset == 0 => {
+            result.add_corruption(error)
+        }
         Some(error) if batches.is_fully_written(error.location.offset as usize) => {
             result.add_corruption(error)
         }
@@ -681,7 +646,7 @@ mod tests {
             let mut items = vec![1, 1, ITEM_ENTRIES, 1];
             prost::encoding::encode_varint(index, &mut items);
             prost::encoding::encode_varint(entry_bytes as u64, &mut items);
-            let checksum = crc32fast::hash(&items) ^ signature(2, FILE_NUMBER);
+            let checksum = crc32fast::hash(&items) ^ FILE_NUMBER as u32;
             items.extend(checksum.to_le_bytes());
             (checksum.leading_zeros() / 8 == zeros).then_some(items)
         };
@@ -705,12 +670,12 @@ mod tests {
 
     /// Returns whether `batch`, followed by `preallocated` zeros, is unreadable yet fully written.
     fn is_corrupt(batch: &[u8], offset: usize, preallocated: usize) -> bool {
-        let mut content = [MAGIC, &2_u64.to_be_bytes()].concat();
+        let mut content = MAGIC.to_vec();
         content.resize(offset, 1);
         content.extend(batch);
         content.resize(content.len() + preallocated, 0);
         let mut batches = Batches::new(&content, FILE_NUMBER);
-        batches.resume(offset);
+        batches.offset = offset;
         let is_readable = matches!(batches.next(), Ok(Some(batch)) if batch.entries_are_intact());
         !is_readable && batches.is_fully_written(offset)
     }

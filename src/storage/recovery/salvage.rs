@@ -10,17 +10,18 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use prost::Message as _;
+use prost::bytes::Bytes;
 
 use super::read_only;
 use super::{OpenError, RaftStoreOptions, RaftStores};
 use crate::api::admin::Epoch;
 use crate::api::types::{Node, NodeRole};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Db, Rows, View, meta};
+use crate::storage::db::{Db, View, meta};
 use crate::storage::dir::files::{if_exists, remove_directory};
 use crate::storage::dir::quarantine::copy_files;
 use crate::storage::dir::state_dir::StateDir;
-use crate::storage::log::scan::{self, Corruption, Queue};
+use crate::storage::log::scan::{self, Corruption};
 use crate::storage::log::{Identity, LogError, LogOptions, LogPosition, Overlay, RaftLog};
 use crate::storage::snapshot::load_objects;
 use crate::storage::tables::counts::TableCounts;
@@ -183,16 +184,12 @@ fn open_log_prefix(
     open()
 }
 
-/// Truncates the corrupt file at the error and removes all later files of its [`Queue`].
+/// Truncates the corrupt file at the error and removes all later files of its queue.
 fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
     let corrupt = &corruption.location.file;
-    let queue = match corrupt.extension().and_then(|extension| extension.to_str()) {
-        Some("rewrite") => Queue::Rewrite,
-        _ => Queue::Append,
-    };
-    for file in scan::list(log_dir, queue)? {
+    for file in scan::list_all(log_dir)? {
         // File numbers are zero-padded, so the paths of one queue sort numerically.
-        if file.path > *corrupt {
+        if file.path.extension() == corrupt.extension() && file.path > *corrupt {
             fs::remove_file(&file.path)?;
         }
     }
@@ -250,58 +247,22 @@ fn copy_objects(
 }
 
 fn copy_table(view: &View, table: Table, store: &Store, term: u64) -> Result<(), StoreError> {
-    let mut cursor = view.scan_prefix(rows::family_of(table), &[table as u8], false);
-    let (mut batch, mut bytes, mut position) = (Vec::new(), 0, 0);
-    loop {
-        match cursor.next_row() {
-            Ok(Some((key, sealed))) => {
-                position = id_prefix(key);
-                if let Ok(row) = rows::open(view.db(), key, sealed) {
-                    bytes += row.payload.len();
-                    batch.push((table, row.payload.into()));
-                }
-            }
-            Ok(None) => break,
-            Err(_) => match skip_corruption(&mut cursor, table, position) {
-                Some(next) => position = next,
-                None => break,
-            },
+    let cursor = view.scan_prefix(rows::family_of(table), &[table as u8], false);
+    let (mut batch, mut bytes) = (Vec::<(Table, Bytes)>::new(), 0);
+    cursor.each_readable::<StoreError>(|row| {
+        if let Ok((key, sealed)) = row
+            && let Ok(row) = rows::open(view.db(), key, sealed)
+        {
+            bytes += row.payload.len();
+            batch.push((table, row.payload.into()));
         }
         if bytes > BATCH_BYTES {
             load_objects(store, Action::Create, term, &std::mem::take(&mut batch))?;
             bytes = 0;
         }
-    }
+        Ok(())
+    })?;
     load_objects(store, Action::Create, term, &batch)
-}
-
-/// Returns the first eight bytes of the ID in a row key, as a number that sorts like the key.
-fn id_prefix(key: &[u8]) -> u64 {
-    u64::from_be_bytes(std::array::from_fn(|at| {
-        key.get(at + 1).copied().unwrap_or(0)
-    }))
-}
-
-/// Moves `cursor` to the first [`id_prefix`] after `failed` at which it can read again, and returns
-/// that. RocksDB cannot step over a corrupt block, so this gallops past it and then bisects.
-fn skip_corruption(cursor: &mut Rows<'_>, table: Table, mut failed: u64) -> Option<u64> {
-    let key = |prefix: u64| [&[table as u8], &prefix.to_be_bytes()[..]].concat();
-    let mut is_readable = |prefix| {
-        cursor.seek(&key(prefix));
-        cursor.next_row().is_ok()
-    };
-    let mut steps = (0..u64::BITS).map(|bit| failed.saturating_add(1 << bit));
-    let mut readable = steps.find(|prefix| *prefix > failed && is_readable(*prefix))?;
-    while failed + 1 < readable {
-        let middle = failed.midpoint(readable);
-        if is_readable(middle) {
-            readable = middle;
-        } else {
-            failed = middle;
-        }
-    }
-    cursor.seek(&key(readable));
-    Some(readable)
 }
 
 /// Undoes a demotion of the node, which would stop the only manager of the recovered cluster.

@@ -126,6 +126,10 @@ impl TableCounts {
         self.0[table as usize - 1]
     }
 
+    pub fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
     pub(crate) fn of_mut(&mut self, table: Table) -> &mut u64 {
         &mut self.0[table as usize - 1]
     }

@@ -79,7 +79,7 @@ macro_rules! store_objects {
             }
             /// Returns the `kind` field of a `Resource`, or `None` for other objects.
             pub fn kind(&self) -> Option<&str> {
-                match self { $(AnyObject::$kind(object) => object.kind()),+ }
+                Some(Resource::from_any(self)?.kind.as_str())
             }
             /// Computes all index entries of this object.
             pub(crate) fn index_keys(&self) -> Result<KeyList, StoreError> {

@@ -24,11 +24,6 @@ pub trait Schema {
         self.name()
     }
 
-    /// Returns the `kind` field of a `Resource`, or `None` for other objects.
-    fn kind(&self) -> Option<&str> {
-        None
-    }
-
     /// Adds the entries of all indexes except `Index::Name` and `Index::Custom`.
     fn add_extra_index_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
         Ok(())
@@ -129,10 +124,6 @@ impl Schema for Node {
 
 /// The name of a `Resource` is unique among all resources, whatever their `kind` field.
 impl Schema for Resource {
-    fn kind(&self) -> Option<&str> {
-        Some(&self.kind)
-    }
-
     fn annotations(&self) -> Option<&Annotations> {
         self.annotations.as_ref()
     }

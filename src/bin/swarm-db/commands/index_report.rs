@@ -29,8 +29,7 @@ pub fn json(report: &Report) -> Value {
 }
 
 pub fn text(report: &Report) -> String {
-    let objects: u64 = report.objects.0.iter().sum();
-    let entries = report.index_entries;
+    let (objects, entries) = (report.objects.total(), report.index_entries);
     let mut text = format!("{objects} objects, {entries} index entries\n");
     for fault in &report.faults {
         let _ = writeln!(text, "{fault}");

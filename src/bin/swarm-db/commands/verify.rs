@@ -81,10 +81,10 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let bar = ProgressBar::new(0).with_style(style);
     let mut verification = match &inspection.docker {
         Some(docker) => docker_verification(&docker.summary),
-        None => inspection.verify(&mut |progress| {
-            bar.set_message(progress.part.name_and_unit().0);
-            bar.set_length(progress.total_bytes);
-            bar.set_position(progress.done_bytes);
+        None => inspection.verify(&mut |part, done_bytes, total_bytes| {
+            bar.set_message(part.name_and_unit().0);
+            bar.set_length(total_bytes);
+            bar.set_position(done_bytes);
         })?,
     };
     bar.finish_and_clear();

@@ -8,7 +8,6 @@ use zeroize::Zeroizing;
 use super::files::{self, Corruption, RaftFiles};
 use super::snapshot::{self, Snapshot};
 use super::wal::{Scan, Wal};
-use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{CertAndKey, Kek, KeyFile, NodeKey, UnlockKey};
 use swarm_manager::storage::log::{Identity, LogPosition};
@@ -116,13 +115,8 @@ impl Source {
             scan.hard_state().commit > 0,
             Corruption::new(&log_dir, "no committed entries")
         );
-        let identity = Identity {
-            raft_id: owner.raft_id,
-            node_id: owner.node_id,
-            cluster_id: subject.organization,
-            address: owner.addr,
-            created_unix_s: u64::try_from(time::now().seconds).unwrap_or_default(),
-        };
+        let cluster_id = &subject.organization;
+        let identity = Identity::new(owner.raft_id, &owner.node_id, cluster_id, &owner.addr);
         Ok(Source {
             identity,
             cert_and_key,

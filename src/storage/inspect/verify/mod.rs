@@ -7,16 +7,15 @@
 
 mod record_file;
 
-use std::collections::HashSet;
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
 use serde::Serialize;
 
-use crate::storage::db::table_file::{self, CorruptRegion};
-use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta};
-use crate::storage::dir::files::total_file_bytes;
+use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta, table_file};
+use crate::storage::dir::files::{children, total_file_bytes};
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::log::{LogPosition, WatermarkFile, scan};
 use crate::storage::recovery::ReadOnlyStores;
@@ -27,6 +26,7 @@ use crate::storage::{OpenError, StoreError, recovery};
 pub(crate) const LISTED_FAULTS_MAX: usize = 1000;
 /// Rows between two calls of the progress function.
 const PROGRESS_ROWS: u64 = 4096;
+const BAD_RECORD: &str = "a record does not match its checksum";
 
 /// The result of a verification.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -38,16 +38,13 @@ pub struct Verification {
     pub fault_count: u64,
     /// Harmless anomalies, such as a torn final write.
     pub notes: Vec<String>,
-    /// File offsets already reported, for deduplication.
-    #[serde(skip)]
-    reported_offsets: HashSet<(PathBuf, u64)>,
 }
 
 /// The amount of data verified in one part of the directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartSummary {
     pub part: Part,
-    /// Number of intact batches, records, blocks, entries or rows.
+    /// Number of intact batches, records, files, entries or rows.
     pub verified: u64,
     /// Bytes read.
     pub bytes: u64,
@@ -82,7 +79,7 @@ impl Part {
             Part::LogEntries => ("log entries", "entries"),
             Part::WriteAheadLogs => ("write-ahead logs", "records"),
             Part::Manifest => ("manifest", "records"),
-            Part::TableFiles => ("table files", "blocks"),
+            Part::TableFiles => ("table files", "files"),
             Part::Database => ("database", "opened"),
             Part::Rows => ("objects", "rows"),
             Part::IndexEntries => ("indexes", "entries"),
@@ -105,27 +102,8 @@ pub struct Fault {
     pub reason: String,
 }
 
-/// The progress of a verification.
-#[derive(Debug, Clone, Copy)]
-pub struct Progress {
-    pub part: Part,
-    pub done_bytes: u64,
-    /// An estimate.
-    pub total_bytes: u64,
-}
-
-impl Progress {
-    fn new(part: Part, done_bytes: u64, total_bytes: u64) -> Progress {
-        Progress {
-            part,
-            done_bytes,
-            total_bytes,
-        }
-    }
-}
-
-/// A progress callback.
-pub type ProgressFn<'a> = &'a mut dyn FnMut(Progress);
+/// A progress callback. It gets the part, the bytes read and an estimate of their total.
+pub type ProgressFn<'a> = &'a mut dyn FnMut(Part, u64, u64);
 
 impl Verification {
     pub fn is_clean(&self) -> bool {
@@ -149,12 +127,6 @@ impl Verification {
                 reason: reason.to_string(),
             });
         }
-    }
-
-    fn add_corruption(&mut self, part: Part, file: &Path, corrupt: CorruptRegion) {
-        self.reported_offsets
-            .insert((file.to_owned(), corrupt.offset));
-        self.add_fault(part, file, Some(corrupt.offset), corrupt.reason);
     }
 
     fn add_note(&mut self, path: &Path, note: &str) {
@@ -217,7 +189,7 @@ fn verify_log(
 ) -> Result<(), OpenError> {
     let dir = state_dir.raft_log();
     let total_bytes = total_file_bytes(&dir, "");
-    let mut progress = |part, bytes| on_progress(Progress::new(part, bytes, total_bytes));
+    let mut progress = |part, bytes| on_progress(part, bytes, total_bytes);
     let findings = scan::verify_all(&dir, |done| progress(Part::LogFiles, done))
         .map_err(|error| StateDirError::read(&dir, error))?;
     report.add_part(Part::LogFiles, findings.batches, findings.bytes);
@@ -274,7 +246,7 @@ fn verify_database_files(
     let in_use = |file: &Path| live.is_none_or(|live| live.iter().any(|live| live.path == file));
     verify_wals(path, report, on_progress)?;
     verify_manifest(path, report)?;
-    let (mut blocks, mut bytes) = (0, 0);
+    let (mut intact, mut bytes) = (0, 0);
     let total_bytes = total_file_bytes(path, ".sst");
     for file in files_with_extension(path, "sst")? {
         if !in_use(&file) {
@@ -282,18 +254,13 @@ fn verify_database_files(
             continue;
         }
         match table_file::verify(&file) {
-            Ok(result) => {
-                blocks += result.intact_blocks;
-                for corrupt in result.corruptions {
-                    report.add_corruption(Part::TableFiles, &file, corrupt);
-                }
-            }
+            Ok(()) => intact += 1,
             Err(error) => report.add_fault(Part::TableFiles, &file, None, error),
         }
         bytes += fs::metadata(&file)?.len();
-        on_progress(Progress::new(Part::TableFiles, bytes, total_bytes));
+        on_progress(Part::TableFiles, bytes, total_bytes);
     }
-    report.add_part(Part::TableFiles, blocks, bytes);
+    report.add_part(Part::TableFiles, intact, bytes);
     Ok(())
 }
 
@@ -308,24 +275,22 @@ fn verify_wals(
     for (position, file) in files.iter().enumerate() {
         let findings = record_file::verify(file)?;
         (records, bytes) = (records + findings.records, bytes + findings.bytes);
-        for corrupt in findings.corruptions {
-            report.add_corruption(Part::WriteAheadLogs, file, corrupt);
+        for offset in findings.corruptions {
+            report.add_fault(Part::WriteAheadLogs, file, Some(offset), BAD_RECORD);
         }
         match findings.torn_tail {
             // Only the newest file can end in a torn write.
-            Some(corrupt) if position + 1 < files.len() => {
-                report.add_corruption(Part::WriteAheadLogs, file, corrupt);
+            Some(offset) if position + 1 < files.len() => {
+                report.add_fault(Part::WriteAheadLogs, file, Some(offset), BAD_RECORD);
             }
-            Some(corrupt) => report.notes.push(format!(
-                "{}, offset {}: {}; nothing readable follows, so this is a torn write that \
-                 log replay will repair",
+            Some(offset) => report.notes.push(format!(
+                "{}, offset {offset}: {BAD_RECORD}; nothing readable follows, so this is a torn \
+                 write that log replay will repair",
                 file.display(),
-                corrupt.offset,
-                corrupt.reason
             )),
             None => {}
         }
-        on_progress(Progress::new(Part::WriteAheadLogs, bytes, total_bytes));
+        on_progress(Part::WriteAheadLogs, bytes, total_bytes);
     }
     report.add_part(Part::WriteAheadLogs, records, bytes);
     Ok(())
@@ -353,8 +318,8 @@ fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
     match record_file::verify(&manifest) {
         Ok(findings) => {
             report.add_part(Part::Manifest, findings.records, findings.bytes);
-            for corrupt in findings.corruptions.into_iter().chain(findings.torn_tail) {
-                report.add_corruption(Part::Manifest, &manifest, corrupt);
+            for offset in findings.corruptions.into_iter().chain(findings.torn_tail) {
+                report.add_fault(Part::Manifest, &manifest, Some(offset), BAD_RECORD);
             }
         }
         Err(error) => report.add_fault(Part::Manifest, &manifest, None, error),
@@ -373,125 +338,38 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
     ];
     for (part, families) in parts {
         let part_files = files.iter().filter(|file| families.contains(&file.family));
-        let total_bytes = part_files.map(|file| file.bytes).sum();
-        let mut verifier = RowVerifier {
-            part,
-            verified: 0,
-            corrupt: 0,
-            bytes: 0,
-            total_bytes,
-            reported_errors: HashSet::new(),
-            view: &view,
-            report: &mut *report,
-            on_progress: &mut *on_progress,
-        };
-        for family in families {
-            verifier.verify_family(*family, &files);
+        let total_bytes: u64 = part_files.map(|file| file.bytes).sum();
+        let (mut read, mut verified, mut bytes) = (0_u64, 0, 0);
+        for &family in families {
+            let Ok(()) = view.all_rows(family).each_readable::<Infallible>(|row| {
+                let result = row.map_err(StoreError::from).and_then(|(key, value)| {
+                    read += 1;
+                    bytes += (key.len() + value.len()) as u64;
+                    verify_row(&view, family, key, value)
+                });
+                match result {
+                    Ok(()) => verified += 1,
+                    Err(error) => report.add_fault(part, db.path(), None, error),
+                }
+                if read.is_multiple_of(PROGRESS_ROWS) {
+                    on_progress(part, bytes, total_bytes.max(bytes));
+                }
+                Ok(())
+            });
         }
-        if part == Part::Rows {
-            verifier.check_row_count();
+        // Skipping a corrupt block also skips the rows that other files hold in its key range. An
+        // unreadable count is reported with the local records.
+        if part == Part::Rows
+            && let Ok(counts) = records::read_table_counts(&view)
+            && read != counts.total()
+        {
+            let reason = format!("found {read} rows, expected {}", counts.total());
+            report.add_fault(part, db.path(), None, reason);
         }
-        let (verified, bytes) = (verifier.verified, verifier.bytes);
         report.add_part(part, verified, bytes);
     }
     if let Err(error) = verify_local_records(&view) {
         report.add_fault(Part::LocalRecords, db.path(), None, error);
-    }
-}
-
-/// A verifier for the rows of one part.
-struct RowVerifier<'a> {
-    view: &'a View,
-    report: &'a mut Verification,
-    on_progress: ProgressFn<'a>,
-    part: Part,
-    verified: u64,
-    /// Number of rows that were read but failed verification.
-    corrupt: u64,
-    bytes: u64,
-    total_bytes: u64,
-    /// Errors already reported, since one corrupt block can be hit repeatedly.
-    reported_errors: HashSet<String>,
-}
-
-impl RowVerifier<'_> {
-    /// Verifies a column family. After a corrupt block, resumes at the next block or, failing that,
-    /// at the next file's first key.
-    fn verify_family(&mut self, family: ColumnFamily, files: &[TableFile]) {
-        let mut cursor = self.view.all_rows(family);
-        let mut last_key = Vec::new();
-        loop {
-            match cursor.next_row() {
-                Ok(Some((key, value))) => {
-                    key.clone_into(&mut last_key);
-                    self.check_row(family, key, value);
-                }
-                Ok(None) => return,
-                Err(error) => {
-                    let next_block = self.report_read_error(error.to_string());
-                    let next_file = files
-                        .iter()
-                        .filter(|file| file.family == family && file.first_key > last_key)
-                        .map(|file| file.first_key.clone())
-                        .min();
-                    let Some(next) = next_block.filter(|key| *key > last_key).or(next_file) else {
-                        return;
-                    };
-                    cursor.seek(&next);
-                    last_key = next;
-                }
-            }
-        }
-    }
-
-    /// Reports an error once. If the error names a block, returns the first key after that block.
-    fn report_read_error(&mut self, text: String) -> Option<Vec<u8>> {
-        let is_new = self.reported_errors.insert(text.clone());
-        let Some((file, offset)) = parse_location(&text) else {
-            if is_new {
-                self.add_fault(text);
-            }
-            return None;
-        };
-        let location = (file.clone(), offset);
-        if is_new && !self.report.reported_offsets.contains(&location) {
-            self.report.add_fault(self.part, &file, Some(offset), text);
-        }
-        table_file::key_after_block(&file, offset)
-    }
-
-    fn add_fault(&mut self, reason: impl ToString) {
-        let path = self.view.db().path();
-        self.report.add_fault(self.part, path, None, reason);
-    }
-
-    /// Checks the row count against the recorded one. Skipping a corrupt block also skips the rows
-    /// that other files hold in its key range.
-    fn check_row_count(&mut self) {
-        // An unreadable count is reported with the local records.
-        let Ok(counts) = records::read_table_counts(self.view) else {
-            return;
-        };
-        let recorded: u64 = counts.0.iter().sum();
-        let read = self.verified + self.corrupt;
-        if read != recorded {
-            self.add_fault(format!("found {read} rows, expected {recorded}"));
-        }
-    }
-
-    fn check_row(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
-        match verify_row(self.view, family, key, value) {
-            Ok(()) => self.verified += 1,
-            Err(error) => {
-                self.corrupt += 1;
-                self.add_fault(error);
-            }
-        }
-        self.bytes += (key.len() + value.len()) as u64;
-        if self.verified.is_multiple_of(PROGRESS_ROWS) {
-            let total_bytes = self.total_bytes.max(self.bytes);
-            (self.on_progress)(Progress::new(self.part, self.bytes, total_bytes));
-        }
     }
 }
 
@@ -529,17 +407,9 @@ fn verify_local_records(view: &View) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Extracts the file and offset from a RocksDB error message.
-fn parse_location(text: &str) -> Option<(PathBuf, u64)> {
-    let (file, rest) = text.split_once(" in /")?.1.split_once(" offset ")?;
-    let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
-    Some((Path::new("/").join(file), digits.parse().ok()?))
-}
-
 /// Lists the files with an extension, sorted by name.
 fn files_with_extension(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
-    let files = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
-    let mut files = files.collect::<io::Result<Vec<_>>>()?;
+    let mut files = children(path)?;
     files.retain(|file| file.extension().is_some_and(|actual| actual == extension));
     files.sort();
     Ok(files)
