@@ -10,7 +10,7 @@
 //!
 //! A removed node knows all current keys, so its removal is followed by as many rotations as
 //! replace them. An Engine that misses two rotations cannot follow, so they are spaced out, and
-//! wait for Engines that have missed the previous one.
+//! wait a limited time for Engines that have missed the previous one.
 
 use std::time::Duration;
 
@@ -21,9 +21,10 @@ use crate::api::naming::is_docker_engine;
 use crate::api::time;
 use crate::api::types::encryption_key::Algorithm;
 use crate::api::types::{Cluster, EncryptionKey, Node, Resource, node_status};
+use crate::services::leader::reconcile::read;
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::records::{self, Record};
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Subsystem of the keys that encrypt gossip.
 pub(crate) const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
@@ -36,6 +37,8 @@ const KEYS_PER_SUBSYSTEM: usize = 3;
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between two rotations. By then an Engine has the new keys or is no longer ready.
 const ROTATION_GAP_MIN: Duration = Duration::from_secs(60);
+/// Time for which an absent Engine delays the replacement of exposed keys.
+const ABSENCE_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks. A new leader also waits this long before its first check, so that
 /// nodes can reconnect before a rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -53,12 +56,8 @@ struct Rotation {
 }
 
 impl Rotation {
-    fn load(tx: &Tx) -> Result<Rotation, StoreError> {
-        let stored = tx.get::<Resource>(RECORD_ID)?;
-        Ok(stored
-            .as_deref()
-            .and_then(records::read)
-            .unwrap_or_default())
+    fn of(stored: Option<&Resource>) -> Rotation {
+        stored.and_then(records::read).unwrap_or_default()
     }
 }
 
@@ -113,56 +112,61 @@ fn add_key(cluster: &mut Cluster, subsystem: &str) {
 
 /// Schedules the replacement of all current keys.
 pub(crate) fn request_replacement(tx: &mut Tx) -> Result<(), StoreError> {
-    let mut rotation = Rotation::load(tx)?;
+    let mut rotation = Rotation::of(tx.get::<Resource>(RECORD_ID)?.as_deref());
     rotation.exposed_keys = KEYS_PER_SUBSYSTEM as u32;
     records::put(tx, RECORD_ID, &rotation)
 }
 
-/// Returns whether an Engine may have missed the rotation at Unix time `rotated_at` and could still
-/// follow. One that has been away for two periods has missed two rotations anyway.
-fn has_lagging_engine(tx: &Tx, rotated_at: i64, now: i64) -> Result<bool, StoreError> {
-    let earliest = now - 2 * ROTATION_PERIOD.as_secs() as i64;
-    let latest = rotated_at.saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
-    Ok(tx.find::<Node>(By::All)?.iter().any(|node| {
+/// Returns whether keys are exposed, and no Engine that may have missed the previous rotation is
+/// still awaited at Unix time `now`.
+fn may_replace_exposed(view: &ReadTx, now: i64) -> Result<bool, StoreError> {
+    let rotation = Rotation::of(view.get::<Resource>(RECORD_ID)?.as_deref());
+    let earliest = now.saturating_sub_unsigned(ABSENCE_MAX.as_secs());
+    let latest = rotation.unix_seconds.saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
+    let is_awaited = |node: &Node| {
         let away_since = node.meta().updated_at.unwrap_or_default().seconds;
         is_docker_engine(node)
             && node.status().state() != node_status::State::Ready
             && (earliest..latest).contains(&away_since)
-    }))
+    };
+    Ok(rotation.exposed_keys > 0 && !view.find::<Node>(By::All)?.iter().any(|node| is_awaited(node)))
 }
 
 /// Rotates the keys if they are due at Unix time `now`. Returns the new Lamport clock, or `None` if
 /// they are not due. `waited` is the monotonic time since this leader last rotated, or took over.
-fn rotate_if_due(
-    tx: &mut Tx,
+async fn rotate_if_due(
+    store: &Store,
     cluster_id: &str,
     now: i64,
     waited: Duration,
 ) -> Result<Option<u64>, StoreError> {
-    let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
-    let mut rotation = Rotation::load(tx)?;
+    // This reads all nodes, so it must not hold up the writers.
+    let may_replace = read(store, move |view| may_replace_exposed(view, now)).await?;
     // A wrong clock may have stored a time in the future. `waited` then triggers the rotation
     // instead.
     let age = |since: i64| {
         Duration::from_secs(u64::try_from(now.saturating_sub(since)).unwrap_or(0)).max(waited)
     };
-    let period_start = match rotation.unix_seconds {
-        0 => cluster.meta().created_at.unwrap_or_default().seconds,
-        rotated_at => rotated_at,
-    };
-    let is_due = age(period_start) >= ROTATION_PERIOD
-        || (rotation.exposed_keys > 0
-            && age(rotation.unix_seconds) >= ROTATION_GAP_MIN
-            && !has_lagging_engine(tx, rotation.unix_seconds, now)?);
-    if !is_due {
-        return Ok(None);
-    }
-    rotation.unix_seconds = now;
-    rotation.exposed_keys = rotation.exposed_keys.saturating_sub(1);
-    records::put(tx, RECORD_ID, &rotation)?;
-    let mut cluster = Cluster::clone(&cluster);
-    rotate(&mut cluster);
-    Ok(Some(tx.update(cluster)?.encryption_key_lamport_clock))
+    let rotation = store.update(|tx| {
+        let cluster = tx.get::<Cluster>(cluster_id)?.ok_or(StoreError::NotExist)?;
+        let mut rotation = Rotation::of(tx.get::<Resource>(RECORD_ID)?.as_deref());
+        let period_start = match rotation.unix_seconds {
+            0 => cluster.meta().created_at.unwrap_or_default().seconds,
+            rotated_at => rotated_at,
+        };
+        let is_due = age(period_start) >= ROTATION_PERIOD
+            || (may_replace && age(rotation.unix_seconds) >= ROTATION_GAP_MIN);
+        if !is_due {
+            return Ok(None);
+        }
+        rotation.unix_seconds = now;
+        rotation.exposed_keys = rotation.exposed_keys.saturating_sub(1);
+        records::put(tx, RECORD_ID, &rotation)?;
+        let mut cluster = Cluster::clone(&cluster);
+        rotate(&mut cluster);
+        Ok(Some(tx.update(cluster)?.encryption_key_lamport_clock))
+    });
+    rotation.await
 }
 
 /// The leader service that rotates the network keys every 12 hours and after removals.
@@ -190,8 +194,7 @@ async fn rotate_periodically(term: &Term) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let now = time::now().seconds;
         let waited = last_rotation.elapsed();
-        let rotate = |tx: &mut Tx| rotate_if_due(tx, &term.cluster_id, now, waited);
-        match term.store.update(rotate).await {
+        match rotate_if_due(&term.store, &term.cluster_id, now, waited).await {
             Ok(Some(lamport_clock)) => {
                 tracing::info!(lamport_clock, "rotated network keys");
                 last_rotation = Instant::now();
@@ -271,23 +274,21 @@ mod tests {
         // 9001.
         let mut rotations = Vec::new();
         for hour in [0, 11, 13, 13, 24, 25, 9000, 26, 9001] {
-            let rotated = store
-                .update(|tx| rotate_if_due(tx, "c", created + hour * 3600, Duration::ZERO))
-                .await;
+            let rotated = rotate_if_due(&test, "c", created + hour * 3600, Duration::ZERO).await;
             rotations.extend(rotated.unwrap().map(|_| hour));
         }
         assert_eq!(rotations, [13, 25, 9000]);
         // The recorded rotation is now in the future, so only monotonic time can trigger the next.
-        let overdue = store.update(|tx| rotate_if_due(tx, "c", created, ROTATION_PERIOD));
+        let overdue = rotate_if_due(&test, "c", created, ROTATION_PERIOD);
         assert!(overdue.await.unwrap().is_some());
     }
 
-    /// Returns the seconds after `start` at which a check every ten seconds rotates, for an hour.
+    /// Returns the seconds after `start` at which a check every ten seconds rotates, for 30 minutes.
     async fn rotations_from(store: &TestStore, start: i64) -> Vec<i64> {
         let mut rotations = Vec::new();
-        for seconds in (0..3600).step_by(10) {
+        for seconds in (0..1800).step_by(10) {
             let rotated =
-                store.update(|tx| rotate_if_due(tx, "c", start + seconds, Duration::ZERO));
+                rotate_if_due(store, "c", start + seconds, Duration::ZERO);
             rotations.extend(rotated.await.unwrap().map(|_| seconds));
         }
         rotations
@@ -307,8 +308,8 @@ mod tests {
         assert!(keys.all(|key| !known.network_bootstrap_keys.contains(key)));
     }
 
-    #[tokio::test]
-    async fn replacement_waits_for_an_engine_that_missed_a_rotation() {
+    /// Returns a store with exposed keys, and an Engine that has just gone away.
+    async fn store_with_absent_engine() -> (TestStore, Node) {
         let store = TestStore::new();
         store.update(|tx| tx.create(cluster())).await.unwrap();
         let mut engine = Node {
@@ -319,15 +320,28 @@ mod tests {
         description.engine.get_or_insert_default().engine_version = "28.0.0".into();
         let engine = store.update(|tx| tx.create(engine)).await.unwrap();
         store.update(request_replacement).await.unwrap();
+        (store, Node::clone(&engine))
+    }
+
+    #[tokio::test]
+    async fn absent_engine_delays_the_replacement_by_an_hour() {
+        let (store, engine) = store_with_absent_engine().await;
+        let left = engine.meta().updated_at.unwrap().seconds;
+        assert_eq!(rotations_from(&store, left).await, [0]);
+        assert_eq!(rotations_from(&store, left + 3000).await, [610, 670]);
+    }
+
+    #[tokio::test]
+    async fn replacement_waits_for_an_engine_that_missed_a_rotation() {
+        let (store, mut engine) = store_with_absent_engine().await;
         let now = time::now().seconds;
         assert_eq!(rotations_from(&store, now).await, [0]);
 
-        let mut engine = Node::clone(&engine);
         engine
             .status
             .get_or_insert_default()
             .set_state(node_status::State::Ready);
         store.update(|tx| tx.update(engine)).await.unwrap();
-        assert_eq!(rotations_from(&store, now + 3600).await, [0, 60]);
+        assert_eq!(rotations_from(&store, now + 1800).await, [0, 60]);
     }
 }
