@@ -1,4 +1,4 @@
-//! Rate-limited audit log of denied RPCs.
+//! Rate-limited logging of denied RPCs, and of other events that an untrusted caller can repeat.
 //!
 //! At most one denial a minute is logged per caller and method, with the number suppressed since
 //! the last one. The total rate is also capped, so unauthenticated clients cannot fill the disk.
@@ -21,6 +21,19 @@ const WINDOW: Duration = Duration::from_secs(60);
 const LINES_MAX: u32 = 200;
 /// Maximum number of tracked (caller, method) pairs.
 const CALLERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+
+/// Logs like `tracing::warn!`, but at most once a minute per key, which is the first argument. Each
+/// call site has its own [`Audit`].
+macro_rules! warn_limited {
+    ($key:expr, $($event:tt)+) => {{
+        use $crate::identity::auth::audit::Audit;
+        static LOG: std::sync::LazyLock<Audit> = std::sync::LazyLock::new(Audit::default);
+        if let Some(suppressed) = LOG.admit($key) {
+            tracing::warn!(suppressed, $($event)+);
+        }
+    }};
+}
+pub(crate) use warn_limited;
 
 /// The logger of denied RPCs.
 pub(crate) struct Audit {
@@ -129,6 +142,19 @@ mod tests {
         assert_eq!(state.admit(2, start), Some(0), "another caller");
         assert_eq!(state.admit(1, start + WINDOW), Some(59));
         assert_eq!(state.admit(1, start + WINDOW * 2), Some(0));
+    }
+
+    #[test]
+    fn repeated_warning_is_logged_once_per_key() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+        tracing::subscriber::with_default(subscriber.finish(), || {
+            for number in 0..100 {
+                warn_limited!(number % 2, number, "event");
+            }
+        });
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!(log.lines().count(), 2, "{log}");
     }
 
     #[test]

@@ -79,10 +79,6 @@ impl Queue {
         self.waiters.entry(wait).or_default().insert(key);
     }
 
-    pub(crate) fn has_waiters(&self, wait: &Wait) -> bool {
-        self.waiters.contains_key(wait)
-    }
-
     /// Returns the conditions that have waiters, in order.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = &Wait> {
         self.waiters.keys()

@@ -20,6 +20,7 @@ use super::queue::{Key, Queue, Wait};
 use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key, awaits_start};
 use crate::api::admin::NetworkStatus;
 use crate::api::network;
+use crate::identity::auth::audit::warn_limited;
 use crate::api::task::RUNNING;
 use crate::api::types::{Cluster, Network, Node, Service};
 use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObject};
@@ -482,10 +483,8 @@ impl State {
             if let Some(failures) = &*metrics::FAILURES {
                 failures.with_label_values(&[error.metric_label()]).inc();
             }
-            // Log only the first of possibly thousands of objects with the same problem.
-            if !self.queue.has_waiters(&wait) {
-                warn!(object = ?key, %error, "allocation failed");
-            }
+            // Thousands of objects may have the same problem, and a worker can repeat it at will.
+            warn_limited!(error.metric_label(), object = ?key, %error, "allocation failed");
         }
         self.queue.park(key, wait);
     }

@@ -20,6 +20,7 @@ use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::{Certificate, Cluster, IssuanceStatus, Node, NodeRole};
 use crate::identity::Clock;
+use crate::identity::auth::audit::warn_limited;
 use crate::identity::pki::issue::NodeNames;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_item};
 use crate::storage::{
@@ -316,11 +317,11 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
     let (state, err, certificate) = match signing.await {
         Ok(certificate) => (State::Issued, String::new(), certificate),
         Err(SignError::Transient(reason)) => {
-            tracing::warn!(node_id, reason, "certificate request deferred");
+            warn_limited!(node_id, node_id, reason, "certificate request deferred");
             return SignOutcome::Deferred;
         }
         Err(SignError::Rejected(err)) => {
-            tracing::warn!(node_id, reason = err, "certificate request rejected");
+            warn_limited!(node_id, node_id, reason = err, "certificate request rejected");
             (State::Failed, err, Vec::new())
         }
     };

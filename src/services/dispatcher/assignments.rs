@@ -33,6 +33,7 @@ use crate::api::types::{
     Assignment, AssignmentChange, AssignmentsMessage, Config, Node, ResourceType, Secret, Task,
     TaskState,
 };
+use crate::identity::auth::audit::warn_limited;
 use crate::runtime::blocking;
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
@@ -449,11 +450,8 @@ impl AssignmentStream {
             && let Some(("17" | "18" | "19", _)) =
                 node.description().engine().engine_version.split_once('.')
         {
-            tracing::warn!(
-                node = node.id,
-                bytes,
-                "splitting assignments for an old Engine"
-            );
+            let node = node.id.as_str();
+            warn_limited!(node, node, bytes, "splitting assignments for an old Engine");
             let can_wait = |change: &mut AssignmentChange| match item_of(change) {
                 Some(Item::Task(task)) => task.status().state == TaskState::Assigned as i32,
                 _ => true,

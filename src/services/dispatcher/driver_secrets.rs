@@ -11,6 +11,7 @@ use std::sync::Arc;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::{Assignment, AssignmentChange, Secret, SecretSpec};
+use crate::identity::auth::audit::warn_limited;
 use crate::services::secret_driver::{DriverError, SecretDrivers, SecretValue};
 
 /// The driver secrets in use on one assignment stream, by ID.
@@ -74,7 +75,7 @@ impl DriverSecrets {
                 match drivers.fetch(&secret.spec, task).await {
                     Ok(value) => resolved.push(secret.record_delivery(id, &task.id, value)),
                     Err(error) => {
-                        tracing::warn!(secret = id, task = task.id, %error, "cannot fetch secret");
+                        warn_limited!(&id, secret = id, task = task.id, %error, "cannot fetch secret");
                         // Skip the other tasks, so that a hung plugin costs one timeout per secret.
                         if matches!(error, DriverError::Timeout) {
                             break;

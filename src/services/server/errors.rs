@@ -10,7 +10,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::quota::Holder;
-use crate::identity::auth::audit::Audit;
+use crate::identity::auth::audit::warn_limited;
 use crate::storage::metrics::registered;
 
 /// The parts of a long error message that are kept. The start names the operation, and the end has
@@ -37,14 +37,11 @@ pub(super) fn is_refusal(status: &Status) -> bool {
 
 /// Counts a refusal, and logs it at a limited rate. `method` is a gRPC path or `connection`.
 pub(super) fn record_refusal(method: &'static str, caller: &Holder, reason: &str) {
-    static LOG: LazyLock<Audit> = LazyLock::new(Audit::default);
     if let Some(refusals) = &*REFUSALS {
         refusals.with_label_values(&[method]).inc();
     }
-    if let Some(suppressed) = LOG.admit((method, caller)) {
-        let reason = &*truncate(reason);
-        tracing::warn!(method, ?caller, reason, suppressed, "request refused");
-    }
+    let reason = &*truncate(reason);
+    warn_limited!((method, caller), method, ?caller, reason, "request refused");
 }
 
 /// Truncates the error message of a response, in its headers or its trailers.
