@@ -7,8 +7,8 @@ use rand::RngCore;
 
 pub(crate) const ID_LEN: usize = 25;
 
-/// The shortest ID prefix that competes with the name of a node. Shorter names, such as `db`, would
-/// often be ambiguous by chance.
+/// The shortest ID prefix that names a node. With shorter ones, hostnames such as `db` would often
+/// be ambiguous by chance.
 pub const ID_PREFIX_LEN_MIN: usize = 4;
 
 /// Random bytes that go into one ID.

@@ -75,7 +75,7 @@ macro_rules! list_and_lookup {
 
         /// Finds an object by full ID, then by name, then by ID prefix. Fails with status 404 if
         /// there is no match and 400 if there are several. A node chooses its own name, so that
-        /// does not take precedence over the ID prefix of another.
+        /// does not take precedence over the ID prefix of another, which has a minimum length.
         #[allow(clippy::needless_update)]
         pub(crate) async fn $one(&self, reference: &str) -> Result<$type> {
             let mut matches = Vec::new();
@@ -97,9 +97,11 @@ macro_rules! list_and_lookup {
                     ..Default::default()
                 };
                 matches = self.$list(filters.clone()).await?;
-                if matches.is_empty()
-                    || ($type::TABLE == Table::Node && reference.len() >= ID_PREFIX_LEN_MIN)
-                {
+                let may_be_prefix = match $type::TABLE {
+                    Table::Node => reference.len() >= ID_PREFIX_LEN_MIN,
+                    _ => matches.is_empty(),
+                };
+                if may_be_prefix {
                     filters.id_prefixes = std::mem::take(&mut filters.names);
                     matches.retain(|object| !object.id.starts_with(reference));
                     matches.extend(self.$list(filters).await?);

@@ -531,6 +531,8 @@ fn hostname_does_not_win_over_the_id_prefix_of_another_node() {
     let id = crate::harness::members::id_of(&manager);
     let prefix = &id[..12];
     assert_eq!(client.send_ok(&format!("GET /nodes/{prefix}"))["ID"], id);
+    // A shorter prefix names no node, so a hostname cannot take its place.
+    assert_eq!(client.send(&format!("GET /nodes/{}", &id[..3])).0, 404);
     let _worker =
         crate::harness::members::start_joiner(&manager, "worker", &["--hostname", prefix]);
     wait_for("the prefix is ambiguous", TIMEOUT, || {
