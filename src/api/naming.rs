@@ -3,6 +3,7 @@
 //! Tasks usually have no name of their own and derive one from their service, slot and ID. Names
 //! are compared case-insensitively using [`lower`].
 
+use super::ids::is_valid_id;
 use super::types::task_spec::Runtime;
 use super::types::{Node, NodeRole, Task, TaskSpec};
 
@@ -63,14 +64,25 @@ pub fn node_name(node: &Node) -> String {
     }
 }
 
-/// Returns a node's name for messages, or its ID if it has none. The length is limited, because a
-/// node chooses its own hostname.
+/// Returns a node's name for messages. A node chooses its own hostname, and operators paste the
+/// commands that messages suggest. The ID is therefore returned unless the name is one short word
+/// that neither a shell nor a command reads as something else.
 pub(crate) fn node_display_name(node: &Node) -> String {
-    const CHARS_MAX: usize = 300;
-    match node_name(node).as_str() {
-        "" => node.id.clone(),
-        name => name.chars().take(CHARS_MAX).collect(),
+    const BYTES_MAX: usize = 255;
+    let name = node_name(node);
+    let is_word = name.starts_with(char::is_alphanumeric)
+        && name
+            .chars()
+            .all(|c| c.is_alphanumeric() || "._-".contains(c));
+    if is_word && name.len() <= BYTES_MAX && name != "self" && !is_valid_id(&name) {
+        return name;
     }
+    node.id.clone()
+}
+
+/// Returns whether a character can start a terminal escape, break a line or reorder its text.
+pub(crate) fn is_unprintable(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Lower-cases a name one character at a time.
@@ -117,6 +129,25 @@ mod tests {
             slot,
             node_id: node_id.to_owned(),
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn hostname_cannot_change_a_suggested_command() {
+        let shown = |hostname: &str| {
+            let mut node = Node::default();
+            node.description.get_or_insert_default().hostname = hostname.into();
+            node.id = "id".into();
+            node_display_name(&node)
+        };
+        for plain in ["db", "Web_1.example-a.test", "0123456789ab", "büro"] {
+            assert_eq!(shown(plain), plain);
+        }
+        let (long, other_id) = ("h".repeat(256), crate::api::ids::new_id());
+        for hostile in [
+            "", "a;sh", "a$(sh)", "a b", "--all", "self", &long, &other_id,
+        ] {
+            assert_eq!(shown(hostile), "id", "{hostile}");
         }
     }
 

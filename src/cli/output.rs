@@ -66,9 +66,7 @@ pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Strin
 
 /// Replaces control characters, which could inject terminal escapes or break a table row.
 pub fn sanitize(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect()
+    text.replace(api::naming::is_unprintable, " ")
 }
 
 /// Formats an error chain on one line, omitting causes that an outer message already includes.

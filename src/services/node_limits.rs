@@ -1,12 +1,14 @@
 //! Bounds on the description and the task statuses that a node reports.
 //!
 //! Oversized reports are truncated, not rejected: a rejection ends the node's session, and its
-//! agent would send the same report in every new one. Control characters are removed, because the
+//! agent would send the same report in every new one. No control character is stored, because the
 //! Docker CLI prints these texts to terminals as they are.
 
 use prost::Message;
 
+use crate::api::naming::is_unprintable;
 use crate::api::task::EVICTED_MESSAGE;
+use crate::api::types::generic_resource::Resource;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{NodeDescription, Task, TaskStatus};
 
@@ -24,8 +26,8 @@ const ITEM_OVERHEAD_BYTES: usize = 16;
 /// Ports that a status may list besides an IPv4 and an IPv6 binding for each port of its task.
 const EXTRA_PORTS_MAX: usize = 16;
 
-/// Reduces a description to at most 164 KiB. Returns whether it changed. Labels and other items are
-/// dropped whole, since a shortened one could satisfy a constraint that the original does not.
+/// Reduces a description to at most 164 KiB. Returns whether it shrank. Labels and other items are
+/// dropped whole, since an altered one could satisfy a constraint that the original does not.
 pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
     let bytes = description.encoded_len();
     truncate_name(&mut description.hostname);
@@ -35,22 +37,37 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
     }
     if let Some(engine) = &mut description.engine {
         truncate_name(&mut engine.engine_version);
+        engine
+            .plugins
+            .retain(|plugin| are_printable([&plugin.r#type, &plugin.name]));
         truncate_list(&mut engine.plugins, LIST_BYTES_MAX);
         let mut fits = budget(LABELS_BYTES_MAX);
         let labels = &mut engine.labels;
-        labels.retain(|key, value| fits(key.len() + value.len()));
+        labels.retain(|key, value| are_printable([key, &*value]) && fits(key.len() + value.len()));
     }
     if let Some(resources) = &mut description.resources {
+        resources.generic.retain(|item| match &item.resource {
+            Some(Resource::NamedResourceSpec(named)) => are_printable([&named.kind, &named.value]),
+            Some(Resource::DiscreteResourceSpec(discrete)) => are_printable([&discrete.kind]),
+            None => false,
+        });
         truncate_list(&mut resources.generic, LIST_BYTES_MAX);
     }
     // The issuer must stay, because a root rotation waits for it.
+    let is_escape = |c: char| is_unprintable(c) && !c.is_ascii_whitespace();
     if let Some(tls) = &mut description.tls_info
-        && tls.encoded_len() > INFO_BYTES_MAX
+        && (tls.encoded_len() > INFO_BYTES_MAX
+            || String::from_utf8_lossy(&tls.trust_root).contains(is_escape))
     {
         tls.trust_root = Vec::new();
     }
     let tls = &mut description.tls_info;
     tls.take_if(|tls| tls.encoded_len() > INFO_BYTES_MAX);
+    description.csi_info.retain(|csi| {
+        let segments = csi.accessible_topology.iter().flat_map(|at| &at.segments);
+        let texts = segments.flat_map(|(key, value)| [key, value]);
+        are_printable(texts.chain([&csi.plugin_name, &csi.node_id]))
+    });
     truncate_list(&mut description.csi_info, INFO_BYTES_MAX);
     description.encoded_len() != bytes
 }
@@ -59,7 +76,7 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
 /// what only a manager may say.
 pub(crate) fn truncate_status(status: &mut TaskStatus, task: &Task) {
     truncate_name(&mut status.message);
-    truncate_text(&mut status.err, ERROR_BYTES_MAX, "\n\t");
+    truncate_text(&mut status.err, ERROR_BYTES_MAX);
     if let Some(RuntimeStatus::Container(container)) = &mut status.runtime_status {
         truncate_name(&mut container.container_id);
     }
@@ -79,15 +96,18 @@ pub(crate) fn truncate_status(status: &mut TaskStatus, task: &Task) {
     status.applied_at = task.status().applied_at;
 }
 
-fn truncate_name(name: &mut String) {
-    truncate_text(name, NAME_BYTES_MAX, "");
+/// Bounds a name that a node has chosen.
+pub(crate) fn truncate_name(name: &mut String) {
+    truncate_text(name, NAME_BYTES_MAX);
 }
 
-/// Shortens `text` and removes its control characters, except those in `allowed`.
-fn truncate_text(text: &mut String, bytes_max: usize, allowed: &str) {
-    text.truncate(text.floor_char_boundary(bytes_max));
-    text.retain(|c| !c.is_control() || allowed.contains(c));
-    text.shrink_to_fit();
+/// Shortens `text` and replaces its control characters with spaces.
+fn truncate_text(text: &mut String, bytes_max: usize) {
+    *text = text[..text.floor_char_boundary(bytes_max)].replace(is_unprintable, " ");
+}
+
+fn are_printable<'a>(texts: impl IntoIterator<Item = &'a String>) -> bool {
+    texts.into_iter().all(|text| !text.contains(is_unprintable))
 }
 
 fn truncate_list(items: &mut Vec<impl Message>, bytes_max: usize) {
@@ -235,7 +255,7 @@ pub(crate) mod tests {
         let mut task = Task::default();
         task.endpoint.get_or_insert_default().ports = vec![PortConfig::default(); 1000];
         let mut status = TaskStatus {
-            err: format!("iptables failed:\n\t{}", "reason ".repeat(500)),
+            err: format!("iptables failed: {}", "reason ".repeat(500)),
             ..huge_status((2000, 0))
         };
         let reported = status.clone();
@@ -261,13 +281,55 @@ pub(crate) mod tests {
             ..Default::default()
         };
         truncate_description(&mut description);
-        assert_eq!(description.hostname, "a[2Jb");
+        assert_eq!(description.hostname, "a [2J b");
         let mut status = TaskStatus {
-            message: format!("{EVICTED_MESSAGE}\0"),
+            message: EVICTED_MESSAGE.replace(' ', "\0"),
             err: "a\r\x1b[2J\nb".into(),
             ..Default::default()
         };
         truncate_status(&mut status, &Task::default());
-        assert_eq!((&*status.message, &*status.err), ("", "a[2J\nb"));
+        assert_eq!((&*status.message, &*status.err), ("", "a  [2J b"));
+    }
+
+    /// Each text in turn gets a control character, which `Debug` shows as an escape.
+    #[test]
+    fn no_text_of_a_description_keeps_control_characters() {
+        let mut description = huge_description((1, 1));
+        description.hostname = "x".into();
+        let marker = || "xxx".to_owned();
+        let engine = description.engine.as_mut().unwrap();
+        engine.labels.insert(marker(), marker());
+        engine.plugins[0].r#type = marker();
+        let generic = &mut description.resources.as_mut().unwrap().generic;
+        generic.extend([
+            generic::named(marker(), "v"),
+            generic::discrete(marker(), 1),
+        ]);
+        description.csi_info[0].node_id = marker();
+        description.csi_info[0].accessible_topology = Some(Topology {
+            segments: [(marker(), marker())].into(),
+        });
+        description.tls_info = None;
+        let encoded = description.encode_to_vec();
+        let positions = (0..encoded.len()).filter(|at| encoded[*at] == b'x');
+        let mut checked = 0;
+        for position in positions {
+            let mut encoded = encoded.clone();
+            encoded[position] = 0x1b;
+            // The byte may have been a length instead of text.
+            let Ok(mut hostile) = NodeDescription::decode(&encoded[..]) else {
+                continue;
+            };
+            checked += usize::from(format!("{hostile:?}").contains("\\u{1b}"));
+            truncate_description(&mut hostile);
+            assert!(!format!("{hostile:?}").contains("\\u{1b}"), "{hostile:?}");
+        }
+        assert!(checked >= 30, "{checked}");
+
+        for (root, is_kept) in [("a\r\nb", true), ("\u{9b}", false), ("\u{202e}", false)] {
+            description.tls_info.get_or_insert_default().trust_root = root.into();
+            truncate_description(&mut description);
+            assert_eq!(description.tls_info().trust_root.is_empty(), !is_kept);
+        }
     }
 }

@@ -200,6 +200,18 @@ Reason:   0 of 3 tasks are running; 3 tasks: no suitable node: 3 with less than 
 }
 
 #[tokio::test]
+async fn node_that_never_stops_a_task_is_named_with_a_remedy() {
+    let db = service("db", 1, 0);
+    let mut old = task(&db, 1, TaskState::Running, "worker-4");
+    (old.id, old.desired_state) = ("old".into(), TaskState::Shutdown as i32);
+    let mut new = task(&db, 1, TaskState::Ready, "worker-1");
+    new.desired_state = TaskState::Ready as i32;
+    let fixture = Fixture::new(nodes_with_one_drained(), vec![db], vec![old, new]).await;
+    let text = fixture.explain_task("db1").await;
+    assert!(text.contains("swarmctl node rm --force worker-4"), "{text}");
+}
+
+#[tokio::test]
 async fn simulation_reports_placement_without_writing() {
     let fixture = Fixture::new(nodes_with_one_drained(), vec![], vec![]).await;
     let mut spec = service("db", 5, 1000);

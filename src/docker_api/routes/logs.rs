@@ -123,6 +123,8 @@ impl Format {
         let mut prefix = String::new();
         if self.timestamps {
             let at = message.timestamp.unwrap_or_default();
+            // The node may have sent nanoseconds that are out of range.
+            let at = time::timestamp_from_nanos(time::timestamp_nanos(&at));
             let seconds = time::rfc3339_secs(at.seconds);
             prefix = format!("{}.{:09}Z ", seconds.trim_end_matches('Z'), at.nanos);
         }
@@ -183,8 +185,8 @@ mod tests {
                 task_id: "t".into(),
             }),
             timestamp: Some(prost_types::Timestamp {
-                seconds: 1,
-                nanos: 500,
+                seconds: 2,
+                nanos: 500 - 1_000_000_000,
             }),
             stream: LogStream::Stderr.into(),
             data: b"hello\n".to_vec(),

@@ -20,9 +20,9 @@ use super::queue::{Key, Queue, Wait};
 use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key, awaits_start};
 use crate::api::admin::NetworkStatus;
 use crate::api::network;
-use crate::identity::auth::audit::warn_limited;
 use crate::api::task::RUNNING;
 use crate::api::types::{Cluster, Network, Node, Service};
+use crate::identity::auth::audit::warn_limited;
 use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObject};
 
 /// Maximum number of objects per plan, which bounds its memory and the time to compute it.

@@ -321,7 +321,12 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
             return SignOutcome::Deferred;
         }
         Err(SignError::Rejected(err)) => {
-            warn_limited!(node_id, node_id, reason = err, "certificate request rejected");
+            warn_limited!(
+                node_id,
+                node_id,
+                reason = err,
+                "certificate request rejected"
+            );
             (State::Failed, err, Vec::new())
         }
     };

@@ -18,6 +18,7 @@ use crate::api::types::*;
 use crate::api::{ids, network, pair, task, time};
 use crate::identity::Caller;
 use crate::services::allocator::parse_address;
+use crate::services::node_limits::truncate_name;
 use crate::storage::{By, Tx};
 
 /// Maximum number of attachments per node, which bounds what one worker can add to the store.
@@ -30,7 +31,8 @@ impl ResourceAllocator for ControlService {
         request: Request<AttachNetworkRequest>,
     ) -> Result<Response<AttachNetworkResponse>, Status> {
         let node_id = Caller::of(&request)?.node_id;
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        truncate_name(&mut request.container_id);
         let attachment_id = self.update(|tx| attach(tx, node_id, request)).await?;
         Ok(Response::new(AttachNetworkResponse { attachment_id }))
     }

@@ -320,7 +320,10 @@ impl ActiveTerm {
             }
             self.node_changes.charge(&holder, 1);
             if registration.is_truncated {
-                tracing::warn!(node_id, "node description is too large; truncated it");
+                tracing::warn!(
+                    node_id,
+                    "dropped oversized or unprintable parts of a node description"
+                );
             }
         }
         // If two processes share the node's identity, the stored address and description are kept.

@@ -241,6 +241,9 @@ fn explain_start_delay(
             old.id,
             naming::node_display_name(&node)
         );
+        let remedy = "if that outlasts the stop grace period, restart the node or remove it";
+        let help = format!("{remedy} (swarmctl node rm --force {})", node.id);
+        explanation.help.push(help);
     } else if !remaining.is_zero() {
         explanation.summary = format!(
             "waiting for the restart delay of {}: {} s left",

@@ -122,14 +122,20 @@ pub(crate) fn request_replacement(tx: &mut Tx) -> Result<(), StoreError> {
 fn may_replace_exposed(view: &ReadTx, now: i64) -> Result<bool, StoreError> {
     let rotation = Rotation::of(view.get::<Resource>(RECORD_ID)?.as_deref());
     let earliest = now.saturating_sub_unsigned(ABSENCE_MAX.as_secs());
-    let latest = rotation.unix_seconds.saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
+    let latest = rotation
+        .unix_seconds
+        .saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
     let is_awaited = |node: &Node| {
         let away_since = node.meta().updated_at.unwrap_or_default().seconds;
         is_docker_engine(node)
             && node.status().state() != node_status::State::Ready
             && (earliest..latest).contains(&away_since)
     };
-    Ok(rotation.exposed_keys > 0 && !view.find::<Node>(By::All)?.iter().any(|node| is_awaited(node)))
+    Ok(rotation.exposed_keys > 0
+        && !view
+            .find::<Node>(By::All)?
+            .iter()
+            .any(|node| is_awaited(node)))
 }
 
 /// Rotates the keys if they are due at Unix time `now`. Returns the new Lamport clock, or `None` if
@@ -287,8 +293,7 @@ mod tests {
     async fn rotations_from(store: &TestStore, start: i64) -> Vec<i64> {
         let mut rotations = Vec::new();
         for seconds in (0..1800).step_by(10) {
-            let rotated =
-                rotate_if_due(store, "c", start + seconds, Duration::ZERO);
+            let rotated = rotate_if_due(store, "c", start + seconds, Duration::ZERO);
             rotations.extend(rotated.await.unwrap().map(|_| seconds));
         }
         rotations

@@ -210,6 +210,22 @@ async fn worker_takes_at_most_half_of_a_network() {
     assert_eq!(attach("m1", &[]).await, "OK");
 }
 
+#[tokio::test]
+async fn attachment_stores_no_control_characters() {
+    let env = Fixture::new();
+    env.put([small_network()]).await;
+    env.put([node("w1", Worker, Ready)]).await;
+    let mut request = attach_request(&[]);
+    request.container_id = "a\u{9b}b".into();
+    request.config.as_mut().unwrap().aliases = strings(&["\u{9b}"]);
+    ok(env.control.attach_network(from_node("w1", request)).await);
+    let stored = format!("{:?}", env.all::<Task>());
+    assert!(
+        stored.contains("\"a b\"") && !stored.contains("\\u{9b}"),
+        "{stored}"
+    );
+}
+
 // A worker can hold back the body of an authorized call until after its removal.
 #[tokio::test]
 async fn removed_worker_cannot_attach() {
