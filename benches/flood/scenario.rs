@@ -114,8 +114,6 @@ async fn join(manager: &Swarmd, token: &str, count: usize) -> Result<Fleet> {
         name: new_id(),
         join_addr: manager.remote(),
         join_token: token.to_owned(),
-        plan: Default::default(),
-        capacity: Default::default(),
     };
     Fleet::start(config, |_| {}).await
 }

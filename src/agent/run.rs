@@ -294,7 +294,7 @@ mod tests {
             AgentConfig {
                 state_file: None,
                 broker,
-                executor: Executor::Sim(Arc::default()),
+                executor: Executor::Sim,
                 description: self.description.subscribe(),
                 fail_if_untrusted: false,
             }

@@ -245,7 +245,6 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
-    use crate::agent::exec::sim::Plan;
     use crate::agent::testutil::{remove, update};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -253,14 +252,17 @@ mod tests {
     /// A simulated node with a manual clock and a log of its reports.
     struct Node {
         tasks: Tasks,
+        /// The container labels of the tasks that `set_desired` assigns.
+        labels: &'static [(&'static str, &'static str)],
         now: Instant,
         reported: RefCell<Vec<String>>,
     }
 
     impl Node {
-        fn new(settings: &[&str]) -> Node {
+        fn new(labels: &'static [(&'static str, &'static str)]) -> Node {
             Node {
-                tasks: Tasks::new(Executor::Sim(Plan::with_settings(settings).unwrap().into())),
+                tasks: Tasks::new(Executor::Sim),
+                labels,
                 now: Instant::now(),
                 reported: RefCell::default(),
             }
@@ -282,7 +284,8 @@ mod tests {
         }
 
         fn set_desired(&mut self, id: &str, desired: TaskState) -> String {
-            self.assign(AssignmentKind::Incremental, vec![update(id, desired, &[])]);
+            let change = update(id, desired, self.labels);
+            self.assign(AssignmentKind::Incremental, vec![change]);
             self.take_reports()
         }
 
@@ -322,7 +325,12 @@ mod tests {
     #[test]
     fn timed_steps_are_interrupted_by_new_desired_state() {
         // A task prepares for 2 s, runs for 5 s and exits with code 3. A shutdown takes 1 s.
-        let mut node = Node::new(&["prepare=2s", "run=5s", "exit=3", "stop=1s"]);
+        let mut node = Node::new(&[
+            ("sim.prepare", "2s"),
+            ("sim.run", "5s"),
+            ("sim.exit", "3"),
+            ("sim.stop", "1s"),
+        ]);
         assert_eq!(node.set_desired("a", TaskState::Running), "a PREPARING");
         assert_eq!(node.set_desired("b", TaskState::Running), "b PREPARING");
         assert_eq!(node.advance_clock(SECOND), "");
@@ -366,7 +374,7 @@ mod tests {
 
     #[test]
     fn desired_state_never_moves_backwards() {
-        let mut node = Node::new(&["stop=1s"]);
+        let mut node = Node::new(&[("sim.stop", "1s")]);
         node.set_desired("a", TaskState::Running);
         node.set_desired("a", TaskState::Shutdown);
         node.set_desired("a", TaskState::Running);
@@ -374,8 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn labels_override_the_plan() {
-        let mut node = Node::new(&["run=1m"]);
+    fn other_labels_are_ignored() {
+        let mut node = Node::new(&[]);
         let labels = [("sim.run", "2s"), ("sim.exit", "3"), ("color", "red")];
         let change = update("a", TaskState::Running, &labels);
         node.assign(AssignmentKind::Incremental, vec![change]);

@@ -1,8 +1,8 @@
 //! Simulated nodes for load tests, many in one process.
 //!
 //! Each node has its own certificate, connection and session, so managers treat it as a real one.
-//! Its tasks are simulated by [`crate::agent::exec::sim`]. Nothing is stored on disk and
-//! certificates are not renewed, so a fleet is short-lived.
+//! Its tasks are simulated by [`Executor::Sim`]. Nothing is stored on disk and certificates are not
+//! renewed, so a fleet is short-lived.
 
 use std::sync::Arc;
 
@@ -14,10 +14,8 @@ use tokio::sync::watch;
 use super::remotes::{NodeDialer, NodeManagers};
 use crate::agent::connect::Broker;
 use crate::agent::exec::Executor;
-use crate::agent::exec::sim::{self, Capacity, Plan};
 use crate::agent::remotes::{Remote, SharedRemotes};
 use crate::agent::{Agent, AgentConfig};
-use crate::api::ids;
 use crate::api::types::NodeDescription;
 use crate::api::types::node_spec::Availability;
 use crate::identity::enroll::join::{self, JoinCredential};
@@ -29,8 +27,6 @@ const MAX_CONCURRENT_JOINS: usize = 32;
 /// Retries of a failed join, one per second. A node that gives up aborts the whole fleet, so the
 /// retries must outlast an election.
 const JOIN_RETRY: ConstantBuilder = ConstantBuilder::new().with_max_times(10);
-/// The engine label that [`Fleet::reconnect`] changes.
-const ROUND_LABEL: &str = "sim.round";
 
 pub struct FleetConfig {
     pub count: usize,
@@ -39,9 +35,6 @@ pub struct FleetConfig {
     /// A manager, `HOST[:PORT]`.
     pub join_addr: String,
     pub join_token: String,
-    /// The behaviour of the simulated tasks.
-    pub plan: Plan,
-    pub capacity: Capacity,
 }
 
 /// Running simulated nodes.
@@ -52,7 +45,6 @@ pub struct Fleet {
 struct SimNode {
     id: String,
     agent: Agent,
-    description: watch::Sender<NodeDescription>,
 }
 
 impl Fleet {
@@ -90,17 +82,6 @@ impl Fleet {
         self.nodes.iter().map(|node| node.id.as_str())
     }
 
-    /// Makes all nodes reopen their sessions at once, by changing their node descriptions.
-    pub fn reconnect(&self) {
-        let round = ids::new_id();
-        for node in &self.nodes {
-            node.description.send_modify(|description| {
-                let labels = &mut description.engine.get_or_insert_default().labels;
-                labels.insert(ROUND_LABEL.to_owned(), round.clone());
-            });
-        }
-    }
-
     /// Closes all sessions. The managers mark the nodes down after the heartbeat timeout.
     pub async fn stop(self) {
         // An agent that has already failed counts as stopped.
@@ -129,25 +110,21 @@ impl JoinContext<'_> {
         } else {
             SharedRemotes::new(self.first_node_remotes.list())
         };
-        let description = watch::Sender::new(NodeDescription {
+        let (_, description) = watch::channel(NodeDescription {
             hostname: name.clone(),
             tls_info: Some(security.current().tls_info()),
-            ..sim::describe(self.config.capacity)
+            ..Executor::Sim.describe()
         });
         let id = security.current().node_id().to_owned();
         let agent = Agent::start(AgentConfig {
             state_file: None,
             broker: Broker::remote_only(remotes, Arc::new(NodeDialer(security))),
-            executor: Executor::Sim(Arc::new(self.config.plan.clone())),
-            description: description.subscribe(),
+            executor: Executor::Sim,
+            description,
             fail_if_untrusted: false,
         });
         agent.ready().await.with_context(failure)?;
-        Ok(SimNode {
-            id,
-            agent,
-            description,
-        })
+        Ok(SimNode { id, agent })
     }
 
     async fn identity(&self) -> anyhow::Result<Arc<SecurityConfig>> {

@@ -2,7 +2,7 @@
 
 pub(super) mod output;
 pub(super) mod process;
-pub mod sim;
+mod sim;
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::machine::{Step, TaskError};
 use crate::api::types::{ContainerStatus, NodeDescription, Resources, Task};
 use output::Output;
 use process::{ProcessTask, Supervisors};
-use sim::{Capacity, Plan, SimTask};
+use sim::SimTask;
 
 /// The plugins of the process executor, sorted by type and name. Without a `Log` entry, the
 /// scheduler would allow any log driver.
@@ -23,21 +23,23 @@ const PROCESS_PLUGINS: &[(&str, &str)] = &[
     ("Network", "host"),
 ];
 
-/// The way in which a node runs tasks.
-#[derive(Debug, Clone)]
+/// The way in which a node runs tasks. The descriptions are the help of `swarmd --executor`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Executor {
-    /// Runs no tasks, and advertises a plugin that makes the scheduler avoid the node.
+    /// Run no tasks
+    #[default]
     None,
-    /// Runs tasks whose image is `host` as child processes.
+    /// Run tasks whose image is `host` as child processes, without isolation
     Process,
-    /// Simulates tasks.
-    Sim(Arc<Plan>),
+    /// Simulate tasks
+    Sim,
 }
 
 impl Executor {
     /// Describes a node with this executor, except for its TLS info.
     pub(crate) fn describe(&self) -> NodeDescription {
         match self {
+            // This plugin makes the scheduler avoid the node.
             Executor::None => NodeDescription {
                 resources: Some(Resources::default()),
                 engine: Some(host::engine(&[("Executor", "none")])),
@@ -47,7 +49,7 @@ impl Executor {
                 engine: Some(host::engine(PROCESS_PLUGINS)),
                 ..host::describe()
             },
-            Executor::Sim(_) => sim::describe(Capacity::default()),
+            Executor::Sim => sim::describe(),
         }
     }
 
@@ -56,9 +58,7 @@ impl Executor {
         let runner = match self {
             Executor::None => Err("this node runs no tasks".to_owned()),
             Executor::Process => ProcessTask::new(task).map(Runner::Process),
-            Executor::Sim(plan) => SimTask::new(task, plan)
-                .map(Runner::Sim)
-                .map_err(|error| error.to_string()),
+            Executor::Sim => SimTask::new(task).map(Runner::Sim),
         };
         runner.unwrap_or_else(Runner::Rejected)
     }

@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use rustix::process::{Resource, getrlimit};
 
-use crate::requests::{BULK_CONCURRENCY, Control, LEADER_TIMEOUT, join_tokens, manager_statuses};
+use crate::requests::{Control, LEADER_TIMEOUT, join_tokens, manager_statuses};
 use crate::timing::retry;
-use swarm_manager::agent::exec::sim::{Capacity, Plan};
 use swarm_manager::api::types::RemoveNodeRequest;
 use swarm_manager::cli::connect::{DEFAULT_SOCKET, control_socket};
 use swarm_manager::cli::output::{Format, print_line};
@@ -17,20 +16,14 @@ use swarm_manager::node::simulated::{Fleet, FleetConfig};
 /// File descriptors needed besides one connection per node.
 const SPARE_FILES: u64 = 200;
 const NODES_PER_PROGRESS_LINE: usize = 1000;
+const CONCURRENT_REMOVALS: usize = 64;
 
 const EXAMPLES: &str = "\
 Examples:
   swarm-bench agents 1000
       add 1,000 nodes to the manager on this machine, and remove them at Ctrl-C
   swarm-bench agents 500 --join-addr 10.0.0.5 --join-token SWMTKN-1-...
-      join from another machine; afterwards the nodes are listed as down until `swarmctl node prune`
-  swarm-bench agents 200 --sim 'prepare=uniform(1s,20s)' --sim 'run=exp(1h)' --sim fail.run=0.2
-      slow tasks that sometimes fail; a container label such as sim.run=5m overrides a setting
-  swarm-bench agents 2000 --reconnect 1m
-      every minute all nodes drop their sessions at once, as after the loss of a leader
-
-Settings of --sim: prepare, start, run, stop (2s, uniform(1s,3s), exp(10s); run=infinite), exit (code),
-fail.prepare, fail.start, fail.run (0 to 1), seed.";
+      join from another machine; afterwards the nodes are listed as down until `swarmctl node prune`";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -50,24 +43,9 @@ pub struct AgentsArgs {
     /// Hostname prefix
     #[arg(long, default_value = "sim")]
     name: String,
-    /// Simulated task behaviour; repeatable. By default tasks start at once and run until stopped
-    #[arg(long, value_name = "KEY=VALUE")]
-    sim: Vec<String>,
-    /// CPUs per node
-    #[arg(long, default_value_t = Capacity::default().cpus)]
-    cpus: u32,
-    /// Memory of each node in GiB
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(i64).range(1..=1 << 20))]
-    memory: i64,
-    /// Interval at which all nodes reconnect simultaneously
-    #[arg(long, value_parser = humantime::parse_duration)]
-    reconnect: Option<Duration>,
-    /// Exit after this duration
-    #[arg(long, value_parser = humantime::parse_duration)]
-    duration: Option<Duration>,
 }
 
-/// Runs the nodes until `shutdown` completes or the requested duration elapses.
+/// Runs the nodes until `shutdown` completes.
 pub async fn run(
     format: Format,
     args: AgentsArgs,
@@ -79,7 +57,6 @@ pub async fn run(
         files_needed <= limit,
         "the nodes need {files_needed} open files, but the limit is {limit}; raise it with `ulimit -n`"
     );
-    let plan = Plan::with_settings(&args.sim)?;
     let uses_control_socket = args.join_addr.is_none();
     let (join_addr, join_token) = match args.join_addr.zip(args.join_token) {
         Some(target) => target,
@@ -96,11 +73,6 @@ pub async fn run(
         name: args.name,
         join_addr,
         join_token,
-        plan,
-        capacity: Capacity {
-            cpus: args.cpus,
-            memory_bytes: args.memory << 30,
-        },
     };
     let start = Instant::now();
     let fleet = Fleet::start(config, |ready| {
@@ -110,11 +82,7 @@ pub async fn run(
     })
     .await?;
     report_ready(format, args.count, start.elapsed())?;
-    tokio::select! {
-        result = shutdown => result?,
-        () = tokio::time::sleep(args.duration.unwrap_or(Duration::MAX)) => {}
-        () = reconnect_every(&fleet, args.reconnect.unwrap_or(Duration::MAX)) => {}
-    }
+    shutdown.await?;
     let ids: Vec<String> = fleet.node_ids().map(str::to_owned).collect();
     fleet.stop().await;
     if uses_control_socket {
@@ -134,13 +102,6 @@ fn report_ready(format: Format, count: u64, elapsed: Duration) -> anyhow::Result
     })
 }
 
-async fn reconnect_every(fleet: &Fleet, period: Duration) {
-    loop {
-        tokio::time::sleep(period).await;
-        fleet.reconnect();
-    }
-}
-
 /// Returns the leader's remote API address.
 async fn leader_addr(control: &Control) -> anyhow::Result<String> {
     retry(LEADER_TIMEOUT, async || {
@@ -153,7 +114,7 @@ async fn leader_addr(control: &Control) -> anyhow::Result<String> {
 
 async fn remove_nodes(socket: &Path, ids: Vec<String>) -> anyhow::Result<()> {
     let control = Control::new(control_socket(socket).await?);
-    for chunk in ids.chunks(BULK_CONCURRENCY) {
+    for chunk in ids.chunks(CONCURRENT_REMOVALS) {
         let removals = chunk.iter().map(|id| {
             let mut control = control.clone();
             let request = RemoveNodeRequest {

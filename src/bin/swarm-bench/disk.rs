@@ -18,20 +18,15 @@ pub struct DiskSpeed {
 }
 
 impl DiskSpeed {
-    /// Measures the file system that holds `dir`.
-    pub fn measure(dir: &Path, duration: Duration) -> anyhow::Result<DiskSpeed> {
-        let calibration = sync_rate(dir, duration)
+    /// Measures the file system that holds `dir`, for one second.
+    pub fn measure(dir: &Path) -> anyhow::Result<DiskSpeed> {
+        let calibration = sync_rate(dir, Duration::from_secs(1))
             .with_context(|| format!("cannot measure the disk under {}", dir.display()))?;
         Ok(DiskSpeed {
             syncs_per_second: calibration.syncs_per_second,
             median_us: calibration.median.as_micros() as u64,
             p99_us: calibration.p99.as_micros() as u64,
         })
-    }
-
-    /// Takes the short measurement that precedes a benchmark.
-    pub fn measure_briefly(dir: &Path) -> anyhow::Result<DiskSpeed> {
-        DiskSpeed::measure(dir, Duration::from_secs(1))
     }
 
     /// Prints the disk speed with a benchmark's result, which is `text` or `json` depending on

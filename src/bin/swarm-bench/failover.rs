@@ -28,7 +28,7 @@ pub struct FailoverArgs {
 pub async fn run(format: Format, args: FailoverArgs) -> anyhow::Result<()> {
     let FailoverArgs { managers, runs, .. } = args;
     args.cluster.isolate_if_engine()?;
-    let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
+    let disk = DiskSpeed::measure(&args.cluster.dir)?;
     let mut cluster = Cluster::start(&args.cluster, managers).await?;
     let mut outages = Vec::new();
     for run in 1..=runs {

@@ -1,10 +1,8 @@
 //! Control API requests that several benchmarks send.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
-use futures::StreamExt as _;
-use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::timing::retry;
@@ -16,8 +14,6 @@ pub type Control = ControlClient<Channel>;
 
 /// Time allowed for a cluster to elect a leader and serve requests.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Number of requests in flight while objects are created or removed outside a measurement.
-pub const BULK_CONCURRENCY: usize = 64;
 
 /// Returns annotations that hold only a name.
 pub fn named(name: impl Into<String>) -> Option<Annotations> {
@@ -53,39 +49,15 @@ pub async fn manager_statuses(mut control: Control) -> anyhow::Result<Vec<Manage
     Ok(nodes.filter_map(|node| node.manager_status).collect())
 }
 
-/// Creates a uniquely named config and returns its ID.
-pub async fn create_config(control: &mut Control, data: Vec<u8>) -> tonic::Result<String> {
+/// Creates a uniquely named config.
+pub async fn create_config(control: &mut Control, data: Vec<u8>) -> tonic::Result<()> {
     let spec = Some(ConfigSpec {
         annotations: named(format!("bench-{}", new_id())),
         data,
         ..Default::default()
     });
-    let response = control.create_config(CreateConfigRequest { spec }).await?;
-    Ok(response.into_inner().config.unwrap_or_default().id)
-}
-
-/// Creates `count` configs and returns the latencies. A failure cancels `stop`, and once `stop` is
-/// cancelled no further request starts. Even then, the IDs of the created configs are appended to
-/// `ids`, so that the caller can remove them.
-pub async fn create_configs(
-    control: &Control,
-    count: usize,
-    data: &[u8],
-    concurrency: usize,
-    stop: &CancellationToken,
-    ids: &mut Vec<String>,
-) -> anyhow::Result<Vec<Duration>> {
-    let numbers = (0..count).take_while(|_| !stop.is_cancelled());
-    let writes = futures::stream::iter(numbers).map(async |_| {
-        let start = Instant::now();
-        let id = create_config(&mut control.clone(), data.to_vec()).await;
-        (id.inspect_err(|_| stop.cancel()), start.elapsed())
-    });
-    let (results, latencies): (Vec<_>, Vec<_>) = writes.buffer_unordered(concurrency).unzip().await;
-    ids.extend(results.iter().flatten().cloned());
-    results.into_iter().try_for_each(|id| id.map(drop))?;
-    anyhow::ensure!(!stop.is_cancelled(), "stopped: nothing was measured");
-    Ok(latencies)
+    control.create_config(CreateConfigRequest { spec }).await?;
+    Ok(())
 }
 
 /// Adds about `total_bytes` of incompressible configs to the store.

@@ -24,7 +24,9 @@ const SERVICES_PER_POLL: usize = 50;
 
 /// A running cluster with simulated nodes. Dropping it kills its processes and removes its state.
 pub struct Testbed {
-    node_processes: Vec<NodeProcess>,
+    /// The `swarm-bench agents` process, which is killed when dropped.
+    agents: Option<Child>,
+    pub node_count: u64,
     pub cluster: Cluster,
     /// The leader's index in `cluster.managers`, as of the last [`Self::connect_to_leader`].
     pub leader_position: usize,
@@ -32,12 +34,6 @@ pub struct Testbed {
     pub control: Control,
     /// The timeout of each wait.
     timeout: Duration,
-}
-
-/// A `swarm-bench agents` process, which is killed when dropped.
-struct NodeProcess {
-    process: Child,
-    node_count: u64,
 }
 
 impl Testbed {
@@ -50,7 +46,8 @@ impl Testbed {
         let cluster = Cluster::start(args, managers).await?;
         let leader_position = cluster.wait_healthy().await?;
         Ok(Testbed {
-            node_processes: Vec::new(),
+            agents: None,
+            node_count: 0,
             control: cluster.managers[leader_position].control().await?,
             cluster,
             leader_position,
@@ -77,13 +74,12 @@ impl Testbed {
         self.connect_to_leader(self.cluster.managers.len()).await
     }
 
-    /// Starts simulated nodes in one new process and waits until all of them have a session.
+    /// Starts the simulated nodes and waits until all of them have a session. Call it only once.
     pub async fn add_nodes(&mut self, node_count: u64) -> anyhow::Result<()> {
         // Unlike the program's path, this link stays valid if the program is rebuilt during a run.
         let mut process = Command::new("/proc/self/exe")
             .arg0("swarm-bench")
             .args(["agents", &node_count.to_string()])
-            .arg(format!("--name=sim{}-", self.node_processes.len()))
             .arg(format!("--join-addr={}", self.leader().addr))
             .env("SWARM_JOIN_TOKEN", join_tokens(&self.control).await?.worker)
             .stdin(Stdio::null())
@@ -97,32 +93,15 @@ impl Testbed {
             .await
             .context("timed out waiting for the simulated nodes")??;
         ensure!(ready_line.is_some(), "the simulated nodes did not start");
-        self.node_processes.push(NodeProcess {
-            process,
-            node_count,
-        });
+        self.agents = Some(process);
+        self.node_count = node_count;
         Ok(())
-    }
-
-    /// Kills the nodes started by the last [`Self::add_nodes`].
-    pub fn kill_newest_nodes(&mut self) {
-        self.node_processes.pop();
-    }
-
-    pub fn node_count(&self) -> u64 {
-        self.node_processes
-            .iter()
-            .map(|nodes| nodes.node_count)
-            .sum()
     }
 
     /// Returns the CPU time used by the load generator: this process and the simulated nodes.
     pub fn generator_cpu(&self) -> anyhow::Result<Duration> {
-        let node_pids = self
-            .node_processes
-            .iter()
-            .filter_map(|nodes| nodes.process.id());
-        node_pids
+        let agents_pid = self.agents.iter().filter_map(Child::id);
+        agents_pid
             .chain([std::process::id()])
             .map(|pid| Ok(Usage::of_process(pid)?.cpu))
             .sum()

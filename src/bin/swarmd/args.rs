@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 
+use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::network::NetworkConfig;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::cli::connect::DEFAULT_SOCKET;
@@ -137,17 +138,6 @@ impl LogLevel {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum ExecutorName {
-    /// Run no tasks
-    #[default]
-    None,
-    /// Run tasks whose image is `host` as child processes, without isolation
-    Process,
-    /// Simulate tasks
-    Sim,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum GossipMode {
     /// Listen unless an Engine of this cluster runs on this host
     #[default]
@@ -233,10 +223,7 @@ pub struct NodeFlags {
     pub listen_ui: Option<std::net::SocketAddr>,
     /// How swarmd itself runs tasks, for development and tests; Docker Engines run the containers
     #[arg(long, value_enum, default_value_t)]
-    pub executor: ExecutorName,
-    /// Task behaviour for --executor sim, such as run=exp(10m) or fail.start=0.1; repeatable
-    #[arg(long, value_name = "KEY=VALUE", hide = true)]
-    pub sim: Vec<String>,
+    pub executor: Executor,
     /// Initial availability: active, pause or drain
     #[arg(long, default_value = "active", value_parser = availability)]
     pub availability: Availability,
@@ -368,7 +355,7 @@ mod tests {
     /// A packaged host leaves `--executor` at its default, so no listed flag may depend on it.
     #[test]
     fn help_lists_only_flags_that_a_packaged_host_can_use() {
-        assert!(Cli::parse_from(["swarmd"]).node.executor == ExecutorName::None);
+        assert!(Cli::parse_from(["swarmd"]).node.executor == Executor::None);
         let command = Cli::command();
         let listed = command.get_arguments().filter(|flag| !flag.is_hide_set());
         for flag in listed.filter(|flag| flag.get_id() != "executor") {

@@ -165,15 +165,20 @@ mod tests {
     #[test]
     fn flags_override_the_file() {
         let text = "state-dir = '/file'\nelection-tick = 20\nlog-json = true\n\
-                    autolock = false\nsim = ['a=1', 'b=2']";
+                    autolock = false\ndefault-addr-pool = ['10.1.0.0/16', '10.2.0.0/16']";
+        let pools = |node: &args::NodeFlags| {
+            format!("{:?}", node.network.config().unwrap().default_address_pool)
+        };
         let node = parse("", text).unwrap().node;
         assert_eq!(node.state_dir, Path::new("/file"));
-        assert_eq!(node.sim, ["a=1", "b=2"]);
+        assert_eq!(pools(&node), "[10.1.0.0/16, 10.2.0.0/16]");
         assert!(node.log_json);
 
-        let node = parse("-d /flag --sim c=3 --log-json", text).unwrap().node;
+        let node = parse("-d /flag --default-addr-pool 10.3.0.0/16 --log-json", text)
+            .unwrap()
+            .node;
         assert_eq!(node.state_dir, Path::new("/flag"));
-        assert_eq!(node.sim, ["c=3"]);
+        assert_eq!(pools(&node), "[10.3.0.0/16]");
         assert_eq!(node.election_tick, 20);
     }
 

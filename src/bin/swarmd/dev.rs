@@ -8,8 +8,9 @@ use anyhow::Context as _;
 use clap::Parser;
 use tokio_util::sync::CancellationToken;
 
-use crate::args::{Cli, ExecutorName, NodeFlags};
+use crate::args::{Cli, NodeFlags};
 use crate::settings::node_config;
+use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::list;
 use swarm_manager::api::types::ListClustersRequest;
 use swarm_manager::docker_api::LocalNode;
@@ -36,7 +37,7 @@ pub async fn run(
     let socket = socket.unwrap_or_else(|| state_dir.join("control.sock"));
     let mut flags: NodeFlags = Cli::parse_from(["swarmd"]).node;
     flags.state_dir = state_dir;
-    flags.executor = ExecutorName::Process;
+    flags.executor = Executor::Process;
     flags.listen_control_api = socket.clone();
     flags.listen_addr = format!("127.0.0.1:{}", free_port(DEFAULT_REMOTE_PORT)?);
     let ui = SocketAddr::from(([127, 0, 0, 1], free_port(UI_PORT)?));

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-use crate::args::{BackupFlags, ExecutorName, GossipMode, NodeFlags};
-use swarm_manager::agent::exec::Executor;
-use swarm_manager::agent::exec::sim::Plan;
+use crate::args::{BackupFlags, GossipMode, NodeFlags};
 use swarm_manager::docker_api::{ListenAddress, ListenerSetting};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
@@ -67,9 +65,6 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     if flags.join_token.is_some() && flags.join_addr.is_none() {
         bail!("--join-token needs --join-addr: the address of a manager of the cluster");
     }
-    if !flags.sim.is_empty() && flags.executor != ExecutorName::Sim {
-        bail!("--sim needs --executor sim");
-    }
     let mut addresses = HashSet::new();
     for ListenerSetting { address, scope, .. } in &flags.listen_docker_api {
         if !addresses.insert(address.to_string()) {
@@ -93,8 +88,7 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
         bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
     }
-    flags.network.config()?;
-    executor(flags).map(drop)
+    flags.network.config().map(drop)
 }
 
 /// Builds the node's configuration. The caller must fill in `backups` and `keys`.
@@ -115,7 +109,7 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         listen_remote,
         availability: flags.availability,
         network: flags.network.config()?,
-        executor: executor(&flags)?,
+        executor: flags.executor,
         state_dir: flags.state_dir,
         join_addr: flags.join_addr,
         join_token: flags.join_token,
@@ -150,14 +144,6 @@ fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
         command: flags.backup_command,
         keep: flags.backup_keep.get(),
         passphrase_file: flags.backup_passphrase_file.map(absolute).transpose()?,
-    })
-}
-
-fn executor(flags: &NodeFlags) -> anyhow::Result<Executor> {
-    Ok(match flags.executor {
-        ExecutorName::None => Executor::None,
-        ExecutorName::Process => Executor::Process,
-        ExecutorName::Sim => Executor::Sim(Plan::with_settings(&flags.sim)?.into()),
     })
 }
 

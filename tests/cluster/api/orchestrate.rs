@@ -127,7 +127,7 @@ impl Drop for Agents {
 
 #[test]
 fn simulated_nodes_join_and_leave() {
-    let manager = Swarmd::start(&["--executor", "sim", "--sim", "exit=3", "--sim", "run=1ms"]);
+    let manager = Swarmd::start(&["--executor", "sim"]);
     let agents = bench()
         .args(["agents", "5", "--name", "extra", "--socket"])
         .arg(manager.socket())
@@ -148,7 +148,6 @@ fn simulated_nodes_join_and_leave() {
     };
     assert_eq!(node_count(), 6, "five simulated nodes and the manager");
 
-    // The manager's flags make its own tasks exit immediately. Other tasks keep running.
     let service = [
         "service",
         "create",
@@ -169,8 +168,7 @@ fn simulated_nodes_join_and_leave() {
             .map(|task| task["state"].clone())
             .collect();
         let running_count = states.iter().filter(|state| *state == "RUNNING").count();
-        let has_failed = states.iter().any(|state| *state == "FAILED");
-        (running_count == 5 && has_failed)
+        (running_count == 6)
             .then_some(())
             .ok_or(format!("{states:?}"))
     });

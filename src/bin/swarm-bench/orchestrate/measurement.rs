@@ -98,7 +98,7 @@ impl Stopwatch {
         Ok(Measurement {
             work,
             tasks,
-            nodes: testbed.node_count(),
+            nodes: testbed.node_count,
             seconds,
             cpu_seconds: after.cpu.saturating_sub(before.cpu).as_secs_f64(),
             peak_rss_mb: after.peak_rss_mb,

@@ -35,12 +35,8 @@ enum Workload {
     Lifecycle,
     /// Update 50 tasks one at a time, and report the average time per task
     Step,
-    /// Reschedule after 10 of 100 nodes fail, with 10,000 tasks
-    NodeFailure,
     /// As `create`, with the tasks attached to an overlay network
     Overlay,
-    /// Start 10,000 replicas on 10 nodes
-    Dense,
     /// Start 30,000 replicas on 1,000 nodes
     Wide,
     /// Start 2,000 small services with overlays, ports and secrets: 5,000 tasks on 100 nodes
@@ -63,9 +59,7 @@ impl Workload {
             Self::Crowd | Self::ConfigList => 0,
             Self::Step => 50,
             Self::Mix | Self::Services => 5_000,
-            Self::Create | Self::Lifecycle | Self::NodeFailure | Self::Overlay | Self::Dense => {
-                10_000
-            }
+            Self::Create | Self::Lifecycle | Self::Overlay => 10_000,
             Self::Wide => 30_000,
             Self::NewLeader => 100_000,
             Self::Million => 1_000_000,
@@ -74,7 +68,6 @@ impl Workload {
 
     fn default_nodes(self) -> u64 {
         match self {
-            Self::Dense => 10,
             Self::Wide | Self::NewLeader => 1_000,
             Self::Crowd | Self::Million => 10_000,
             _ => 100,
@@ -87,7 +80,7 @@ impl Workload {
 pub struct OrchestrateArgs {
     /// Workloads to run, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
-    #[arg(default_value = "lifecycle,step,node-failure,overlay,dense,wide,mix")]
+    #[arg(default_value = "lifecycle,step,overlay,wide,mix")]
     work: Vec<Workload>,
     /// Multiply the default sizes by this factor
     #[arg(long, default_value_t = 1.0)]
@@ -117,7 +110,7 @@ pub async fn run(format: Format, args: OrchestrateArgs) -> anyhow::Result<()> {
         "--scale must be above 0 and at most 10"
     );
     args.cluster.isolate_if_engine()?;
-    let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
+    let disk = DiskSpeed::measure(&args.cluster.dir)?;
     let mut rows = Vec::new();
     for workload in &args.work {
         rows.extend(measure(*workload, &args).await?);
@@ -139,12 +132,9 @@ async fn measure(workload: Workload, args: &OrchestrateArgs) -> anyhow::Result<V
     let testbed = Testbed::start(&args.cluster, managers, args.timeout).await?;
     let mut run = Run::new(testbed, tasks, nodes);
     match workload {
-        Workload::Create | Workload::Dense | Workload::Wide => {
-            run.create_one_service(None).await.map(drop)?
-        }
+        Workload::Create | Workload::Wide => run.create_one_service(None).await.map(drop)?,
         Workload::Lifecycle => run.lifecycle().await?,
         Workload::Step => run.serial_update().await?,
-        Workload::NodeFailure => run.node_failure().await?,
         Workload::Overlay => run.create_on_overlay().await?,
         Workload::Mix => run.deploy_stacks().await?,
         Workload::Services => run.service_latency().await?,

@@ -76,7 +76,7 @@ impl Run {
 
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         services::remove_service(&self.testbed.control, service_id).await?;
-        self.wait_stored_tasks(|count| count == 0).await?;
+        self.wait_no_tasks().await?;
         let work = format!("removal of {} replicas", self.tasks);
         self.record(&stopwatch, work).await
     }
@@ -98,31 +98,6 @@ impl Run {
             ..total
         });
         Ok(())
-    }
-
-    /// Kills a tenth of the nodes and waits until their tasks run elsewhere. The time includes the
-    /// heartbeat timeout.
-    pub async fn node_failure(&mut self) -> Result<()> {
-        // An even spread makes the number of lost tasks known without listing them.
-        self.tasks = self.tasks.next_multiple_of(self.nodes);
-        let failing_nodes = self.nodes.div_ceil(10);
-        let lost_tasks = self.tasks / self.nodes * failing_nodes;
-        self.testbed.add_nodes(self.nodes - failing_nodes).await?;
-        // A separate call, because `kill_newest_nodes` kills the nodes of the last one.
-        self.testbed.add_nodes(failing_nodes).await?;
-        let service_id = self.start_service(None).await?;
-
-        self.testbed.kill_newest_nodes();
-        let stopwatch = Stopwatch::start(&self.testbed).await?;
-        // The lost tasks stay in the store beside their replacements, last reported as running.
-        let expected = self.tasks + lost_tasks;
-        self.wait_stored_tasks(|count| count >= expected).await?;
-        self.testbed.wait_running(&[service_id], expected).await?;
-        let work = format!(
-            "{failing_nodes} of {} nodes fail with {lost_tasks} tasks",
-            self.nodes
-        );
-        self.record(&stopwatch, work).await
     }
 
     /// Measures the start of enough [`Stack`]s to reach the run's task count.
@@ -305,10 +280,10 @@ impl Run {
         Ok(())
     }
 
-    async fn wait_stored_tasks(&self, is_expected: impl Fn(u64) -> bool) -> Result<()> {
+    async fn wait_no_tasks(&self) -> Result<()> {
         let check = async || {
             let count = self.testbed.stored_tasks().await?;
-            ensure!(is_expected(count), "the store has {count} tasks");
+            ensure!(count == 0, "the store has {count} tasks");
             Ok(())
         };
         self.testbed.wait(check).await
