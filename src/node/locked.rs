@@ -19,9 +19,8 @@ use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 use super::config::NodeConfig;
-use super::ephemeral::ephemeral_credentials;
 use super::error::{LeaveError, NodeError, WrongKey};
-use super::refusal::{refuse_calls, refuse_peers};
+use super::interim::{refuse_calls, refuse_peers, serve_control_socket};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
 use crate::identity::enroll::start::{certificates_dir, has_certificate};
@@ -32,9 +31,8 @@ use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::runtime::blocking;
 use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
-use crate::services::server::control_socket::ControlSocket;
+use crate::services::server::InterimServer;
 use crate::services::server::health::{self, HealthService};
-use crate::services::server::{InterimServer, Listener};
 use crate::storage::dir::files::disk_usage;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::state_dir::StateDir;
@@ -132,9 +130,6 @@ impl LockedServer {
         remote: SocketAddr,
         dir: &StateDir,
     ) -> Result<LockedServer, NodeError> {
-        let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
-        let socket = ControlSocket::bind(&config.control_socket, config.control_group)
-            .map_err(|error| NodeError::Manager(error.into()))?;
         let (sender, keys) = mpsc::channel(1);
         let collector = Collector::locked(static_status(dir.path()));
         let routes = routes(LockedAdmin {
@@ -142,8 +137,7 @@ impl LockedServer {
             started: Instant::now(),
             keys: sender,
         });
-        let routes = routes.add_service(collector.server());
-        let control = InterimServer::start(Listener::Control(socket), security, |_| routes);
+        let control = serve_control_socket(config, routes.add_service(collector.server()))?;
         let binding = Listeners::bind(config.metrics, config.ui);
         let cancel = control.stopping.clone();
         let remote = tokio::spawn(

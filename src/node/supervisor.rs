@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use super::addresses;
 use super::config::NodeConfig;
 use super::error::NodeError;
-use super::retry::StartFailure;
+use super::interim::StartFailure;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::admin::HostFacts;
 use crate::api::roles::Role;

@@ -29,11 +29,10 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::ephemeral::ephemeral_credentials;
 use super::error::{LeaveError, NodeError};
+use super::interim::{StartFailure, ephemeral_credentials};
 use super::leave;
 use super::locked::{self, LockedServer};
-use super::retry::StartFailure;
 use super::running::checked_identity;
 use super::{Node, NodeConfig, offline};
 use crate::api::roles::Role;
