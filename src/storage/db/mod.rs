@@ -337,8 +337,8 @@ impl Db {
     pub(crate) fn corruption(&self) -> Option<String> {
         let reason = self.corruption.get()?;
         Some(format!(
-            "database is corrupt ({reason}); demote this manager and promote it again, or restore \
-             a backup if no other manager is healthy"
+            "database is corrupt ({reason}); stop this manager and run `swarm-db rejoin` on its \
+             state directory, or restore a backup if no other manager is healthy"
         ))
     }
 
