@@ -40,8 +40,8 @@ use crate::services::server::{self, Listener};
 use crate::storage::Store;
 use join::progress::JoinProgress;
 use recovery::monitor::PeerMonitor;
-use startup::{StartedMember, start_member};
-use wiring::{LocalServices, Services};
+use startup::start_member;
+use wiring::Services;
 
 pub(crate) use config::ManagerConfig;
 pub(crate) use error::ManagerError;
@@ -77,21 +77,17 @@ impl Manager {
         let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
         // Bind first, so that a busy port fails the start before the group admits this member.
         let monitoring = Listeners::bind(config.metrics, config.ui).await?;
-        let StartedMember {
-            member,
-            store,
-            incoming,
-            directory,
-            joined,
-        } = start_member(&config, request).await?;
+        let started = start_member(&config, request).await?;
         let (mut tasks, mut slow_tasks) = (TaskSet::default(), TaskSet::default());
-        if joined {
+        let services = Services::start(&config, &started, started_at, &mut tasks);
+        let (member, store, directory) = (started.member, started.store, started.directory);
+        if started.joined {
             let progress = JoinProgress {
                 node_id: config.security.current().node_id().to_owned(),
                 raft_id: member.raft_id(),
                 address: config.advertise.to_string(),
                 store: store.clone(),
-                incoming: incoming.clone(),
+                incoming: started.incoming,
                 state_dir: config.state_dir.clone(),
             };
             tasks.spawn_abortable("join progress", progress.run());
@@ -101,17 +97,8 @@ impl Manager {
             "stall detector",
             async move { handle.detect_stalls().await },
         );
-        let managers = wiring::watch_managers(&config, &member, &mut tasks);
-        if config.gossip {
-            let rendezvous = wiring::rendezvous(&config, &store, managers.clone());
-            tasks.spawn_abortable("gossip", rendezvous.run());
-        }
-        let local = LocalServices::start(&config, &member, &store, &directory, &mut tasks);
-        let services = Services::new(
-            &config, &member, &store, &local, started_at, managers, incoming,
-        );
         slow_tasks.spawn("monitoring", |stop| {
-            monitoring.serve(services.collector(), stop)
+            monitoring.serve(services.collector.clone(), stop)
         });
         slow_tasks.spawn("space reclamation", |stop| {
             reclaim::run(store.clone(), stop)
@@ -121,12 +108,13 @@ impl Manager {
             Authorizer::new(config.security.clone(), removed_node_predicate(&store))
                 .with_epoch(directory.epoch().id),
         );
-        let host = services.collector().host.clone();
-        let reader = DirectReader::new(services.control(), local.lookup.clone());
-        let proxy = Proxy::new(local.lookup, config.security.clone());
+        let host = services.collector.host.clone();
+        let lookup = &services.admin.leader_lookup;
+        let reader = DirectReader::new(services.control.clone(), lookup.clone());
+        let proxy = Proxy::new(lookup.clone(), config.security.clone());
         let failure_rx = watch_failures(&config, &member, directory, &mut tasks);
         let serving = |service| {
-            let health = HealthService::with_liveness(local.liveness.clone());
+            let health = HealthService::with_liveness(services.admin.liveness.clone());
             health.set_serving(service, true);
             health
         };
@@ -155,10 +143,10 @@ impl Manager {
                 unlock_key,
             },
             security: config.security,
-            root_key: services.root_key(),
+            root_key: services.admin.root_key.clone(),
             services: services.leader_services(),
             state_dir: config.state_dir.path().to_owned(),
-            liveness: local.liveness,
+            liveness: services.admin.liveness.clone(),
         };
         tasks.spawn("leader services", |stop| terms::run(term_context, stop));
 

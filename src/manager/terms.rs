@@ -96,40 +96,14 @@ impl LeaderTermContext {
             credentials: credentials.clone(),
             ..self.bootstrap.clone()
         };
-        let result = tokio::select! {
+        let setup = self.set_up(raft_term, &bootstrap_config);
+        tokio::select! {
             biased;
             () = cancel.cancelled() => return TermEnd::Cancelled,
-            result = tokio::time::timeout(
-                SETUP_TIMEOUT,
-                bootstrap::ensure_initial_objects(&self.store, &bootstrap_config),
-            ) => result,
-        };
-        let Ok(result) = result else {
-            return TermEnd::Failed {
-                service: "bootstrap",
-                reason: format!("timed out after {} s", SETUP_TIMEOUT.as_secs()),
-            };
-        };
-        match result {
-            Ok(is_new) => {
-                tracing::info!(
-                    term = raft_term,
-                    new_cluster = is_new,
-                    "leadership term started"
-                );
-                // A new cluster keeps its CA key in a file until the cluster object is stored.
-                if let Err(error) = remove_pending_ca_key(&self.state_dir) {
-                    tracing::warn!(%error, "failed to remove the pending CA key file");
-                }
-            }
-            Err(error) => {
-                return TermEnd::Failed {
-                    service: "bootstrap",
-                    reason: error.to_string(),
-                };
-            }
+            result = setup => if let Err(reason) = result {
+                return TermEnd::Failed { service: "bootstrap", reason };
+            },
         }
-        self.reencrypt_root_key(&cancel).await;
         let term = Term {
             raft_term,
             store: self.store.clone(),
@@ -140,19 +114,26 @@ impl LeaderTermContext {
         run_term(&term, &self.services).await
     }
 
-    /// Re-encrypts the root CA key if this manager's passphrase has changed. A failure is only
-    /// logged, because a manager that cannot sign can still lead.
-    async fn reencrypt_root_key(&self, cancel: &CancellationToken) {
-        let result = tokio::select! {
-            biased;
-            () = cancel.cancelled() => return,
-            result = tokio::time::timeout(SETUP_TIMEOUT, self.root_key.protect()) => result,
-        };
-        match result {
+    /// Creates the objects that a cluster must have, and re-encrypts the root CA key if this
+    /// manager's passphrase has changed.
+    async fn set_up(&self, raft_term: u64, config: &BootstrapConfig) -> Result<(), String> {
+        let objects = bootstrap::ensure_initial_objects(&self.store, config);
+        let new_cluster = tokio::time::timeout(SETUP_TIMEOUT, objects)
+            .await
+            .map_err(|_| format!("timed out after {} s", SETUP_TIMEOUT.as_secs()))?
+            .map_err(|error| error.to_string())?;
+        tracing::info!(term = raft_term, new_cluster, "leadership term started");
+        // A new cluster keeps its CA key in a file until the cluster object is stored.
+        if let Err(error) = remove_pending_ca_key(&self.state_dir) {
+            tracing::warn!(%error, "failed to remove the pending CA key file");
+        }
+        // A manager that cannot sign can still lead.
+        match tokio::time::timeout(SETUP_TIMEOUT, self.root_key.protect()).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::error!(%error, "failed to re-encrypt the root CA key"),
             Err(_) => tracing::error!("re-encrypting the root CA key timed out"),
         }
+        Ok(())
     }
 }
 

@@ -23,7 +23,6 @@ use crate::api::time;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::{MemberView, quorum};
-use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::members::Group;
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::{StateHash, StateHashes};
@@ -181,31 +180,16 @@ impl ConsistencyCheck {
         }
     }
 
-    async fn run_periodically(&self, store: &Store) {
+    /// Compares the members periodically. Runs on the leader.
+    pub(crate) async fn run_periodically(self, store: Store) {
         let mut delay = INITIAL_DELAY;
         loop {
             tokio::time::sleep(delay).await;
-            delay = self.compare(store).await.unwrap_or_else(|error| {
+            delay = self.compare(&store).await.unwrap_or_else(|error| {
                 tracing::warn!(error, "consistency check failed");
                 INITIAL_DELAY
             });
         }
-    }
-}
-
-impl LeaderService for ConsistencyCheck {
-    fn name(&self) -> &'static str {
-        "consistency"
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let check = self.clone();
-        Box::pin(async move {
-            ready.loaded();
-            let checks = check.run_periodically(&term.store);
-            term.cancel.run_until_cancelled(checks).await;
-            Ok(())
-        })
     }
 }
 

@@ -9,7 +9,6 @@ pub(crate) mod diagnostics;
 pub(crate) mod reclaim;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
@@ -44,11 +43,6 @@ use diagnostics::Diagnostics;
 /// The `Admin` service of a running manager.
 #[derive(Clone)]
 pub(crate) struct AdminService {
-    parts: Arc<AdminParts>,
-}
-
-/// The dependencies of [`AdminService`].
-pub(crate) struct AdminParts {
     pub node_id: String,
     pub cluster_id: String,
     /// Start time of the process.
@@ -65,18 +59,37 @@ pub(crate) struct AdminParts {
 }
 
 impl AdminService {
-    pub(crate) fn new(parts: AdminParts) -> AdminService {
-        AdminService {
-            parts: Arc::new(parts),
-        }
-    }
-
-    pub(crate) fn parts(&self) -> Arc<AdminParts> {
-        self.parts.clone()
-    }
-
     pub(crate) fn server(&self) -> AdminServer<AdminService> {
         AdminServer::new(self.clone())
+    }
+
+    /// Returns the status, with `data_dir_bytes` 0 because measuring it takes a directory walk.
+    pub(super) fn local_status(&self) -> StatusResponse {
+        let group = self.diagnostics.status();
+        let own = group
+            .members
+            .iter()
+            .find(|member| member.node_id == self.node_id);
+        StatusResponse {
+            host_id: own.map_or(&self.node_id, |own| &own.host_id).clone(),
+            node_id: self.node_id.clone(),
+            cluster_id: self.cluster_id.clone(),
+            version: handshake::release().version,
+            // From the store, because raft's applied index can lag behind acknowledged writes.
+            applied_index: self.store.applied(),
+            object_counts: Table::ALL
+                .into_iter()
+                .map(|table| (table.name().to_owned(), self.store.len(table)))
+                .collect(),
+            uptime_seconds: self.started.elapsed().as_secs(),
+            leaderless_seconds: self.leader_lookup.leaderless_for().as_secs(),
+            data_key_rotation: Some(data_key_rotation(&self.dek_rotator.progress().borrow())),
+            backups: Some(backup_schedule(&self.backups)),
+            root_key: Some(self.root_key.state()),
+            consistency: self.consistency.report(),
+            unhealthy: self.liveness.unhealthy(),
+            ..group
+        }
     }
 }
 
@@ -92,10 +105,10 @@ impl Admin for AdminService {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         require_control_socket(&request)?;
-        let parts = self.parts.clone();
+        let admin = self.clone();
         let response = blocking(move || StatusResponse {
-            data_dir_bytes: disk_usage(&parts.state_dir),
-            ..parts.status()
+            data_dir_bytes: disk_usage(&admin.state_dir),
+            ..admin.local_status()
         });
         Ok(Response::new(response.await))
     }
@@ -105,7 +118,7 @@ impl Admin for AdminService {
         request: Request<RotateDataKeyRequest>,
     ) -> Result<Response<RotateDataKeyResponse>, Status> {
         require_control_socket(&request)?;
-        let dek_rotator = self.parts.dek_rotator.clone();
+        let dek_rotator = self.dek_rotator.clone();
         let result = blocking(move || dek_rotator.request()).await;
         result.map_err(|error| {
             Status::internal(format!("cannot request data key rotation: {error}"))
@@ -138,9 +151,9 @@ impl Admin for AdminService {
             passphrase.map_err(|error| Status::invalid_argument(format!("passphrase: {error}")))?;
         let directory = requested_directory(request.directory);
         // Reject an invalid request before opening the stream.
-        self.parts.backups.directory(directory.clone())?;
+        self.backups.directory(directory.clone())?;
         let (sender, receiver) = mpsc::channel(BACKUP_EVENTS_MAX);
-        let backups = self.parts.backups.clone();
+        let backups = self.backups.clone();
         tokio::spawn(async move {
             let progress_sender = sender.clone();
             let observe = move |progress: crate::storage::backup::Progress| {
@@ -179,7 +192,7 @@ impl Admin for AdminService {
         request: Request<ListBackupsRequest>,
     ) -> Result<Response<ListBackupsResponse>, Status> {
         require_control_socket(&request)?;
-        let backups = &self.parts.backups;
+        let backups = &self.backups;
         let requested = requested_directory(request.into_inner().directory);
         let directory = backups.directory(requested)?;
         let listed = backups::list(directory.clone()).await?;
@@ -281,37 +294,6 @@ fn require_control_socket<T>(request: &Request<T>) -> Result<(), Status> {
         Err(Status::permission_denied(
             "this call is only served on the manager's control socket",
         ))
-    }
-}
-
-impl AdminParts {
-    /// Returns the status, with `data_dir_bytes` 0 because measuring it takes a directory walk.
-    pub(super) fn status(&self) -> StatusResponse {
-        let group = self.diagnostics.status();
-        let own = group
-            .members
-            .iter()
-            .find(|member| member.node_id == self.node_id);
-        StatusResponse {
-            host_id: own.map_or(&self.node_id, |own| &own.host_id).clone(),
-            node_id: self.node_id.clone(),
-            cluster_id: self.cluster_id.clone(),
-            version: handshake::release().version,
-            // From the store, because raft's applied index can lag behind acknowledged writes.
-            applied_index: self.store.applied(),
-            object_counts: Table::ALL
-                .into_iter()
-                .map(|table| (table.name().to_owned(), self.store.len(table)))
-                .collect(),
-            uptime_seconds: self.started.elapsed().as_secs(),
-            leaderless_seconds: self.leader_lookup.leaderless_for().as_secs(),
-            data_key_rotation: Some(data_key_rotation(&self.dek_rotator.progress().borrow())),
-            backups: Some(backup_schedule(&self.backups)),
-            root_key: Some(self.root_key.state()),
-            consistency: self.consistency.report(),
-            unhealthy: self.liveness.unhealthy(),
-            ..group
-        }
     }
 }
 

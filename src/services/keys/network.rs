@@ -14,15 +14,14 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::api::naming::is_docker_engine;
 use crate::api::time;
 use crate::api::types::encryption_key::Algorithm;
 use crate::api::types::{Cluster, EncryptionKey, Node, Resource, node_status};
+use crate::services::leader::Term;
 use crate::services::leader::reconcile::read;
-use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::records::{self, Record};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
@@ -175,26 +174,8 @@ async fn rotate_if_due(
     rotation.await
 }
 
-/// The leader service that rotates the network keys every 12 hours and after removals.
-pub(crate) struct KeyManager;
-
-impl LeaderService for KeyManager {
-    fn name(&self) -> &'static str {
-        "key-manager"
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        Box::pin(async move {
-            ready.loaded();
-            term.cancel
-                .run_until_cancelled(rotate_periodically(&term))
-                .await;
-            Ok(())
-        })
-    }
-}
-
-async fn rotate_periodically(term: &Term) {
+/// Rotates the network keys every 12 hours and after removals. Runs on the leader.
+pub(crate) async fn rotate_periodically(term: Term) {
     let mut last_rotation = Instant::now();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

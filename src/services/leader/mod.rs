@@ -74,6 +74,37 @@ pub trait LeaderService: Send + Sync {
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>>;
 }
 
+/// Returns a service that has no state to load. Its `work` is dropped when the term ends, and may
+/// return earlier.
+pub(crate) fn background<F: Future<Output = ()> + Send + 'static>(
+    name: &'static str,
+    work: impl Fn(Term) -> F + Send + Sync + 'static,
+) -> Arc<dyn LeaderService> {
+    let work = Box::new(move |term: Term| work(term).boxed());
+    Arc::new(Background { name, work })
+}
+
+struct Background {
+    name: &'static str,
+    work: Box<dyn Fn(Term) -> BoxFuture<'static, ()> + Send + Sync>,
+}
+
+impl LeaderService for Background {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+        let (cancel, work) = (term.cancel.clone(), (self.work)(term));
+        Box::pin(async move {
+            ready.loaded();
+            cancel.run_until_cancelled(work).await;
+            cancel.cancelled().await;
+            Ok(())
+        })
+    }
+}
+
 /// The reason why a term ended.
 #[derive(Debug)]
 pub(crate) enum TermEnd {

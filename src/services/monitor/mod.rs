@@ -26,7 +26,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
-use super::admin::AdminParts;
+use super::admin::AdminService;
 use super::allocator::Allocator;
 use super::dispatcher::Dispatcher;
 use crate::api::admin::monitoring_client::MonitoringClient;
@@ -52,7 +52,7 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The components of a running manager that facts are read from.
 pub(crate) struct FactSources {
-    pub admin: Arc<AdminParts>,
+    pub admin: AdminService,
     pub security: Arc<SecurityConfig>,
     pub allocator: Allocator,
     pub dispatcher: Dispatcher,
@@ -185,7 +185,7 @@ impl FactSources {
         let networks = self.admin.store.view(|view| view.find::<Network>(By::All));
         let networks = networks.iter().flatten();
         ManagerFacts {
-            status: Some(self.admin.status()),
+            status: Some(self.admin.local_status()),
             unix_seconds: time::now().seconds,
             disk_free_bytes: files::free_bytes(&self.admin.state_dir).ok(),
             node_certificate: Some(Validity {

@@ -12,7 +12,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use prost_types::Timestamp;
 
 use super::orphans::{self, OrphanOutcome};
@@ -25,7 +24,6 @@ use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
 use crate::api::{pair, time};
 use crate::services::bootstrap::default_cluster;
 use crate::services::control::error::ControlResult;
-use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::members::{self, Group};
 use crate::storage::{By, Store, Tx};
 
@@ -36,29 +34,13 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3600);
 pub const DOWN_NODE_RETENTION_LABEL: &str = "swarmmanager.down-node-retention";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The leader service that removes stale nodes.
-pub(crate) struct NodeGc(pub Arc<dyn Group>);
-
-impl LeaderService for NodeGc {
-    fn name(&self) -> &'static str {
-        "node-gc"
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let members = self.0.clone();
-        Box::pin(async move {
-            ready.loaded();
-            let work = async {
-                loop {
-                    tokio::time::sleep(SWEEP_INTERVAL).await;
-                    if let Err(error) = sweep(&term.store, &*members, time::now()).await {
-                        tracing::warn!(%error, "node garbage collection failed");
-                    }
-                }
-            };
-            term.cancel.run_until_cancelled(work).await;
-            Ok(())
-        })
+/// Removes stale nodes periodically. Runs on the leader.
+pub(crate) async fn remove_stale_nodes(store: Store, members: Arc<dyn Group>) {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        if let Err(error) = sweep(&store, &*members, time::now()).await {
+            tracing::warn!(%error, "node garbage collection failed");
+        }
     }
 }
 

@@ -2,20 +2,18 @@
 //! state lets the orchestrators replace them and the reaper delete them.
 //!
 //! If the tasks fit into one raft log entry, the transaction that removes the node orphans them.
-//! Otherwise later batches do. If the leader fails in between, [`OrphanSweep`] completes the work
-//! in the next leadership term.
+//! Otherwise later batches do. If the leader fails in between, [`sweep_orphans`] completes the
+//! work in the next leadership term.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use prost::Message;
 
 use crate::api::time;
 use crate::api::types::{Node, Task, TaskState, TaskStatus};
 use crate::runtime::blocking;
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
 /// Limits on the tasks that are orphaned in the node's removal transaction, and on its size with
@@ -104,27 +102,9 @@ fn orphaned_copy(task: &Task) -> Task {
     }
 }
 
-/// A leader service that orphans the live tasks of missing nodes at the start of a leadership term.
-/// It runs in the background and retries on failure.
-pub(crate) struct OrphanSweep;
-
-impl LeaderService for OrphanSweep {
-    fn name(&self) -> &'static str {
-        "orphan-sweep"
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        Box::pin(async move {
-            ready.loaded();
-            let work = sweep_until_done(term.store);
-            term.cancel.run_until_cancelled(work).await;
-            term.cancel.cancelled().await;
-            Ok(())
-        })
-    }
-}
-
-async fn sweep_until_done(store: Store) {
+/// Orphans the live tasks of missing nodes, and retries on failure. Runs at the start of each
+/// leadership term.
+pub(crate) async fn sweep_orphans(store: Store) {
     while let Err(error) = sweep(&store).await {
         tracing::warn!(%error, "orphan sweep failed; retrying");
         tokio::time::sleep(RETRY_INTERVAL).await;
