@@ -13,7 +13,7 @@ use super::connect::{Broker, ConnectError, DialError};
 use super::exec::Executor;
 use super::reporter::Reporter;
 use super::session::{Context, Session, SessionEnd};
-use super::view::{ClusterView, NodeChanges};
+use super::view::{self, ClusterView, NodeChanges};
 use super::worker::Worker;
 use crate::api::types::NodeDescription;
 
@@ -213,7 +213,7 @@ impl Agent {
 
     /// Returns the changes that the node must act on, starting with the initial state.
     pub(crate) fn changes(&self) -> NodeChanges {
-        NodeChanges::new(self.view.clone())
+        view::follow(self.view.clone())
     }
 
     /// Stops the agent and its tasks, and waits for them.
@@ -225,6 +225,7 @@ impl Agent {
 
 #[cfg(test)]
 mod tests {
+    use futures::StreamExt as _;
     use tokio::sync::mpsc::UnboundedReceiver;
     use tonic::Status;
 

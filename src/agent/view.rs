@@ -3,10 +3,11 @@
 //! The view is level-triggered: a subscriber gets the difference between the state it last saw and
 //! the current one, and may miss intermediate states.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
+use futures::stream::{BoxStream, StreamExt as _};
 use tokio::sync::watch;
+use tokio_stream::wrappers::WatchStream;
 
 use crate::api::types::issuance_status::State as IssuanceState;
 use crate::api::types::{Certificate, Node, NodeRole, SessionMessage};
@@ -92,34 +93,17 @@ fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     changes
 }
 
-/// A stream of [`NodeChange`]s.
-pub(crate) struct NodeChanges {
-    view: watch::Receiver<ClusterView>,
-    last_view: ClusterView,
-    pending: VecDeque<NodeChange>,
-}
+/// A stream of [`NodeChange`]s, which ends once the agent has stopped.
+pub(crate) type NodeChanges = BoxStream<'static, NodeChange>;
 
-impl NodeChanges {
-    pub(crate) fn new(view: watch::Receiver<ClusterView>) -> NodeChanges {
-        NodeChanges {
-            view,
-            last_view: ClusterView::default(),
-            pending: VecDeque::new(),
-        }
-    }
-
-    /// Returns the next change, or `None` once the agent has stopped. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Option<NodeChange> {
-        loop {
-            let current = self.view.borrow_and_update().clone();
-            self.pending.extend(changes(&self.last_view, &current));
-            self.last_view = current;
-            if let Some(change) = self.pending.pop_front() {
-                return Some(change);
-            }
-            self.view.changed().await.ok()?;
-        }
-    }
+/// Returns the changes of `view`, starting with its current state.
+pub(super) fn follow(view: watch::Receiver<ClusterView>) -> NodeChanges {
+    let mut latest = ClusterView::default();
+    let changes = WatchStream::new(view).flat_map(move |current| {
+        let before = std::mem::replace(&mut latest, current);
+        futures::stream::iter(changes(&before, &latest))
+    });
+    changes.boxed()
 }
 
 #[cfg(test)]
@@ -150,7 +134,7 @@ mod tests {
     #[tokio::test]
     async fn each_change_is_reported_once() {
         let sender = watch::Sender::new(ClusterView::default());
-        let mut changes = NodeChanges::new(sender.subscribe());
+        let mut changes = follow(sender.subscribe());
         let worker = node(NodeRole::Worker, NodeRole::Worker);
         sender.send_modify(|view| view.apply(message(worker.clone())));
         assert_eq!(

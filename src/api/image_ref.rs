@@ -3,7 +3,9 @@
 //! [`ImageRef::parse`] accepts `busybox`, `team/app:1` or `host:5000/app@sha256:…` and normalizes
 //! it by adding the default registry and its `library/` prefix. It does not contact a registry.
 
-use std::fmt;
+use std::sync::LazyLock;
+
+use regex::Regex;
 
 /// The default registry.
 const DEFAULT_DOMAIN: &str = "docker.io";
@@ -20,10 +22,23 @@ const OFFICIAL_PREFIX: &str = "library/";
 /// Longest `domain/path`, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-const TAG_BYTES_MAX: usize = 128;
+/// A host name or a bracketed IPv6 address, with an optional port.
+static DOMAIN: LazyLock<Regex> = LazyLock::new(|| {
+    let label = "[a-zA-Z0-9]+(-+[a-zA-Z0-9]+)*";
+    anchored(&format!(
+        r"({label}(\.{label})*|\[[a-fA-F0-9:]+\])(:[0-9]+)?"
+    ))
+});
+/// Runs of lower-case letters and digits, joined by `/`, `.`, `_`, `__` or any number of dashes.
+static PATH: LazyLock<Regex> = LazyLock::new(|| anchored("[a-z0-9]+(([/._]|__|-+)[a-z0-9]+)*"));
+static TAG: LazyLock<Regex> = LazyLock::new(|| anchored("[a-zA-Z0-9_][a-zA-Z0-9_.-]{0,127}"));
+static DIGEST: LazyLock<Regex> =
+    LazyLock::new(|| anchored("sha256:[a-f0-9]{64}|sha384:[a-f0-9]{96}|sha512:[a-f0-9]{128}"));
 
-/// The number of hex digits in a digest, by algorithm.
-const DIGEST_HEX_LENGTHS: [(&str, usize); 3] = [("sha256", 64), ("sha384", 96), ("sha512", 128)];
+/// Compiles a pattern that must match the whole text.
+fn anchored(pattern: &str) -> Regex {
+    Regex::new(&format!("^({pattern})$")).expect("the pattern is a valid constant")
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ImageRefError {
@@ -44,7 +59,7 @@ pub enum ImageRefError {
     TooLong,
 }
 
-/// A normalized image reference. `busybox:latest` displays as `docker.io/library/busybox:latest`.
+/// A normalized image reference. `busybox:latest` stands for `docker.io/library/busybox:latest`.
 /// No default tag is added.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ImageRef {
@@ -93,33 +108,20 @@ impl ImageRef {
     }
 
     fn validate(&self) -> Result<(), ImageRefError> {
-        if !is_domain(&self.domain) {
+        if !DOMAIN.is_match(&self.domain) {
             return Err(ImageRefError::Domain);
         }
-        if !self.path.split('/').all(is_path_component) {
+        if !PATH.is_match(&self.path) {
             return Err(ImageRefError::Path);
         }
-        if self.tag.as_deref().is_some_and(|tag| !is_tag(tag)) {
+        if self.tag.as_deref().is_some_and(|tag| !TAG.is_match(tag)) {
             return Err(ImageRefError::Tag);
         }
-        if self.digest.as_deref().is_some_and(|d| !is_digest(d)) {
+        if self.digest.as_deref().is_some_and(|d| !DIGEST.is_match(d)) {
             return Err(ImageRefError::Digest);
         }
         if self.domain.len() + 1 + self.path.len() > NAME_BYTES_MAX {
             return Err(ImageRefError::TooLong);
-        }
-        Ok(())
-    }
-}
-
-impl fmt::Display for ImageRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.domain, self.path)?;
-        if let Some(tag) = &self.tag {
-            write!(f, ":{tag}")?;
-        }
-        if let Some(digest) = &self.digest {
-            write!(f, "@{digest}")?;
         }
         Ok(())
     }
@@ -148,57 +150,6 @@ fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
     }
 }
 
-/// Matches `host` or `[ipv6]`, with an optional `:port`.
-fn is_domain(domain: &str) -> bool {
-    if let Some(bracketed) = domain.strip_prefix('[') {
-        let Some((address, rest)) = bracketed.split_once(']') else {
-            return false;
-        };
-        let is_address =
-            !address.is_empty() && address.bytes().all(|b| b.is_ascii_hexdigit() || b == b':');
-        return is_address && (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port));
-    }
-    let (host, port) = split_optional(domain, ':');
-    host.split('.').all(is_host_label) && port.is_none_or(is_port)
-}
-
-fn is_port(port: &str) -> bool {
-    !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit())
-}
-
-/// Matches letters, digits and inner dashes.
-fn is_host_label(label: &str) -> bool {
-    !label.is_empty()
-        && !label.starts_with('-')
-        && !label.ends_with('-')
-        && label
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || b == b'-')
-}
-
-/// Matches runs of lower-case letters and digits, joined by `.`, `_`, `__` or any number of dashes.
-fn is_path_component(component: &str) -> bool {
-    let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    component.starts_with(is_word)
-        && component.ends_with(is_word)
-        && component.split(is_word).all(|separator| {
-            matches!(separator, "" | "." | "_" | "__") || separator.bytes().all(|b| b == b'-')
-        })
-}
-
-fn is_tag(tag: &str) -> bool {
-    let is_word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
-    tag.len() <= TAG_BYTES_MAX
-        && tag.bytes().next().is_some_and(is_word)
-        && tag.bytes().all(|b| is_word(b) || matches!(b, b'.' | b'-'))
-}
-
-fn is_digest(digest: &str) -> bool {
-    digest.split_once(':').is_some_and(|(algorithm, hex)| {
-        DIGEST_HEX_LENGTHS.contains(&(algorithm, hex.len())) && is_lower_hex(hex)
-    })
-}
-
 fn is_lower_hex(text: &str) -> bool {
     text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
@@ -216,6 +167,15 @@ mod tests {
         ] {
             assert_eq!(ImageRef::parse(image).unwrap().registry_host(), host);
         }
+    }
+
+    fn full_name(image: ImageRef) -> String {
+        let tag = image.tag.map(|tag| format!(":{tag}")).unwrap_or_default();
+        let digest = image
+            .digest
+            .map(|digest| format!("@{digest}"))
+            .unwrap_or_default();
+        format!("{}/{}{tag}{digest}", image.domain, image.path)
     }
 
     fn hex(digits: usize) -> String {
@@ -250,11 +210,7 @@ mod tests {
             ),
             (&hex(63), format!("docker.io/library/{}", hex(63))),
         ] {
-            assert_eq!(
-                ImageRef::parse(text).map(|r| r.to_string()),
-                Ok(full),
-                "{text}"
-            );
+            assert_eq!(ImageRef::parse(text).map(full_name), Ok(full), "{text}");
         }
         assert!(ImageRef::parse(&format!("x@sha384:{}", hex(96))).is_ok());
         assert!(ImageRef::parse(&format!("x@sha512:{}", hex(128))).is_ok());

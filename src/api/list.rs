@@ -34,6 +34,8 @@ pub trait ListRequest: Message + Clone + Default + 'static {
     /// The message of one page.
     type Response: Message + Default + 'static;
 
+    /// Builds a request with these two filters. An empty one matches every object.
+    fn matching(names: Vec<String>, id_prefixes: Vec<String>) -> Self;
     /// Builds the message of a page.
     fn response(objects: Vec<Self::Object>) -> Self::Response;
     /// Returns the objects of a page.
@@ -46,6 +48,14 @@ macro_rules! list_requests {
             const PATH: &'static str = concat!("/docker.swarmkit.v1.Control/", stringify!($method));
             type Object = $object;
             type Response = $response;
+
+            fn matching(names: Vec<String>, id_prefixes: Vec<String>) -> Self {
+                let mut request = Self::default();
+                let filters = request.filters.get_or_insert_default();
+                filters.names = names;
+                filters.id_prefixes = id_prefixes;
+                request
+            }
 
             fn response($field: Vec<$object>) -> $response {
                 $response { $field }

@@ -6,10 +6,9 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 use comfy_table::{ContentArrangement, Table, presets};
 use prost::Message;
-use prost_reflect::{DescriptorError, DescriptorPool, DynamicMessage, SerializeOptions};
+use prost_reflect::{DynamicMessage, SerializeOptions};
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::sync::LazyLock;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -133,12 +132,7 @@ pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> anyho
 /// fields, enum names, base64 bytes and RFC 3339 times. As an exception, 64-bit integers are
 /// numbers rather than strings.
 pub fn message_json<M: Message>(full_name: &str, message: &M) -> anyhow::Result<serde_json::Value> {
-    // Cached because listings convert many messages.
-    static POOL: LazyLock<Result<DescriptorPool, DescriptorError>> =
-        LazyLock::new(|| DescriptorPool::decode(api::FILE_DESCRIPTOR_SET));
-    let descriptor = POOL
-        .as_ref()
-        .map_err(|error| anyhow::anyhow!("cannot decode protobuf descriptors: {error}"))?
+    let descriptor = api::unknown::DESCRIPTORS
         .get_message_by_name(full_name)
         .ok_or_else(|| anyhow::anyhow!("unknown protobuf message {full_name}"))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice())?;

@@ -12,7 +12,7 @@ use super::redact::Redact;
 use super::state::LocalNode;
 use crate::api::admin::{Actor, Scope};
 use crate::api::ids::{ID_PREFIX_LEN_MIN, is_valid_id};
-use crate::api::list::{self, Pages};
+use crate::api::list::{self, ListRequest as _, Pages};
 use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::control_server::Control;
@@ -59,17 +59,12 @@ macro_rules! read {
 }
 
 /// Defines the methods `$list` and `$one` for objects of `$type`. `$get` and `$list` are the RPCs,
-/// `$one` and `$many` the fields of their responses, and `$module` holds the list's `Filters` type.
+/// `$one` and `$many` the fields of their responses.
 macro_rules! list_and_lookup {
     ($type:ident, $one:ident, $get:ident($get_request:ident { $id:ident }),
-     $many:ident, $list:ident($list_request:ident, $module:ident)) => {
-        /// Returns the objects that match `filters`.
-        #[allow(clippy::needless_update)]
-        pub(crate) async fn $list(&self, filters: $module::Filters) -> Result<Vec<$type>> {
-            let request = $list_request {
-                filters: Some(filters),
-                ..Default::default()
-            };
+     $many:ident, $list:ident($list_request:ident)) => {
+        /// Returns the objects that match `request`.
+        pub(crate) async fn $list(&self, request: $list_request) -> Result<Vec<$type>> {
             Ok(redacted(read!(self.$list(request))?.$many, &self.actor))
         }
 
@@ -92,19 +87,16 @@ macro_rules! list_and_lookup {
             }
             // An empty prefix would match every object.
             if matches.is_empty() && !reference.is_empty() {
-                let mut filters = $module::Filters {
-                    names: vec![reference.into()],
-                    ..Default::default()
-                };
-                matches = self.$list(filters.clone()).await?;
+                let by_name = $list_request::matching(vec![reference.into()], Vec::new());
+                matches = self.$list(by_name).await?;
                 let may_be_prefix = match $type::TABLE {
                     Table::Node => reference.len() >= ID_PREFIX_LEN_MIN,
                     _ => matches.is_empty(),
                 };
                 if may_be_prefix {
-                    filters.id_prefixes = std::mem::take(&mut filters.names);
+                    let by_prefix = $list_request::matching(Vec::new(), vec![reference.into()]);
                     matches.retain(|object| !object.id.starts_with(reference));
-                    matches.extend(self.$list(filters).await?);
+                    matches.extend(self.$list(by_prefix).await?);
                 }
             }
             single_match(matches, stringify!($one), reference)
@@ -207,22 +199,22 @@ impl Client {
     }
 
     list_and_lookup! { Node, node, get_node(GetNodeRequest { node_id }),
-    nodes, list_nodes(ListNodesRequest, list_nodes_request) }
+    nodes, list_nodes(ListNodesRequest) }
 
     list_and_lookup! { Service, service, get_service(GetServiceRequest { service_id }),
-    services, list_services(ListServicesRequest, list_services_request) }
+    services, list_services(ListServicesRequest) }
 
     list_and_lookup! { Task, task, get_task(GetTaskRequest { task_id }),
-    tasks, list_tasks(ListTasksRequest, list_tasks_request) }
+    tasks, list_tasks(ListTasksRequest) }
 
     list_and_lookup! { Network, network, get_network(GetNetworkRequest { network_id }),
-    networks, list_networks(ListNetworksRequest, list_networks_request) }
+    networks, list_networks(ListNetworksRequest) }
 
     list_and_lookup! { Secret, secret, get_secret(GetSecretRequest { secret_id }),
-    secrets, list_secrets(ListSecretsRequest, list_secrets_request) }
+    secrets, list_secrets(ListSecretsRequest) }
 
     list_and_lookup! { Config, config, get_config(GetConfigRequest { config_id }),
-    configs, list_configs(ListConfigsRequest, list_configs_request) }
+    configs, list_configs(ListConfigsRequest) }
 }
 
 fn redacted<T: Redact>(mut objects: Vec<T>, actor: &Actor) -> Vec<T> {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::view::{NodeChange, NodeChanges};

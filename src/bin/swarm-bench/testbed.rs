@@ -14,6 +14,7 @@ use tokio::process::{Child, Command};
 use crate::cluster::usage::Usage;
 use crate::cluster::{Cluster, ClusterArgs, Manager};
 use crate::requests::{Control, join_tokens};
+use swarm_manager::api::list::ListRequest as _;
 use swarm_manager::api::types::*;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -237,11 +238,7 @@ impl Testbed {
 
     /// Lists the workers whose ID starts with `id_prefix`.
     async fn workers(&self, id_prefix: &str) -> anyhow::Result<Vec<Node>> {
-        let filters = Some(list_nodes_request::Filters {
-            id_prefixes: vec![id_prefix.to_owned()],
-            ..Default::default()
-        });
-        let request = ListNodesRequest { filters };
+        let request = ListNodesRequest::matching(Vec::new(), vec![id_prefix.to_owned()]);
         let response = self.control.clone().list_nodes(request).await?;
         let mut nodes = response.into_inner().nodes;
         nodes.retain(|node| node.role() == NodeRole::Worker);

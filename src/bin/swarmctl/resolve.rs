@@ -59,12 +59,7 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
             .service
             .ok_or_else(|| not_found("service", reference));
     }
-    let request = ListServicesRequest {
-        filters: Some(list_services_request::Filters {
-            names: vec![reference.to_string()],
-            ..Default::default()
-        }),
-    };
+    let request = ListServicesRequest::matching(vec![reference.to_owned()], Vec::new());
     let matches = context.list(request).await?;
     if !matches.is_empty() {
         return single_match("service", reference, matches);
@@ -264,11 +259,8 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
     if reference.len() < ID_PREFIX_LEN_MIN {
         return Err(not_found("task", reference));
     }
-    let filters = list_tasks_request::Filters {
-        id_prefixes: vec![reference.to_string()],
-        ..Default::default()
-    };
-    single_match("task", reference, tasks(context, filters).await?)
+    let request = ListTasksRequest::matching(Vec::new(), vec![reference.to_owned()]);
+    single_match("task", reference, context.list(request).await?)
 }
 
 /// Returns a filter for the tasks of any of these services. Without IDs, it matches all tasks.
@@ -313,47 +305,32 @@ pub async fn tasks_where(
     Ok(pages.try_concat().await?)
 }
 
-/// Finds an object by ID, name or ID prefix. `request(names, id_prefixes)` builds a list request.
+/// Finds an object by ID, name or ID prefix, in that order.
 async fn by_id_or_name<R: ListRequest<Object: StoreObject>>(
     context: &mut Context,
     reference: &str,
-    request: impl Fn(Vec<String>, Vec<String>) -> R,
 ) -> anyhow::Result<R::Object> {
     let values = vec![reference.to_owned()];
-    let mut by_id = context.list(request(vec![], values.clone())).await?;
+    let mut by_id = context.list(R::matching(vec![], values.clone())).await?;
     if let Some(index) = by_id.iter().position(|object| object.id() == reference) {
         return Ok(by_id.remove(index));
     }
     if reference.len() < ID_PREFIX_LEN_MIN {
         by_id.clear();
     }
-    let by_name = context.list(request(values, vec![])).await?;
+    let by_name = context.list(R::matching(values, vec![])).await?;
     let matches = if by_name.is_empty() { by_id } else { by_name };
     single_match(R::Object::TABLE.name(), reference, matches)
 }
 
 /// Finds a secret by ID, name or ID prefix, in that order.
 pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Secret> {
-    let request = |names: Vec<String>, id_prefixes: Vec<String>| ListSecretsRequest {
-        filters: Some(list_secrets_request::Filters {
-            names,
-            id_prefixes,
-            ..Default::default()
-        }),
-    };
-    by_id_or_name(context, reference, request).await
+    by_id_or_name::<ListSecretsRequest>(context, reference).await
 }
 
 /// Finds a config by ID, name or ID prefix, in that order.
 pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Config> {
-    let request = |names: Vec<String>, id_prefixes: Vec<String>| ListConfigsRequest {
-        filters: Some(list_configs_request::Filters {
-            names,
-            id_prefixes,
-            ..Default::default()
-        }),
-    };
-    by_id_or_name(context, reference, request).await
+    by_id_or_name::<ListConfigsRequest>(context, reference).await
 }
 
 /// Names of nodes and services by ID, for readable lists.

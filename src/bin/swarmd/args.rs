@@ -113,7 +113,8 @@ pub enum Command {
     ManPages { dir: PathBuf },
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum LogLevel {
     Trace,
     Debug,
@@ -122,19 +123,6 @@ pub enum LogLevel {
     Warn,
     #[value(alias = "fatal", alias = "panic")]
     Error,
-}
-
-impl LogLevel {
-    /// Returns the level in the syntax of `RUST_LOG`.
-    pub fn directive(self) -> &'static str {
-        match self {
-            LogLevel::Trace => "trace",
-            LogLevel::Debug => "debug",
-            LogLevel::Info => "info",
-            LogLevel::Warn => "warn",
-            LogLevel::Error => "error",
-        }
-    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]

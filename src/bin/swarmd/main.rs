@@ -141,7 +141,7 @@ fn build_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 /// Sends logs to standard error. `RUST_LOG` overrides the level.
 fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
     let filter = EnvFilter::builder()
-        .with_default_directive(level.directive().parse()?)
+        .with_default_directive(level.to_string().parse()?)
         .from_env_lossy()
         .add_directive("raft_engine::engine=warn".parse()?)
         // h2 warns of each abusive connection, at a rate that the client chooses.

@@ -11,6 +11,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::response::{array, created, json, no_content, retain};
+use crate::api::list::ListRequest as _;
 use crate::api::network::{attachments, is_ingress, is_predefined, status_request};
 use crate::api::time;
 use crate::api::types::*;
@@ -117,11 +118,8 @@ pub(crate) async fn create(client: Result<Client>, call: &Call) -> Result<Respon
     })?;
     let name = spec.annotations().name.clone();
     if let Ok(client) = &client {
-        let filters = list_networks_request::Filters {
-            names: vec![name.clone()],
-            ..Default::default()
-        };
-        if let Some(existing) = client.list_networks(filters).await?.pop() {
+        let request = ListNetworksRequest::matching(vec![name.clone()], Vec::new());
+        if let Some(existing) = client.list_networks(request).await?.pop() {
             let mut message = format!("network with name {name} already exists");
             if existing.pending_delete {
                 message += ": it is being removed; retry once its tasks have stopped";

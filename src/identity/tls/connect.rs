@@ -6,18 +6,17 @@
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, io};
 
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
+use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
@@ -246,43 +245,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 pub(crate) type OnClose = Arc<dyn Fn() + Send + Sync>;
 
-/// A stream that invokes a callback on drop. hyper drops it as soon as the connection closes.
-struct NotifyOnClose {
-    inner: Box<dyn Io>,
-    on_close: OnClose,
-}
+/// Invokes a callback on drop.
+struct NotifyOnClose(OnClose);
 
 impl Drop for NotifyOnClose {
     fn drop(&mut self) {
-        (self.on_close)();
-    }
-}
-
-impl AsyncRead for NotifyOnClose {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for NotifyOnClose {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(context)
+        (self.0)();
     }
 }
 
@@ -299,7 +267,11 @@ async fn open(
             let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out after 5 s");
             let mut inner = dialing.await.map_err(timed_out)??;
             if let Some(on_close) = on_close {
-                inner = Box::new(NotifyOnClose { inner, on_close });
+                // The stream owns the guard, and hyper drops it as soon as the connection closes.
+                let guard = NotifyOnClose(on_close);
+                inner = Box::new(InspectReader::new(inner, move |_: &[u8]| {
+                    let _owned = &guard;
+                }));
             }
             io::Result::Ok(TokioIo::new(inner))
         }
