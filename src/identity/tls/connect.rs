@@ -313,11 +313,9 @@ pub(crate) async fn is_host_silent(address: String, limit: Duration) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable};
     let is_unreachable =
         |error: io::Error| matches!(error.kind(), HostUnreachable | NetworkUnreachable);
+    let connect = || TcpStream::connect(address.as_str());
     let answer = async {
-        while TcpStream::connect(&address)
-            .await
-            .is_err_and(is_unreachable)
-        {
+        while connect().await.is_err_and(is_unreachable) {
             tokio::time::sleep(limit / 10).await;
         }
     };

@@ -29,6 +29,7 @@ use super::settings::{
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
+use crate::api::task::is_down;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, EncryptionKey, Node, Peer, WeightedPeer};
 use crate::api::{pair, time};
@@ -428,11 +429,7 @@ impl ActiveTerm {
         if should_probe && (self.settings.is_host_silent)(manager.addr.clone()).await {
             self.with_registry(|registry| {
                 if is_suspect(registry) {
-                    info!(
-                        node = engine_id,
-                        addr = manager.addr,
-                        "manager host is silent"
-                    );
+                    info!(addr = manager.addr, "manager host is silent");
                     registry.end_grace(engine_id, Instant::now());
                 }
             });
@@ -484,8 +481,4 @@ fn read_and_watch(
     store.view_and_watch(&interests, |tx| {
         Ok((tx.get::<Cluster>(cluster_id)?, tx.find::<Node>(By::All)?))
     })
-}
-
-fn is_down(node: &Node) -> bool {
-    node.status().state() == NodeState::Down
 }

@@ -84,10 +84,6 @@ impl Entry {
         self.session().is_some_and(LiveSession::has_streams)
     }
 
-    fn is_missing(&self) -> bool {
-        self.is_late || !self.is_connected()
-    }
-
     fn is_down(&self) -> bool {
         matches!(self.presence, Presence::Down)
     }
@@ -350,13 +346,14 @@ impl Registry {
             let reconnected = forwarder
                 .last_admitted_at
                 .is_some_and(|at| now < at + window);
-            forwarder.is_missing() || reconnected
+            self.is_missing(&forwarder.node_id) || reconnected
         })
     }
 
     /// Returns whether a node is late or has no open stream.
     pub(crate) fn is_missing(&self, node_id: &str) -> bool {
-        self.entries.get(node_id).is_some_and(Entry::is_missing)
+        let entry = self.entries.get(node_id);
+        entry.is_some_and(|entry| entry.is_late || !entry.is_connected())
     }
 
     /// Returns whether a node is in its extra grace period or, if `is_expected`, has not tried to
