@@ -156,7 +156,7 @@ impl Services {
             control_loop(|_| NetworkRemover::default()),
             control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             background("orphan-sweep", |term| sweep_orphans(term.store)),
-            Arc::new(history::Retention),
+            background("history", |term| history::sweep_periodically(term.store)),
             background("node-gc", move |term| {
                 remove_stale_nodes(term.store, group.clone())
             }),

@@ -30,10 +30,10 @@ use crate::identity::pki::cert::sha256;
 use crate::storage::{AnyObject, By, ReadTx, StoreError};
 
 pub(crate) use record::{append, record, record_rollback, retain};
-#[cfg(test)]
-pub(crate) use retention::Settings;
 pub use retention::{BYTES_LABEL, RETENTION_LABEL, SECRET_RETENTION_LABEL, SPECS_LABEL};
-pub(crate) use retention::{Retention, erase, erase_all};
+#[cfg(test)]
+pub(crate) use retention::{Settings, sweep};
+pub(crate) use retention::{erase, erase_all, sweep_periodically};
 
 impl Record for HistoryRecord {
     const KIND: &'static str = "swarmmanager.history";

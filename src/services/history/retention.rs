@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use prost::Message as _;
 
 use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, id_prefix, record_in, scan, verb};
@@ -16,7 +15,6 @@ use crate::api::time;
 use crate::api::types::Cluster;
 use crate::services::bootstrap::default_cluster;
 use crate::services::leader::reconcile::read;
-use crate::services::leader::{LeaderService, Ready, Term};
 use crate::services::records;
 use crate::storage::{ReadTx, Store, StoreError, Table, Tx};
 
@@ -65,25 +63,8 @@ impl Settings {
     }
 }
 
-/// The leader service that sweeps the history.
-pub(crate) struct Retention;
-
-impl LeaderService for Retention {
-    fn name(&self) -> &'static str {
-        "history-retention"
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        Box::pin(async move {
-            ready.loaded();
-            term.cancel.run_until_cancelled(run(&term.store)).await;
-            Ok(())
-        })
-    }
-}
-
 /// Sweeps whenever the settings have changed, and after a pause if rows were added or are due.
-async fn run(store: &Store) {
+pub(crate) async fn sweep_periodically(store: Store) {
     let (mut swept_with, mut swept_rows, mut due, mut pause) = (None, 0, i64::MAX, 0u64);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -93,7 +74,7 @@ async fn run(store: &Store) {
             pause = pause.saturating_sub(1);
             continue;
         }
-        match Retention::sweep(store, settings, now).await {
+        match sweep(&store, settings, now).await {
             Ok(next) => (swept_with, swept_rows, due) = (Some(settings), rows, next),
             Err(error) => tracing::warn!(%error, "cannot delete expired history"),
         }
@@ -113,28 +94,22 @@ struct Survey {
     due: i64,
 }
 
-impl Retention {
-    /// Deletes what exceeds `settings` at the Unix time `now`. Returns when the next row expires.
-    pub(crate) async fn sweep(
-        store: &Store,
-        settings: Settings,
-        now: i64,
-    ) -> Result<i64, StoreError> {
-        let mut first_index = 0;
-        loop {
-            let survey = read(store, move |view| survey(view, settings, now, first_index)).await?;
-            let advance = |tx: &mut Tx| records::put(tx, HORIZON_ID, &survey.horizon);
-            let deleted = delete(store, survey.expired, advance).await?;
-            let mut total = 0;
-            let excess = survey.bytes.iter().rev().find(|(_, bytes)| {
-                total += **bytes;
-                total > settings.bytes
-            });
-            match excess {
-                Some((end, _)) => first_index = *end,
-                None if deleted < DELETIONS_MAX => return Ok(survey.due),
-                None => {}
-            }
+/// Deletes what exceeds `settings` at the Unix time `now`. Returns when the next row expires.
+pub(crate) async fn sweep(store: &Store, settings: Settings, now: i64) -> Result<i64, StoreError> {
+    let mut first_index = 0;
+    loop {
+        let survey = read(store, move |view| survey(view, settings, now, first_index)).await?;
+        let advance = |tx: &mut Tx| records::put(tx, HORIZON_ID, &survey.horizon);
+        let deleted = delete(store, survey.expired, advance).await?;
+        let mut total = 0;
+        let excess = survey.bytes.iter().rev().find(|(_, bytes)| {
+            total += **bytes;
+            total > settings.bytes
+        });
+        match excess {
+            Some((end, _)) => first_index = *end,
+            None if deleted < DELETIONS_MAX => return Ok(survey.due),
+            None => {}
         }
     }
 }

@@ -16,8 +16,7 @@ use crate::api::admin::{
 };
 use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
 use crate::api::time;
-use crate::services::history::{self, Retention, Settings, query};
-use crate::services::leader::{LeaderService as _, Ready, Term};
+use crate::services::history::{self, Settings, query};
 use crate::services::scheduler::volumes::stored::{self, Edit, Write};
 
 const VALUE: &[u8] = b"needle-value";
@@ -140,7 +139,7 @@ impl Fixture {
         let mut cluster = default_cluster();
         cluster.spec.as_mut().unwrap().annotations = labelled("default", labels);
         let (settings, now) = (Settings::of(Some(&cluster)), time::now().seconds + seconds);
-        Retention::sweep(&self.store, settings, now).await.unwrap();
+        history::sweep(&self.store, settings, now).await.unwrap();
     }
 
     /// Deploys a stack with a network, a config of the maximum size, a secret and a service.
@@ -585,14 +584,7 @@ async fn limits_delete_the_oldest_records_and_restores_notice() {
 async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
     let f = Fixture::new();
     f.put([default_cluster()]).await;
-    let term = Term {
-        raft_term: 1,
-        store: f.store.store(),
-        cluster_id: "cluster".into(),
-        node_id: "m1".into(),
-        cancel: Default::default(),
-    };
-    tokio::spawn(Retention.run(term, Ready(tokio::sync::oneshot::channel().0)));
+    tokio::spawn(history::sweep_periodically(f.store.store()));
     let count_after_deploys = async |tags: std::ops::Range<u32>| {
         for tag in tags {
             f.set_image("web", &format!("web:{tag}")).await;
