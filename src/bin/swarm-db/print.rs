@@ -239,22 +239,15 @@ pub struct List<'a, W: Write> {
 }
 
 enum Target<'a, W: Write> {
-    Table {
-        out: &'a mut W,
-        page: Vec<Vec<String>>,
-        is_first_page: bool,
-    },
+    /// The output, and the rows that have not been printed yet.
+    Table(&'a mut W, Vec<Vec<String>>),
     Document(Document<&'a mut W>),
 }
 
 impl<'a, W: Write> List<'a, W> {
     pub fn new(out: &'a mut W, format: Format, columns: &'a [&'a str]) -> io::Result<List<'a, W>> {
         let target = match format {
-            Format::Table => Target::Table {
-                out,
-                page: Vec::new(),
-                is_first_page: true,
-            },
+            Format::Table => Target::Table(out, Vec::new()),
             _ => Target::Document(Document::new(out, format, Collection::List)?),
         };
         Ok(List { columns, target })
@@ -267,38 +260,21 @@ impl<'a, W: Write> List<'a, W> {
         cells: impl FnOnce(&T) -> Vec<String>,
     ) -> io::Result<()> {
         match &mut self.target {
-            Target::Table { page, .. } => {
-                page.push(cells(value));
+            Target::Table(out, page) => {
                 if page.len() == PAGE_ROWS {
-                    self.print_page()?;
+                    write!(out, "{}", table(self.columns, page.drain(..)))?;
                 }
+                page.push(cells(value));
                 Ok(())
             }
             Target::Document(document) => document.item(value),
         }
     }
 
-    fn print_page(&mut self) -> io::Result<()> {
-        let Target::Table {
-            out,
-            page,
-            is_first_page,
-        } = &mut self.target
-        else {
-            return Ok(());
-        };
-        // An empty list still prints its header.
-        if page.is_empty() && !*is_first_page {
-            return Ok(());
-        }
-        *is_first_page = false;
-        let text = table(self.columns, page.drain(..));
-        out.write_all(text.as_bytes())
-    }
-
+    /// Finishes the list. An empty table still has its header.
     pub fn end(mut self) -> io::Result<()> {
         match &mut self.target {
-            Target::Table { .. } => self.print_page(),
+            Target::Table(out, page) => write!(out, "{}", table(self.columns, page.drain(..))),
             Target::Document(document) => document.end(),
         }
     }

@@ -40,10 +40,10 @@ impl NodeKey {
     /// Reads the key file of a backup, trying each of the unlock `keys`.
     pub fn of_backup(backup: &Backup, keys: &[UnlockKey]) -> anyhow::Result<NodeKey> {
         const KEY_FILE: &str = "certificates/swarm-node.key";
-        let name = backup.path().join(KEY_FILE).display().to_string();
-        let created = time::rfc3339_secs(backup.header().created_unix_s);
+        let name = backup.path.join(KEY_FILE).display().to_string();
+        let created = time::rfc3339_secs(backup.header.created_unix_s);
         let mut valid_when = format!("at {created}, when the backup was made");
-        if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
+        if let Some(fingerprint) = &backup.manifest.unlock_key_fingerprint {
             valid_when +=
                 &format!(" (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)");
         }

@@ -171,7 +171,7 @@ impl Admin for AdminService {
             };
             let final_event = match result {
                 Ok(written) => {
-                    let manifest = (!written.sealed).then_some(&written.manifest);
+                    let manifest = (!written.is_sealed()).then_some(&written.manifest);
                     let info = complete_backup_info(&written.path, &written.header, manifest);
                     Ok(CreateBackupResponse {
                         event: Some(Event::Finished(info)),

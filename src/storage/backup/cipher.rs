@@ -100,6 +100,7 @@ pub(crate) struct ChunkPosition<'a> {
 }
 
 /// The cipher for one backup's chunks.
+#[derive(Debug)]
 pub(crate) struct Cipher {
     key: LessSafeKey,
     params: CipherParams,

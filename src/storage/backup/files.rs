@@ -1,4 +1,4 @@
-//! Streaming copies of files into and out of a backup, with hashing and encryption.
+//! Streaming copies of files into a backup, with hashing and encryption.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -9,11 +9,10 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{Advice, fadvise};
 
-use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
+use super::cipher::{CHUNK_BYTES, ChunkPosition, Cipher};
 use super::error::BackupError;
 use super::manifest::FileEntry;
 use super::progress::ProgressMeter;
-use crate::storage::dir::files::if_exists;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
@@ -148,64 +147,8 @@ pub(crate) fn sync_and_evict(file: &File) -> io::Result<()> {
 }
 
 /// Reads up to `bytes` bytes. Also returns whether they are the last ones.
-fn read_chunk(source: &mut impl BufRead, bytes: usize) -> io::Result<(Vec<u8>, bool)> {
+pub(super) fn read_chunk(source: &mut impl BufRead, bytes: usize) -> io::Result<(Vec<u8>, bool)> {
     let mut chunk = Vec::with_capacity(bytes);
     source.take(bytes as u64).read_to_end(&mut chunk)?;
     Ok((chunk, source.fill_buf()?.is_empty()))
-}
-
-/// Streams a decrypted file to `sink` and verifies it against the manifest. `file_number` is the
-/// position of `entry` in the manifest, from 1. The data is untrusted until this returns `Ok`.
-pub(crate) fn read(
-    backup: &Path,
-    file_number: u32,
-    entry: &FileEntry,
-    cipher: Option<&Cipher>,
-    meter: &mut ProgressMeter<'_>,
-    mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
-) -> Result<(), BackupError> {
-    let corrupt = |reason: String| BackupError::corrupt(backup, &entry.path, reason);
-    let path = backup.join(&entry.path);
-    let file = if_exists(File::open(&path)).map_err(BackupError::io("read", &path))?;
-    let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
-    let stored_chunk_bytes = match cipher {
-        Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
-        None => CHUNK_BYTES,
-    };
-    let mut hash = Context::new(&SHA256);
-    let mut bytes = 0;
-    for chunk_index in 0.. {
-        let (mut chunk, is_last) =
-            read_chunk(&mut file, stored_chunk_bytes).map_err(BackupError::io("read", &path))?;
-        if let Some(cipher) = cipher {
-            let position = ChunkPosition {
-                file: file_number,
-                name: &entry.path,
-                chunk: chunk_index,
-                is_last,
-            };
-            cipher
-                .unseal(position, &mut chunk)
-                .ok_or_else(|| corrupt(format!("authentication failed for chunk {chunk_index}")))?;
-        }
-        hash.update(&chunk);
-        bytes += chunk.len() as u64;
-        if bytes > entry.bytes {
-            let reason = format!("file is longer than {} bytes", entry.bytes);
-            return Err(corrupt(reason));
-        }
-        sink(&chunk)?;
-        meter.advance(chunk.len())?;
-        if is_last {
-            break;
-        }
-    }
-    if bytes != entry.bytes {
-        let reason = format!("file has {bytes} bytes instead of {}", entry.bytes);
-        return Err(corrupt(reason));
-    }
-    if HEXLOWER.encode(hash.finish().as_ref()) != entry.sha256 {
-        return Err(corrupt("SHA-256 mismatch".into()));
-    }
-    Ok(())
 }

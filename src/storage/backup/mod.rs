@@ -46,5 +46,5 @@ pub(crate) use read::{BackupStatus, ListedBackup};
 pub use restore::restore;
 pub use retention::prune;
 pub(crate) use retention::{PartialLock, remove_partials};
-pub(crate) use write::{CompletedBackup, read_small_files};
+pub(crate) use write::read_small_files;
 pub use write::{Plan, SourceInfo, prepare_directory, write};

@@ -1,13 +1,16 @@
 //! Listing, opening and verifying backups.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
 use zeroize::Zeroizing;
 
-use super::cipher::{Cipher, Passphrase};
+use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher, Passphrase};
 use super::error::BackupError;
-use super::files;
+use super::files::read_chunk;
 use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile};
 use super::name::BackupName;
 use super::progress::{Observer, ProgressMeter, Step};
@@ -19,10 +22,11 @@ const LISTED_MAX: usize = 10_000;
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A backup with a validated manifest. Use [`Backup::verify`] to check its files.
+#[derive(Debug)]
 pub struct Backup {
-    pub(super) path: PathBuf,
-    pub(super) header: BackupHeader,
-    pub(super) manifest: Manifest,
+    pub path: PathBuf,
+    pub header: BackupHeader,
+    pub manifest: Manifest,
     pub(super) cipher: Option<Cipher>,
 }
 
@@ -44,21 +48,9 @@ impl Backup {
         })
     }
 
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Returns whether the backup is encrypted with a passphrase.
     pub(crate) fn is_sealed(&self) -> bool {
         self.cipher.is_some()
-    }
-
-    pub fn header(&self) -> &BackupHeader {
-        &self.header
-    }
-
-    pub fn manifest(&self) -> &Manifest {
-        &self.manifest
     }
 
     /// Checks every file against the manifest.
@@ -70,17 +62,61 @@ impl Backup {
         Ok(())
     }
 
-    /// Streams `manifest.files[number]` to `sink`. Do not trust the data until this returns `Ok`.
+    /// Streams the plaintext of `manifest.files[number]` to `sink`, and checks it against that
+    /// entry. Do not trust the data until this returns `Ok`.
     pub(super) fn read(
         &self,
         number: usize,
         meter: &mut ProgressMeter<'_>,
-        sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
+        mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let (entry, cipher) = (&self.manifest.files[number], self.cipher.as_ref());
-        // The cipher numbers these files from 1, because 0 is the manifest.
-        files::read(&self.path, number as u32 + 1, entry, cipher, meter, sink)
+    let corrupt = |reason: String| BackupError::corrupt(&self.path, &entry.path, reason);
+    let path = self.path.join(&entry.path);
+    let file = if_exists(File::open(&path)).map_err(BackupError::io("read", &path))?;
+    let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
+    let stored_chunk_bytes = match cipher {
+        Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
+        None => CHUNK_BYTES,
+    };
+    let mut hash = Context::new(&SHA256);
+    let mut bytes = 0;
+    for chunk_index in 0.. {
+        let (mut chunk, is_last) =
+            read_chunk(&mut file, stored_chunk_bytes).map_err(BackupError::io("read", &path))?;
+        if let Some(cipher) = cipher {
+            let position = ChunkPosition {
+                // The cipher numbers these files from 1, because 0 is the manifest.
+file: number as u32 + 1,
+                name: &entry.path,
+                chunk: chunk_index,
+                is_last,
+            };
+            cipher
+                .unseal(position, &mut chunk)
+                .ok_or_else(|| corrupt(format!("authentication failed for chunk {chunk_index}")))?;
+        }
+        hash.update(&chunk);
+        bytes += chunk.len() as u64;
+        if bytes > entry.bytes {
+            let reason = format!("file is longer than {} bytes", entry.bytes);
+            return Err(corrupt(reason));
+        }
+        sink(&chunk)?;
+        meter.advance(chunk.len())?;
+        if is_last {
+            break;
+        }
     }
+    if bytes != entry.bytes {
+        let reason = format!("file has {bytes} bytes instead of {}", entry.bytes);
+        return Err(corrupt(reason));
+    }
+    if HEXLOWER.encode(hash.finish().as_ref()) != entry.sha256 {
+        return Err(corrupt("SHA-256 mismatch".into()));
+    }
+    Ok(())
+}
 
     /// Reads a small file, such as the node key, into memory.
     pub fn read_small_file(&self, path: &str) -> Result<Zeroizing<Vec<u8>>, BackupError> {

@@ -32,7 +32,7 @@ pub fn restore(
     Staging::check(target, STAGING)?;
     backup.verify(observe)?;
     let staging = Staging::begin(target, STAGING)?;
-    require_free(target, backup.header().bytes.saturating_add(OVERHEAD_BYTES))?;
+    require_free(target, backup.header.bytes.saturating_add(OVERHEAD_BYTES))?;
     copy_files(backup, staging.path(), observe)?;
     create_log(backup, &StateDir::open(staging.path())?, ring)?;
     Ok(staging)
@@ -40,10 +40,10 @@ pub fn restore(
 
 /// Rejects a backup from a newer major version of RocksDB.
 fn check_rocksdb_version(backup: &Backup) -> Result<(), BackupError> {
-    let found = backup.header().database_version.clone();
+    let found = backup.header.database_version.clone();
     let major = |version: &str| version.split('.').next()?.parse::<u32>().ok();
     if major(&found) > major(ROCKSDB_VERSION) {
-        let path = backup.path().to_owned();
+        let path = backup.path.clone();
         return Err(BackupError::NewerRocksDb { path, found });
     }
     Ok(())
@@ -51,8 +51,8 @@ fn check_rocksdb_version(backup: &Backup) -> Result<(), BackupError> {
 
 /// Durably copies the backup's files to `staging`, verifying each again.
 fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
-    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.header().bytes);
-    for (number, entry) in backup.manifest().files.iter().enumerate() {
+    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.header.bytes);
+    for (number, entry) in backup.manifest.files.iter().enumerate() {
         let path = staging.join(&entry.path);
         state_dir::create_dir(files::parent_of(&path))?;
         // The manifest may have been edited, so it can only grant read access.
@@ -69,8 +69,8 @@ fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<
 
 /// Creates a raft log that starts after the applied index and is marked as restored.
 fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
-    let (header, manifest) = (backup.header(), backup.manifest());
-    let corrupt = |reason: String| BackupError::corrupt(backup.path(), "raft/db", reason);
+    let (header, manifest) = (&backup.header, &backup.manifest);
+    let corrupt = |reason: String| BackupError::corrupt(&backup.path, "raft/db", reason);
     let path = active::database_path(dir, active::FIRST_NUMBER);
     let at = Db::open_read_only(&path, ring, &DbOptions::default())?.applied()?;
     if (at.index, at.term) != (header.applied, manifest.applied_term) {
@@ -90,7 +90,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
         address: manifest.address.clone(),
         created_unix_s: u64::try_from(header.created_unix_s).unwrap_or_default(),
     };
-    let name = backup.path().file_name().unwrap_or_default();
+    let name = backup.path.file_name().unwrap_or_default();
     let origin = format!("the backup {}", name.to_string_lossy());
     log.claim_restored(identity, at, manifest.term, &origin)?;
     log.set_epoch(&Epoch {

@@ -77,7 +77,7 @@ fn back_up(
     store: &TestStore,
     directory: &Path,
     passphrase: Option<&Passphrase>,
-) -> Result<CompletedBackup, BackupError> {
+) -> Result<Backup, BackupError> {
     let staging = tempfile::tempdir().unwrap();
     let checkpoint = staging.path().join("1");
     store.checkpoint(&checkpoint)?;
@@ -106,7 +106,7 @@ fn restore_to(
 ) -> Result<u64, BackupError> {
     let backup = Backup::open(path, passphrase)?;
     restore(&backup, target, &ring(), &mut ignore_progress())?.commit()?;
-    Ok(backup.header().applied)
+    Ok(backup.header.applied)
 }
 
 fn mode(path: &Path) -> u32 {

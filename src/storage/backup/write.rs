@@ -67,16 +67,6 @@ pub struct SmallFile {
     pub mode: u32,
 }
 
-/// A completed and verified backup.
-#[derive(Debug, Clone)]
-pub struct CompletedBackup {
-    pub path: PathBuf,
-    pub header: BackupHeader,
-    pub manifest: Manifest,
-    /// True if the backup is encrypted with a passphrase.
-    pub sealed: bool,
-}
-
 /// Reads the certificates, `node.json`, `state.json` and `raft/FORMAT`.
 pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError> {
     let mut small_files = Vec::new();
@@ -128,7 +118,7 @@ pub fn write(
     database: &Path,
     ring: &DekRing,
     observe: Observer<'_>,
-) -> Result<CompletedBackup, BackupError> {
+) -> Result<Backup, BackupError> {
     let name = BackupName::new(&source.node_id, OffsetDateTime::now_utc())?;
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
@@ -144,12 +134,7 @@ pub fn write(
         // Report the original error. The next attempt retries the removal.
         let _ = files::remove_directory(&partial);
     }
-    written.map(|backup| CompletedBackup {
-        path,
-        header: backup.header,
-        manifest: backup.manifest,
-        sealed: plan.passphrase.is_some(),
-    })
+    written.map(|backup| Backup { path, ..backup })
 }
 
 /// Renames a finished backup to its final name.

@@ -42,13 +42,8 @@ pub fn index_by_name(name: &str) -> Result<Index, LookupError> {
     })
 }
 
-/// Validates a lookup without opening the database.
-pub fn check_lookup(table: Table, index: Index, value: Option<&str>) -> Result<(), LookupError> {
-    validated_selector(table, index, value).map(drop)
-}
-
-/// Parses a lookup and checks that the table supports it.
-fn validated_selector(table: Table, index: Index, value: Option<&str>) -> Result<By, LookupError> {
+/// Parses a lookup and checks that the table supports it. Needs no database.
+pub fn check_lookup(table: Table, index: Index, value: Option<&str>) -> Result<By, LookupError> {
     let by = parse_selector(index, value)?;
     check_selector(table, &by).map_err(|_| LookupError::UnsupportedIndex {
         table: table.name(),
@@ -65,7 +60,7 @@ pub(crate) fn each_in_index(
     value: Option<&str>,
     mut f: impl Visitor,
 ) -> Result<(), LookupError> {
-    let by = validated_selector(table, index, value)?;
+    let by = check_lookup(table, index, value)?;
     if tables::is_unindexed(table, &by) {
         return Ok(each_object(
             view,

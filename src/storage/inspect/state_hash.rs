@@ -26,19 +26,13 @@ use crate::storage::store::read::State;
 use crate::storage::tables::rows;
 
 /// SHA-256 over keys and payloads of all objects, in the order of their keys.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct StateHash(pub [u8; digest::SHA256_OUTPUT_LEN]);
 
 impl fmt::Display for StateHash {
     /// Prints the first eight bytes, which is enough to compare a few members.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&data_encoding::HEXLOWER.encode(&self.0[..8]))
-    }
-}
-
-impl fmt::Debug for StateHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "StateHash({self})")
     }
 }
 

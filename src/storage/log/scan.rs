@@ -579,7 +579,7 @@ pub(crate) fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Resul
 fn verify_file(file: &LogFile, content: &[u8], result: &mut VerifyReport) {
     let mut batches = Batches::new(content, file.number);
     // The latest error. It is corruption if anything readable follows.
-    let mut last_error = None;
+    let mut last_error: Option<Corruption> = None;
     loop {
         let offset = batches.offset;
         let error = |reason| Corruption {
@@ -610,15 +610,13 @@ fn verify_file(file: &LogFile, content: &[u8], result: &mut VerifyReport) {
             }
         }
     }
-    match last_error {
-        // A bad file header is never a torn write.
-        Some(error) if !file.is_last() || error.location.offset == 0 => {
-            result.add_corruption(error)
-        }
-        Some(error) if batches.is_fully_written(error.location.offset as usize) => {
-            result.add_corruption(error)
-        }
-        error => result.torn_tails.extend(error),
+    let Some(error) = last_error else { return };
+    let offset = error.location.offset as usize;
+    // A bad file header is never a torn write.
+    if !file.is_last() || offset == 0 || batches.is_fully_written(offset) {
+        result.add_corruption(error);
+    } else {
+        result.torn_tails.push(error);
     }
 }
 

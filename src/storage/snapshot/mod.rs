@@ -480,17 +480,13 @@ pub(super) fn load_objects(
     if objects.is_empty() {
         return Ok(());
     }
-    let bytes = objects
-        .iter()
-        .map(|(table, payload)| proposal::change_bytes(*table, payload.len()))
-        .sum();
     let changes = objects
         .iter()
         .map(|(table, payload)| (action, *table, payload));
     store.apply(vec![CommittedEntry {
         index: store.applied() + 1,
         term,
-        payload: Payload::Request(proposal::encode(0, bytes, changes).into()),
+        payload: Payload::Request(proposal::encode(0, CHUNK_BYTES, changes).into()),
     }])
 }
 

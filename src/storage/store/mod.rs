@@ -51,21 +51,8 @@ pub use view::ReadTx;
 
 /// Maximum time that an async task blocks its thread on the writer lock.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
-
-/// The store's memory limits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoreOptions {
-    /// Approximate capacity of the decoded object cache.
-    pub object_cache_bytes: usize,
-}
-
-impl Default for StoreOptions {
-    fn default() -> StoreOptions {
-        StoreOptions {
-            object_cache_bytes: 128 << 20,
-        }
-    }
-}
+/// The approximate capacity of the decoded object cache.
+const OBJECT_CACHE_BYTES: usize = 128 << 20;
 
 /// The store of one manager. Cheap to clone.
 #[derive(Clone)]
@@ -116,14 +103,14 @@ enum TxResult<R, E> {
 }
 
 impl Store {
-    /// Opens a store with the default options.
+    /// Opens a store with an object cache of 128 MiB.
     pub fn open(db: Arc<Db>) -> Result<Store, StoreError> {
-        Store::open_with(db, &StoreOptions::default())
+        Store::open_with_cache(db, OBJECT_CACHE_BYTES)
     }
 
     /// Opens a store. Loads the names and counts of objects, but not the objects themselves.
-    pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
-        let state = State::load(&db, options.object_cache_bytes)?;
+    pub fn open_with_cache(db: Arc<Db>, cache_bytes: usize) -> Result<Store, StoreError> {
+        let state = State::load(&db, cache_bytes)?;
         let membership = rows::read_membership(&state.view)?;
         Ok(Store {
             inner: Arc::new(Inner {
@@ -132,7 +119,7 @@ impl Store {
                 writer: Mutex::default(),
                 capacity_freed: Notify::new(),
                 capacity_queue: tokio::sync::Mutex::default(),
-                cache_bytes: options.object_cache_bytes,
+                cache_bytes,
                 proposer: RwLock::new(None),
                 events: Arc::default(),
                 marker_states: Mutex::default(),

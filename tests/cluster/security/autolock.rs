@@ -503,7 +503,7 @@ fn restore_with_a_rotated_key_identifies_the_key_of_the_backup() {
     let opened = Backup::open(backup.as_ref(), None).expect("open the backup");
     let expected = format!(
         "valid at {}, when the backup was made (fingerprint {},",
-        rfc3339_secs(opened.header().created_unix_s),
+        rfc3339_secs(opened.header.created_unix_s),
         old_key.fingerprint()
     );
     let error = failure_stderr(&restore(&new_key));

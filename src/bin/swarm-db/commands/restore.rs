@@ -38,10 +38,10 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let backup = Backup::open(&args.backup, args.passphrase.read()?.as_ref())?;
     let ring = NodeKey::of_backup(&backup, &args.unlock.read()?)?.ring()?;
-    warn_if_ca_passphrase_missing(backup.manifest());
+    warn_if_ca_passphrase_missing(&backup.manifest);
     let staging =
         ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
-    let manifest = backup.manifest();
+    let manifest = &backup.manifest;
     let members = manifest.members.iter().map(|member| &member.address);
     let addresses = [&manifest.address].into_iter().chain(members);
     let addresses = Vec::from_iter(addresses.filter_map(|address| address.parse().ok()));
@@ -58,7 +58,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
 }
 
 fn report(backup: &Backup, adopted: Option<SocketAddr>, dir: &Path) -> String {
-    let (header, manifest) = (backup.header(), backup.manifest());
+    let (header, manifest) = (&backup.header, &backup.manifest);
     let objects: u64 = manifest.objects.values().sum();
     let mut text = format!(
         "restored {objects} objects of cluster {} as of entry {} into {}\n",

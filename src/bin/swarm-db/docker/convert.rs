@@ -27,7 +27,7 @@ use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::log::RaftLog;
 use swarm_manager::storage::snapshot::Incoming;
-use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store, StoreOptions};
+use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// Bytes of snapshot or log that are written at a time.
 const BATCH_BYTES: usize = 1 << 20;
@@ -172,12 +172,7 @@ impl Converter {
         let dir = Arc::new(StateDir::open(target)?);
         let RaftStores { db, mut log, .. } =
             RaftStores::open(&dir, ring, &RaftStoreOptions::default())?;
-        let store = Store::open_with(
-            db,
-            &StoreOptions {
-                object_cache_bytes: OBJECT_CACHE_BYTES,
-            },
-        )?;
+        let store = Store::open_with_cache(db, OBJECT_CACHE_BYTES)?;
         log.claim(source.identity.clone(), &HardState::default(), &[])?;
         if let Some(snapshot) = source.snapshot.take() {
             self.install_snapshot(snapshot, &Incoming::new(dir.clone(), store.clone()))?;

@@ -189,8 +189,8 @@ fn list_offline(dir: &Path, format: Format) -> anyhow::Result<()> {
 fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     let backup = Backup::open(path, passphrase.read()?.as_ref())?;
     ByteProgress::track(|observer| backup.verify(observer))?;
-    warn_if_ca_passphrase_missing(backup.manifest());
-    let (header, manifest) = (backup.header(), backup.manifest());
+    warn_if_ca_passphrase_missing(&backup.manifest);
+    let (header, manifest) = (&backup.header, &backup.manifest);
     let objects: u64 = manifest.objects.values().sum();
     print_text(&format!(
         "verified: index {}, {objects} objects, {} files, {} bytes\n",

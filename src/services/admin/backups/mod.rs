@@ -32,7 +32,7 @@ use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking};
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
-    self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
+    self, BackupError, BackupStatus, Backup, ListedBackup, Passphrase, Plan, Progress,
     SourceInfo, Step,
 };
 use crate::storage::db::DbError;
@@ -188,7 +188,7 @@ impl Backups {
         requested: Option<PathBuf>,
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
-    ) -> Result<CompletedBackup, BackupFailure> {
+    ) -> Result<Backup, BackupFailure> {
         let is_dir_omitted = requested.is_none();
         let directory = self.directory(requested)?;
         require_outside(&self.shared.parts.state_dir, &directory)?;
@@ -302,7 +302,7 @@ impl Backups {
             }
             match self.create(None, None, |_| {}).await {
                 // If only the command failed, more backups would only fill the disk.
-                Ok(CompletedBackup { path, .. }) | Err(BackupFailure::Command { path, .. }) => {
+                Ok(Backup { path, .. }) | Err(BackupFailure::Command { path, .. }) => {
                     failures = 0;
                     self.prune(directory.clone(), path).await;
                 }
@@ -375,7 +375,7 @@ impl Shared {
         directory: &Path,
         passphrase: Option<Passphrase>,
         observe: backup::Observer<'_>,
-    ) -> Result<CompletedBackup, BackupFailure> {
+    ) -> Result<Backup, BackupFailure> {
         if self.parts.store.len(Table::Cluster) == 0 {
             return Err(BackupFailure::NoState);
         }
@@ -390,7 +390,7 @@ impl Shared {
         directory: &Path,
         passphrase: Option<Passphrase>,
         observe: backup::Observer<'_>,
-    ) -> Result<CompletedBackup, BackupError> {
+    ) -> Result<Backup, BackupError> {
         let parts = &self.parts;
         files::remove_directory(staging).map_err(BackupError::io("remove", staging))?;
         backup::prepare_directory(directory)?;
@@ -439,7 +439,7 @@ impl Shared {
         backup::write(&plan, &source, &small_files, &checkpoint, &ring, observe)
     }
 
-    fn record_result(&self, directory: &Path, written: &Result<CompletedBackup, BackupFailure>) {
+    fn record_result(&self, directory: &Path, written: &Result<Backup, BackupFailure>) {
         let mut state = self.state.lock();
         state.running = false;
         match written {
@@ -448,7 +448,7 @@ impl Shared {
                     path = %written.path.display(),
                     index = written.header.applied,
                     bytes = written.header.bytes,
-                    sealed = written.sealed,
+                    sealed = written.is_sealed(),
                     "backup written and verified"
                 );
                 if self.parts.options.directory.as_deref() == Some(directory) {

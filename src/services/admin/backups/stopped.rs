@@ -13,7 +13,7 @@ use super::{BackupFailure, require_outside};
 use crate::raft;
 use crate::storage::Store;
 use crate::storage::backup::{
-    self, BackupError, BackupName, CompletedBackup, Observer, PartialLock, Passphrase, Plan,
+    self, BackupError, BackupName, Backup, Observer, PartialLock, Passphrase, Plan,
     SourceInfo,
 };
 use crate::storage::crypto::seal::DekRing;
@@ -34,7 +34,7 @@ pub struct OfflineBackupOptions<'a> {
 
 /// The result of an offline backup.
 pub struct OfflineBackup {
-    pub written: CompletedBackup,
+    pub written: Backup,
     /// Raft log entries that were not in the database yet and were applied to the copy.
     pub replayed_entries: u64,
     /// Replayed entries that are not known to be committed.
