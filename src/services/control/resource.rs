@@ -171,7 +171,8 @@ fn create<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<T> {
     // Resource names are unique across kinds, so a client could otherwise take the name that one
     // of the manager's own records needs.
     reject_reserved(&name)?;
-    let kind = object.kind().unwrap_or_default().to_owned();
+    let any = T::into_any(Arc::new(object.clone()));
+    let kind = any.kind().unwrap_or_default();
     match create_named(tx, object) {
         Err(ControlError::Store(StoreError::NoKind)) => Err(ControlError::invalid(format!(
             "Kind {kind} is not registered"

@@ -71,52 +71,52 @@ impl Backup {
         mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let (entry, cipher) = (&self.manifest.files[number], self.cipher.as_ref());
-    let corrupt = |reason: String| BackupError::corrupt(&self.path, &entry.path, reason);
-    let path = self.path.join(&entry.path);
-    let file = if_exists(File::open(&path)).map_err(BackupError::io("read", &path))?;
-    let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
-    let stored_chunk_bytes = match cipher {
-        Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
-        None => CHUNK_BYTES,
-    };
-    let mut hash = Context::new(&SHA256);
-    let mut bytes = 0;
-    for chunk_index in 0.. {
-        let (mut chunk, is_last) =
-            read_chunk(&mut file, stored_chunk_bytes).map_err(BackupError::io("read", &path))?;
-        if let Some(cipher) = cipher {
-            let position = ChunkPosition {
-                // The cipher numbers these files from 1, because 0 is the manifest.
-file: number as u32 + 1,
-                name: &entry.path,
-                chunk: chunk_index,
-                is_last,
-            };
-            cipher
-                .unseal(position, &mut chunk)
-                .ok_or_else(|| corrupt(format!("authentication failed for chunk {chunk_index}")))?;
+        let corrupt = |reason: String| BackupError::corrupt(&self.path, &entry.path, reason);
+        let path = self.path.join(&entry.path);
+        let file = if_exists(File::open(&path)).map_err(BackupError::io("read", &path))?;
+        let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
+        let stored_chunk_bytes = match cipher {
+            Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
+            None => CHUNK_BYTES,
+        };
+        let mut hash = Context::new(&SHA256);
+        let mut bytes = 0;
+        for chunk_index in 0.. {
+            let (mut chunk, is_last) = read_chunk(&mut file, stored_chunk_bytes)
+                .map_err(BackupError::io("read", &path))?;
+            if let Some(cipher) = cipher {
+                let position = ChunkPosition {
+                    // The cipher numbers these files from 1, because 0 is the manifest.
+                    file: number as u32 + 1,
+                    name: &entry.path,
+                    chunk: chunk_index,
+                    is_last,
+                };
+                cipher.unseal(position, &mut chunk).ok_or_else(|| {
+                    corrupt(format!("authentication failed for chunk {chunk_index}"))
+                })?;
+            }
+            hash.update(&chunk);
+            bytes += chunk.len() as u64;
+            if bytes > entry.bytes {
+                let reason = format!("file is longer than {} bytes", entry.bytes);
+                return Err(corrupt(reason));
+            }
+            sink(&chunk)?;
+            meter.advance(chunk.len())?;
+            if is_last {
+                break;
+            }
         }
-        hash.update(&chunk);
-        bytes += chunk.len() as u64;
-        if bytes > entry.bytes {
-            let reason = format!("file is longer than {} bytes", entry.bytes);
+        if bytes != entry.bytes {
+            let reason = format!("file has {bytes} bytes instead of {}", entry.bytes);
             return Err(corrupt(reason));
         }
-        sink(&chunk)?;
-        meter.advance(chunk.len())?;
-        if is_last {
-            break;
+        if HEXLOWER.encode(hash.finish().as_ref()) != entry.sha256 {
+            return Err(corrupt("SHA-256 mismatch".into()));
         }
+        Ok(())
     }
-    if bytes != entry.bytes {
-        let reason = format!("file has {bytes} bytes instead of {}", entry.bytes);
-        return Err(corrupt(reason));
-    }
-    if HEXLOWER.encode(hash.finish().as_ref()) != entry.sha256 {
-        return Err(corrupt("SHA-256 mismatch".into()));
-    }
-    Ok(())
-}
 
     /// Reads a small file, such as the node key, into memory.
     pub fn read_small_file(&self, path: &str) -> Result<Zeroizing<Vec<u8>>, BackupError> {

@@ -32,8 +32,8 @@ use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking};
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
-    self, BackupError, BackupStatus, Backup, ListedBackup, Passphrase, Plan, Progress,
-    SourceInfo, Step,
+    self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
+    Step,
 };
 use crate::storage::db::DbError;
 use crate::storage::dir::files;

@@ -13,8 +13,7 @@ use super::{BackupFailure, require_outside};
 use crate::raft;
 use crate::storage::Store;
 use crate::storage::backup::{
-    self, BackupError, BackupName, Backup, Observer, PartialLock, Passphrase, Plan,
-    SourceInfo,
+    self, Backup, BackupError, BackupName, Observer, PartialLock, Passphrase, Plan, SourceInfo,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
