@@ -37,10 +37,9 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
     }
     if let Some(engine) = &mut description.engine {
         truncate_name(&mut engine.engine_version);
-        engine
-            .plugins
-            .retain(|plugin| are_printable([&plugin.r#type, &plugin.name]));
-        truncate_list(&mut engine.plugins, LIST_BYTES_MAX);
+        let plugins = &mut engine.plugins;
+        plugins.retain(|plugin| are_printable([&plugin.r#type, &plugin.name]));
+        truncate_list(plugins, LIST_BYTES_MAX);
         let mut fits = budget(LABELS_BYTES_MAX);
         let labels = &mut engine.labels;
         labels.retain(|key, value| are_printable([key, &*value]) && fits(key.len() + value.len()));

@@ -320,14 +320,9 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
             warn_limited!(node_id, node_id, reason, "certificate request deferred");
             return SignOutcome::Deferred;
         }
-        Err(SignError::Rejected(err)) => {
-            warn_limited!(
-                node_id,
-                node_id,
-                reason = err,
-                "certificate request rejected"
-            );
-            (State::Failed, err, Vec::new())
+        Err(SignError::Rejected(reason)) => {
+            warn_limited!(node_id, node_id, reason, "certificate request rejected");
+            (State::Failed, reason, Vec::new())
         }
     };
     SignOutcome::Done(Certificate {

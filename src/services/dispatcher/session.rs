@@ -320,10 +320,7 @@ impl ActiveTerm {
             }
             self.node_changes.charge(&holder, 1);
             if registration.is_truncated {
-                tracing::warn!(
-                    node_id,
-                    "dropped oversized or unprintable parts of a node description"
-                );
+                tracing::warn!(node_id, "truncated an oversized or unprintable description");
             }
         }
         // If two processes share the node's identity, the stored address and description are kept.

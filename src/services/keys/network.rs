@@ -120,21 +120,18 @@ pub(crate) fn request_replacement(tx: &mut Tx) -> Result<(), StoreError> {
 /// still awaited at Unix time `now`.
 fn may_replace_exposed(view: &ReadTx, now: i64) -> Result<bool, StoreError> {
     let rotation = Rotation::of(view.get::<Resource>(RECORD_ID)?.as_deref());
+    if rotation.exposed_keys == 0 {
+        return Ok(false);
+    }
     let earliest = now.saturating_sub_unsigned(ABSENCE_MAX.as_secs());
-    let latest = rotation
-        .unix_seconds
-        .saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
-    let is_awaited = |node: &Node| {
+    let rotated_at = rotation.unix_seconds;
+    let latest = rotated_at.saturating_add_unsigned(ROTATION_GAP_MIN.as_secs());
+    Ok(!view.find::<Node>(By::All)?.iter().any(|node| {
         let away_since = node.meta().updated_at.unwrap_or_default().seconds;
         is_docker_engine(node)
             && node.status().state() != node_status::State::Ready
             && (earliest..latest).contains(&away_since)
-    };
-    Ok(rotation.exposed_keys > 0
-        && !view
-            .find::<Node>(By::All)?
-            .iter()
-            .any(|node| is_awaited(node)))
+    }))
 }
 
 /// Rotates the keys if they are due at Unix time `now`. Returns the new Lamport clock, or `None` if
