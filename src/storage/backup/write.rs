@@ -1,7 +1,7 @@
 //! Writing a backup from a database checkpoint and the node's identity files.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
