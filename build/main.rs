@@ -81,8 +81,10 @@ fn builder() -> tonic_prost_build::Builder {
 }
 
 fn generate(builder: tonic_prost_build::Builder, descriptors: FileDescriptorSet) {
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
     builder
-        .compile_fds(descriptors)
+        .compile_fds_with_config(descriptors, config)
         .expect("generated code can be written");
 }
 

@@ -60,10 +60,9 @@ impl ListArgs {
             eprintln!("No changes of such an object; for a stack, use --stack.");
         }
         let records = records.iter().rev();
-        let to_json = |record| message_json("swarmmanager.v1.HistoryRecord", record);
         let json = records
             .clone()
-            .map(to_json)
+            .map(message_json)
             .collect::<anyhow::Result<_>>()?;
         Ok((table(&COLUMNS, records.map(cells)), Value::Array(json)))
     }

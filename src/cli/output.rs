@@ -5,7 +5,7 @@ use crate::storage::AnyObject;
 use clap::CommandFactory;
 use clap_complete::Shell;
 use comfy_table::{ContentArrangement, Table, presets};
-use prost::Message;
+use prost::Name;
 use prost_reflect::{DynamicMessage, SerializeOptions};
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -90,20 +90,19 @@ pub fn print_json<T: serde::Serialize>(value: &T) -> anyhow::Result<()> {
 }
 
 /// Prints a protobuf message as indented JSON; see [`message_json`].
-pub fn print_message(full_name: &str, message: &impl Message) -> anyhow::Result<()> {
-    print_json(&message_json(full_name, message)?)
+pub fn print_message(message: &impl Name) -> anyhow::Result<()> {
+    print_json(&message_json(message)?)
 }
 
 /// Prints `text` for [`Format::Table`], or else `message` as [`print_message`] does.
 pub fn print_text_or_message(
     format: Format,
     text: &str,
-    full_name: &str,
-    message: &impl Message,
+    message: &impl Name,
 ) -> anyhow::Result<()> {
     match format {
         Format::Table => print_text(text),
-        Format::Json => print_message(full_name, message),
+        Format::Json => print_message(message),
     }
 }
 
@@ -128,13 +127,12 @@ pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> anyho
     print_text(&String::from_utf8_lossy(&script))
 }
 
-/// Converts a protobuf message such as `docker.swarmkit.v1.Service` to canonical JSON: camel-case
-/// fields, enum names, base64 bytes and RFC 3339 times. As an exception, 64-bit integers are
-/// numbers rather than strings.
-pub fn message_json<M: Message>(full_name: &str, message: &M) -> anyhow::Result<serde_json::Value> {
+/// Converts a protobuf message to canonical JSON: camel-case fields, enum names, base64 bytes and
+/// RFC 3339 times. As an exception, 64-bit integers are numbers rather than strings.
+pub fn message_json<M: Name>(message: &M) -> anyhow::Result<serde_json::Value> {
     let descriptor = api::unknown::DESCRIPTORS
-        .get_message_by_name(full_name)
-        .ok_or_else(|| anyhow::anyhow!("unknown protobuf message {full_name}"))?;
+        .get_message_by_name(&M::full_name())
+        .ok_or_else(|| anyhow::anyhow!("unknown protobuf message {}", M::NAME))?;
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice())?;
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     Ok(dynamic.serialize_with_options(serde_json::value::Serializer, &options)?)
@@ -142,18 +140,18 @@ pub fn message_json<M: Message>(full_name: &str, message: &M) -> anyhow::Result<
 
 /// Converts a stored object as [`message_json`] does.
 pub fn object_json(object: &AnyObject) -> anyhow::Result<serde_json::Value> {
-    macro_rules! json {
-        ($($kind:ident),*) => {
-            match object {
-                $(AnyObject::$kind(object) => {
-                    message_json(concat!("docker.swarmkit.v1.", stringify!($kind)), object.as_ref())
-                })*
-            }
-        };
+    match object {
+        AnyObject::Node(object) => message_json(&**object),
+        AnyObject::Service(object) => message_json(&**object),
+        AnyObject::Task(object) => message_json(&**object),
+        AnyObject::Network(object) => message_json(&**object),
+        AnyObject::Cluster(object) => message_json(&**object),
+        AnyObject::Secret(object) => message_json(&**object),
+        AnyObject::Config(object) => message_json(&**object),
+        AnyObject::Resource(object) => message_json(&**object),
+        AnyObject::Extension(object) => message_json(&**object),
+        AnyObject::Volume(object) => message_json(&**object),
     }
-    json!(
-        Node, Service, Task, Network, Cluster, Secret, Config, Resource, Extension, Volume
-    )
 }
 
 #[cfg(test)]
@@ -198,8 +196,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        let json = message_json("docker.swarmkit.v1.Service", &service).unwrap();
+        let json = message_json(&service).unwrap();
         assert_eq!(json["spec"]["annotations"]["name"], "web");
-        assert!(message_json("docker.swarmkit.v1.Nothing", &service).is_err());
     }
 }

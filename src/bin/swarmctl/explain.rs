@@ -18,8 +18,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<()> 
     let response = context.orchestration.explain_task(request).await?;
     let explanation = response.into_inner().explanation.unwrap_or_default();
     let text = explain::task(&explanation, &time::now());
-    let type_name = "swarmmanager.v1.TaskExplanation";
-    print_text_or_message(context.format, &text, type_name, &explanation)
+    print_text_or_message(context.format, &text, &explanation)
 }
 
 pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<()> {
@@ -27,8 +26,7 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<(
     let request = ExplainServiceRequest { service_id };
     let response = context.orchestration.explain_service(request).await?;
     let text = explain::service(response.get_ref(), &time::now());
-    let type_name = "swarmmanager.v1.ExplainServiceResponse";
-    print_text_or_message(context.format, &text, type_name, response.get_ref())
+    print_text_or_message(context.format, &text, response.get_ref())
 }
 
 pub async fn simulate(context: &mut Context, spec: &ServiceSpec) -> anyhow::Result<()> {
@@ -36,6 +34,5 @@ pub async fn simulate(context: &mut Context, spec: &ServiceSpec) -> anyhow::Resu
     let request = SimulateServiceRequest { spec };
     let response = context.orchestration.simulate_service(request).await?;
     let text = explain::simulation(response.get_ref());
-    let type_name = "swarmmanager.v1.SimulateServiceResponse";
-    print_text_or_message(context.format, &text, type_name, response.get_ref())
+    print_text_or_message(context.format, &text, response.get_ref())
 }

@@ -133,8 +133,7 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
     let rows = plan.steps.iter();
     let rows = rows.map(|step| cells![step.action, step.kind, step.name, step.note]);
     let text = output::table(&["ACTION", "KIND", "NAME", "NOTE"], rows);
-    let type_name = "swarmmanager.v1.RestoreHistoryResponse";
-    output::print_text_or_message(format, &text, type_name, &plan)?;
+    output::print_text_or_message(format, &text, &plan)?;
     let is_unchanged = plan.steps.iter().all(|step| step.action == "keep");
     let mut obstacles = plan.obstacles;
     if obstacles.is_empty() && !args.dry_run {

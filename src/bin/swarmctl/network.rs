@@ -249,7 +249,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                     serde_json::json!({ "subnet": subnet, "used": used, "free": free })
                 });
                 let resource = NetworkResource(network.clone(), ApiVersion::MAX);
-                let mut json = args.document("Network", &network, &resource)?;
+                let mut json = args.document(&network, &resource)?;
                 json["status"]["subnets"] = subnets.collect();
                 json["status"]["error"] = status.error.into();
                 documents.push(json);

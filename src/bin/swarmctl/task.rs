@@ -147,7 +147,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             let mut documents = Vec::new();
             for reference in &args.references {
                 let task = resolve::task(context, reference).await?;
-                documents.push(args.document("Task", &task, &task)?);
+                documents.push(args.document(&task, &task)?);
             }
             args.print(context, &documents)
         }

@@ -148,15 +148,14 @@ pub struct InspectArgs {
 
 impl InspectArgs {
     /// Returns `api_object` as Docker's API shows it. With `--raw`, returns the JSON of `stored`
-    /// instead, a protobuf message whose type is `kind`, such as `Service`.
+    /// instead.
     pub fn document(
         &self,
-        kind: &str,
-        stored: &impl prost::Message,
+        stored: &impl prost::Name,
         api_object: &impl ToJson,
     ) -> anyhow::Result<Value> {
         if self.raw {
-            message_json(&format!("docker.swarmkit.v1.{kind}"), stored)
+            message_json(stored)
         } else {
             Ok(serde_json::from_slice(&api_object.to_json())?)
         }

@@ -36,6 +36,5 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         })
     });
     let text = table(&["NAME", "SERVICE", "SLOT", "NODE", "DATA"], rows);
-    let type_name = "swarmmanager.v1.ListLocalVolumesResponse";
-    print_text_or_message(context.format, &text, type_name, &response)
+    print_text_or_message(context.format, &text, &response)
 }

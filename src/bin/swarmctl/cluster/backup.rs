@@ -130,7 +130,7 @@ pub async fn create(
     };
     progress.finish();
     let text = format!("{}\n", info.path);
-    print_text_or_message(format, &text, "swarmmanager.v1.BackupInfo", &info)?;
+    print_text_or_message(format, &text, &info)?;
     if info.locked {
         eprintln!("Restoring this backup requires the current unlock key. Keep that key.");
     }
@@ -168,8 +168,7 @@ fn print_list(format: Format, response: &ListBackupsResponse) -> anyhow::Result<
     if let Some(schedule) = &response.schedule {
         text += &format!("\n{}\n", schedule_text(schedule));
     }
-    let type_name = "swarmmanager.v1.ListBackupsResponse";
-    print_text_or_message(format, &text, type_name, response)
+    print_text_or_message(format, &text, response)
 }
 
 fn list_offline(dir: &Path, format: Format) -> anyhow::Result<()> {

@@ -200,8 +200,7 @@ fn data_key_text(status: &StatusResponse) -> Option<String> {
 
 async fn status(context: &mut Context) -> anyhow::Result<()> {
     let status = context.status().await?;
-    let type_name = "swarmmanager.v1.StatusResponse";
-    print_text_or_message(context.format, &status_text(&status), type_name, &status)
+    print_text_or_message(context.format, &status_text(&status), &status)
 }
 
 fn status_text(status: &StatusResponse) -> String {
@@ -384,7 +383,7 @@ fn row(cluster: &Cluster) -> ClusterRow {
 
 async fn inspect(context: &mut Context, reference: &str) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, reference).await?;
-    print_message("docker.swarmkit.v1.Cluster", &cluster)
+    print_message(&cluster)
 }
 
 async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {

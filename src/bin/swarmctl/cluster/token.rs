@@ -82,8 +82,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             let response = context.tokens.create_join_token(request).await?;
             let response = response.into_inner();
             let text = format!("{}\n", response.text);
-            let type_name = "swarmmanager.v1.CreateJoinTokenResponse";
-            print_text_or_message(context.format, &text, type_name, &response)
+            print_text_or_message(context.format, &text, &response)
         }
         Command::Ls => list(context).await,
         Command::Revoke { token: tokens } => {

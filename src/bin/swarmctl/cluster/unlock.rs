@@ -136,8 +136,7 @@ pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
         "The root CA key {change}.\nProtection on leader {leader}: {}.\n",
         root_key_protection(&state)
     );
-    let type_name = "swarmmanager.v1.RootKeyState";
-    print_text_or_message(context.format, &text, type_name, &state)
+    print_text_or_message(context.format, &text, &state)
 }
 
 /// Describes how the root CA key is encrypted. `state.passphrase` is true if the reporting manager

@@ -103,11 +103,11 @@ pub async fn run(context: &mut Context, kind: Kind, command: Command) -> anyhow:
             for reference in &args.references {
                 if kind == Kind::Secret {
                     let secret = resolve::secret(context, reference).await?;
-                    documents.push(args.document("Secret", &secret, &secret)?);
+                    documents.push(args.document(&secret, &secret)?);
                     continue;
                 }
                 let config = resolve::config(context, reference).await?;
-                let mut document = args.document("Config", &config, &config)?;
+                let mut document = args.document(&config, &config)?;
                 if let Some(spec) = config.spec.filter(|_| args.pretty) {
                     document["Spec"]["Data"] = String::from_utf8_lossy(&spec.data).into();
                 }

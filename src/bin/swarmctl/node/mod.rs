@@ -323,7 +323,7 @@ async fn inspect(context: &mut Context, args: &InspectArgs) -> anyhow::Result<()
         // The ID of a pair's `swarmd` selects that half for `--raw`.
         let half = pair::swarmd_id(&node).filter(|id| id == reference);
         let stored = resolve::stored_node(context, half.unwrap_or(&node.id)).await?;
-        let document = args.document("Node", &stored, &node)?;
+        let document = args.document(&stored, &node)?;
         if !args.pretty {
             documents.push(document);
             continue;

@@ -204,7 +204,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 let mut with_defaults = stored.clone();
                 defaults::fill_service_spec(with_defaults.spec.get_or_insert_default());
                 with_defaults.previous_spec.take_if(|_| args.pretty);
-                documents.push(args.document("Service", &stored, &with_defaults)?);
+                documents.push(args.document(&stored, &with_defaults)?);
             }
             args.print(context, &documents)
         }

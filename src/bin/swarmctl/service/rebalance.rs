@@ -114,6 +114,5 @@ fn print_plan(context: &Context, plan: &RebalanceResponse) -> anyhow::Result<()>
             .map(|task| cells![task.name, task.from_node, task.to_node]);
         table(&["TASK", "FROM", "TO"], rows)
     };
-    let type_name = "swarmmanager.v1.RebalanceResponse";
-    print_text_or_message(context.format, &text, type_name, plan)
+    print_text_or_message(context.format, &text, plan)
 }

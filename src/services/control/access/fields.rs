@@ -74,12 +74,12 @@ pub(super) fn is_allowed(message: &str, field: &str) -> bool {
     rows.any(|(name, fields)| name == message && lists(fields, field))
 }
 
-/// Checks the fields of `spec`, which is the SwarmKit message called `name`.
-pub(super) fn check(name: &str, spec: &impl prost::Message) -> Result<(), String> {
-    let descriptor = DESCRIPTORS.get_message_by_name(&format!("docker.swarmkit.v1.{name}"));
+/// Checks the fields of `spec`.
+pub(super) fn check<M: prost::Name>(spec: &M) -> Result<(), String> {
+    let descriptor = DESCRIPTORS.get_message_by_name(&M::full_name());
     let bytes = spec.encode_to_vec();
     let message = descriptor.and_then(|d| DynamicMessage::decode(d, bytes.as_slice()).ok());
-    check_message(&message.ok_or(name)?)
+    check_message(&message.ok_or(M::NAME)?)
 }
 
 fn check_message(message: &DynamicMessage) -> Result<(), String> {
@@ -122,14 +122,14 @@ pub(super) fn check_service(spec: &ServiceSpec) -> Result<(), String> {
         return Err("a negative ContainerSpec.oom_score_adj".into());
     }
     check_driver("log", spec.task().log_driver(), LOG_DRIVERS, LOG_OPTIONS)?;
-    check("ServiceSpec", spec)
+    check(spec)
 }
 
 pub(super) fn check_network(spec: &NetworkSpec) -> Result<(), String> {
     let driver = spec.driver_config();
     check_driver("network", driver, OVERLAY_DRIVER, OVERLAY_OPTIONS)?;
     check_driver("IPAM", spec.ipam().driver(), IPAM_DRIVER, "")?;
-    check("NetworkSpec", spec)
+    check(spec)
 }
 
 /// Allows the default driver and those in `names`, with the keys in `options`.

@@ -113,8 +113,8 @@ impl Authorizer<'_> {
         let checked = match object {
             AnyObject::Service(service) => return self.check_service(service, change.old()),
             AnyObject::Network(network) => fields::check_network(network.spec()),
-            AnyObject::Secret(secret) => fields::check("SecretSpec", secret.spec()),
-            AnyObject::Config(config) => fields::check("ConfigSpec", config.spec()),
+            AnyObject::Secret(secret) => fields::check(secret.spec()),
+            AnyObject::Config(config) => fields::check(config.spec()),
             _ => Err(kind.to_owned()),
         };
         checked.map_err(|setting| self.scope.deny(setting))
