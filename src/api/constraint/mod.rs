@@ -135,7 +135,8 @@ impl Constraint {
             Key::Unknown | Key::Address(None) => return false,
             Key::Id => self.equals(&node.id),
             Key::Hostname => self.equals(&description.hostname),
-            Key::Role => self.equals(role_name(super::pair::effective_role(node))),
+            Key::Role => NodeRole::try_from(super::pair::effective_role(node))
+                .is_ok_and(|role| self.equals(role.as_str_name())),
             Key::Os => self.equals(&description.platform().os),
             Key::Architecture => self.equals(&description.platform().architecture),
             Key::NodeLabel(key) => label_equals(&node.spec().annotations().labels, key),
@@ -193,14 +194,6 @@ fn canonical_network(network: IpNet) -> IpNet {
         return network;
     };
     IpNet::new(address.into(), prefix_len).unwrap_or(network)
-}
-
-fn role_name(role: i32) -> &'static str {
-    match NodeRole::try_from(role) {
-        Ok(NodeRole::Worker) => "worker",
-        Ok(NodeRole::Manager) => "manager",
-        Err(_) => "",
-    }
 }
 
 /// Strips a prefix case-insensitively. Returns `None` if it is absent or nothing follows it.

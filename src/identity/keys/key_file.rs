@@ -96,7 +96,7 @@ impl std::fmt::Debug for Kek {
 }
 
 /// The owner of other local files that hold a key encrypted with the KEK.
-pub(crate) trait KekListener: Send + Sync {
+pub(crate) trait KekListener: std::fmt::Debug + Send + Sync {
     /// Re-encrypts the files. A KEK change calls this before it writes the node key file.
     fn rewrap_all(&self, old: &Kek, new: &Kek);
 }
@@ -139,19 +139,11 @@ impl CertAndKey {
 }
 
 /// The owner of the node key and certificate files.
+#[derive(Debug)]
 pub struct KeyFile {
     dir: PathBuf,
     state: Mutex<State>,
     kek_listeners: Mutex<Vec<Arc<dyn KekListener>>>,
-}
-
-impl std::fmt::Debug for KeyFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KeyFile")
-            .field("dir", &self.dir)
-            .field("state", &*self.state.lock())
-            .finish_non_exhaustive()
-    }
 }
 
 /// The KEK and DEKs as last read or written.

@@ -12,6 +12,7 @@ use crate::storage::dir::quarantine;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The key files under a quarantine directory.
+#[derive(Debug)]
 pub(crate) struct QuarantinedKeys {
     root: PathBuf,
 }

@@ -194,31 +194,22 @@ pub(crate) async fn join(
     managers: &[String],
     rounds: usize,
 ) -> Result<Admission, JoinGroupError> {
-    let Joiner {
-        security,
-        remote,
-        advertise,
-        capabilities,
-        allow_engine_managers,
-        log,
-        stop,
-    } = joiner;
     if managers.is_empty() {
         return Err(JoinGroupError::NoManager);
     }
     JoinStage::RaftJoin.begin();
 
     let (vote_tx, votes) = mpsc::channel(1);
-    let raft_id = capabilities.raft_id;
-    let stub = start_stub(remote, security, capabilities, Some(vote_tx))?;
+    let (security, capabilities) = (joiner.security, joiner.capabilities);
     let client = JoinClient {
         security,
-        advertise,
-        raft_id,
+        advertise: joiner.advertise,
+        raft_id: capabilities.raft_id,
         hello: None,
-        log: log.map(Mutex::new),
-        allow_engine_managers,
+        log: joiner.log.map(Mutex::new),
+        allow_engine_managers: joiner.allow_engine_managers,
     };
+    let stub = start_stub(joiner.remote, security, capabilities, Some(vote_tx))?;
     let request = async {
         let result = try_each(managers, rounds, |address| client.request(address)).await;
         if result.as_ref().is_err_and(|error| !error.is_permanent())
@@ -230,7 +221,7 @@ pub(crate) async fn join(
         result
     };
     let result = tokio::select! {
-        () = stop.cancelled() => Err(JoinGroupError::Stopped),
+        () = joiner.stop.cancelled() => Err(JoinGroupError::Stopped),
         Some(admission) = client.admission_by_vote(votes) => Ok(admission),
         result = request => result,
     };

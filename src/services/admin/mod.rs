@@ -9,6 +9,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod reclaim;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
@@ -50,7 +51,7 @@ pub(crate) struct AdminService {
     pub state_dir: PathBuf,
     pub store: Store,
     pub dek_rotator: DekRotator,
-    pub backups: Backups,
+    pub backups: Arc<Backups>,
     pub root_key: RootKeyService,
     pub consistency: ConsistencyCheck,
     pub liveness: Liveness,

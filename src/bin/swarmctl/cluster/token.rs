@@ -16,19 +16,11 @@ use swarm_manager::cli::output::{Format, Row, print_line, print_rows, print_text
 /// Maximum number of joined nodes shown per token.
 const NODES_SHOWN: usize = 3;
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum TokenRole {
     Worker,
     Manager,
-}
-
-impl TokenRole {
-    fn name(self) -> &'static str {
-        match self {
-            TokenRole::Worker => "worker",
-            TokenRole::Manager => "manager",
-        }
-    }
 }
 
 #[derive(Subcommand)]
@@ -74,7 +66,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             label,
         } => {
             let request = CreateJoinTokenRequest {
-                role: role.name().to_owned(),
+                role: role.to_string(),
                 lifetime_seconds: expires.as_secs(),
                 uses_max: uses,
                 labels: key_value::parse_all(&label)?,

@@ -21,7 +21,8 @@ use swarm_manager::services::control::{METADATA_OMIT_DATA, METADATA_ROTATE};
 /// the manager rejects truncated data instead of storing it.
 const READ_BYTES_MAX: u64 = 2 << 20;
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, PartialEq, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Kind {
     Secret,
     Config,
@@ -125,13 +126,6 @@ impl ListRow for SecretRow {
 }
 
 impl Kind {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Kind::Secret => "secret",
-            Kind::Config => "config",
-        }
-    }
-
     pub(super) async fn list(self, context: &mut Context) -> Result<Vec<Entry>> {
         if self == Kind::Secret {
             let secrets = context.list(ListSecretsRequest::default()).await?;

@@ -46,7 +46,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
         .filter(is_current)
         .find(|entry| entry.name == *name);
     let mut target = current
-        .with_context(|| format!("{} {name} not found", kind.name()))?
+        .with_context(|| format!("{kind} {name} not found"))?
         .clone();
     if let Some(file) = &args.file {
         let data = read_input(file)?;
@@ -127,10 +127,9 @@ async fn switch_services(
         };
         if let Err(error) = update.await {
             bail!(
-                "stopped at service {name}, with {index} of {count} switched: {}; run `swarmctl {} \
-                 rotate {}` with --resume or --rollback",
+                "stopped at service {name}, with {index} of {count} switched: {}; run `swarmctl \
+                 {kind} rotate {}` with --resume or --rollback",
                 error_line(&error),
-                kind.name(),
                 target.name
             );
         }

@@ -118,13 +118,8 @@ pub(crate) struct BackupParts {
     pub epoch: u64,
 }
 
-/// The backup service of a manager. Cheap to clone.
-#[derive(Clone)]
+/// The backup service of a manager.
 pub(crate) struct Backups {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
     parts: BackupParts,
     /// Held while a backup is written.
     backup_lock: Arc<tokio::sync::Mutex<()>>,
@@ -135,37 +130,35 @@ struct Shared {
 impl Backups {
     /// Creates the service and starts the scheduled backups, if they are configured.
     /// Shutting down `tasks` cancels any backup, and waits until it has released the store.
-    pub(crate) fn start(parts: BackupParts, tasks: &mut TaskSet) -> Backups {
-        let backups = Backups {
-            shared: Arc::new(Shared {
-                parts,
-                backup_lock: Arc::default(),
-                state: Mutex::default(),
-                stop: tasks.stop_token(),
-            }),
-        };
+    pub(crate) fn start(parts: BackupParts, tasks: &mut TaskSet) -> Arc<Backups> {
+        let backups = Arc::new(Backups {
+            parts,
+            backup_lock: Arc::default(),
+            state: Mutex::default(),
+            stop: tasks.stop_token(),
+        });
         let service = backups.clone();
         tasks.spawn("backups", |stop| async move {
             stop.run_until_cancelled(service.run_schedule()).await;
             // Without a schedule, backups are still made on demand.
             stop.cancelled().await;
-            drop(service.shared.backup_lock.lock().await);
+            drop(service.backup_lock.lock().await);
         });
         backups
     }
 
     pub(crate) fn options(&self) -> &BackupOptions {
-        &self.shared.parts.options
+        &self.parts.options
     }
 
     pub(crate) fn state(&self) -> BackupState {
-        self.shared.state.lock().clone()
+        self.state.lock().clone()
     }
 
     /// Returns whether the root CA or the unlock key has changed since the latest backup.
     pub(crate) fn is_outdated(&self) -> bool {
         let saved = self.state().newest.map(|newest| newest.credentials);
-        saved.is_some_and(|saved| !saved.is_empty() && saved != self.shared.credentials())
+        saved.is_some_and(|saved| !saved.is_empty() && saved != self.credentials())
     }
 
     /// Returns `requested` or the configured directory, which must be absolute.
@@ -184,22 +177,22 @@ impl Backups {
     /// Writes and verifies a backup, reporting progress to `observe`. `requested` overrides the
     /// configured directory. Dropping the future cancels the backup.
     pub(crate) async fn create(
-        &self,
+        self: &Arc<Self>,
         requested: Option<PathBuf>,
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<Backup, BackupFailure> {
         let is_dir_omitted = requested.is_none();
         let directory = self.directory(requested)?;
-        require_outside(&self.shared.parts.state_dir, &directory)?;
-        let backup_lock = self.shared.backup_lock.clone().try_lock_owned();
+        require_outside(&self.parts.state_dir, &directory)?;
+        let backup_lock = self.backup_lock.clone().try_lock_owned();
         let backup_lock = backup_lock.map_err(|_| BackupFailure::Busy)?;
         let cancel = CancellationToken::new();
         let _on_drop = cancel.clone().drop_guard();
-        let shared = self.shared.clone();
+        let backups = self.clone();
         let result = throttle::spawn_low_priority("backup", move || {
-            let stop = shared.stop.clone();
-            let mut throttle = IoThrottle::new(shared.parts.store.clone());
+            let stop = backups.stop.clone();
+            let mut throttle = IoThrottle::new(backups.parts.store.clone());
             let mut observe = |progress| {
                 throttle.pause();
                 observe(progress);
@@ -209,21 +202,21 @@ impl Backups {
                     ControlFlow::Continue(())
                 }
             };
-            shared.state.lock().running = true;
+            backups.state.lock().running = true;
             // The configured passphrase applies only if no directory was named.
-            let passphrase = match (&shared.parts.options.passphrase_file, passphrase) {
+            let passphrase = match (&backups.parts.options.passphrase_file, passphrase) {
                 (Some(path), None) if is_dir_omitted => read_passphrase(path).map(Some),
                 (_, requested) => Ok(requested),
             };
             let result = passphrase
-                .and_then(|passphrase| shared.write(&directory, passphrase, &mut observe));
+                .and_then(|passphrase| backups.write(&directory, passphrase, &mut observe));
             if let Err(BackupFailure::Backup(BackupError::Db(DbError::CorruptTable { .. }))) =
                 result
             {
                 // The checkpoint shares its files with the live database, which must report this too.
-                let _ = shared.parts.store.db().verify_tables();
+                let _ = backups.parts.store.db().verify_tables();
             }
-            shared.record_result(&directory, &result);
+            backups.record_result(&directory, &result);
             (result, backup_lock)
         });
         let written = result.map_err(BackupFailure::Thread)?.await;
@@ -239,34 +232,34 @@ impl Backups {
     }
 
     /// Runs the configured command, if any, for the backup at `path`.
-    async fn run_command(&self, path: &Path) -> Result<(), BackupFailure> {
+    async fn run_command(self: &Arc<Self>, path: &Path) -> Result<(), BackupFailure> {
         let Some(script) = &self.options().command else {
             return Ok(());
         };
-        let (shared, text) = (self.shared.clone(), path.to_string_lossy().into_owned());
+        let (backups, text) = (self.clone(), path.to_string_lossy().into_owned());
         // On a full disk, copying the backup matters more than the marker.
-        let _ = blocking(move || Marker::BackupCommand.set(&shared.parts.state_dir, &text)).await;
-        let shared = self.shared.clone();
-        let run = shared.stop.run_until_cancelled(command::run(script, path));
+        let _ = blocking(move || Marker::BackupCommand.set(&backups.parts.state_dir, &text)).await;
+        let run = self.stop.run_until_cancelled(command::run(script, path));
         if let Err(error) = run.await.ok_or(BackupError::Cancelled)? {
             tracing::error!(%error, "backup command failed");
             let (path, reason) = (path.to_owned(), error.to_string());
             let failure = BackupFailure::Command { path, reason };
-            shared.state.lock().error = Some((failure.to_string(), unix_now()));
+            self.state.lock().error = Some((failure.to_string(), unix_now()));
             return Err(failure);
         }
-        let _ = blocking(move || Marker::BackupCommand.clear(&shared.parts.state_dir)).await;
+        let backups = self.clone();
+        let _ = blocking(move || Marker::BackupCommand.clear(&backups.parts.state_dir)).await;
         Ok(())
     }
 
-    async fn run_schedule(&self) {
-        let (shared, parts) = (&self.shared, &self.shared.parts);
+    async fn run_schedule(self: &Arc<Self>) {
+        let parts = &self.parts;
         // An interrupted backup may have left its checkpoint behind, or its command undone.
-        let guard = shared.backup_lock.clone().lock_owned().await;
-        let task_shared = shared.clone();
+        let guard = self.backup_lock.clone().lock_owned().await;
+        let backups = self.clone();
         let (unfinished, guard) = blocking(move || {
-            task_shared.remove_staging();
-            let marker = Marker::BackupCommand.read(&task_shared.parts.state_dir);
+            backups.remove_staging();
+            let marker = Marker::BackupCommand.read(&backups.parts.state_dir);
             (marker.ok().flatten(), guard)
         })
         .await;
@@ -274,7 +267,7 @@ impl Backups {
             return;
         };
         let guard = unfinished.is_some().then_some(guard);
-        shared.load_newest(directory.clone()).await;
+        self.load_newest(directory.clone()).await;
         if let Some(path) = unfinished {
             // A failure is recorded in the status.
             let _ = self.run_command(Path::new(&path)).await;
@@ -292,7 +285,7 @@ impl Backups {
             let newest = self.state().newest.map(|newest| newest.created_unix_s);
             let delay = schedule::due_in(newest, now, interval, failures);
             let next = now.saturating_add_unsigned(delay.as_secs());
-            shared.state.lock().next_unix_s = Some(next);
+            self.state.lock().next_unix_s = Some(next);
             // Either clock ends the wait, so a backward jump of the wall clock does not extend it.
             while started.elapsed() < delay
                 && unix_now() <= next
@@ -308,7 +301,7 @@ impl Backups {
                 }
                 // Check again shortly: the backup in progress may make this one unnecessary.
                 Err(BackupFailure::Busy) => sleep(POLL_INTERVAL).await,
-                Err(_) if shared.stop.is_cancelled() => return,
+                Err(_) if self.stop.is_cancelled() => return,
                 Err(error) => {
                     failures += 1;
                     tracing::error!(%error, failures, "scheduled backup failed; will retry");
@@ -319,7 +312,7 @@ impl Backups {
 
     /// Applies the retention limit after a successful backup.
     async fn prune(&self, directory: PathBuf, newest: PathBuf) {
-        let parts = &self.shared.parts;
+        let parts = &self.parts;
         let (node_id, keep) = (parts.node_id.clone(), parts.options.keep);
         match blocking(move || backup::prune(&directory, &node_id, keep, &newest)).await {
             Ok(pruned) => {
@@ -330,9 +323,7 @@ impl Backups {
             Err(error) => tracing::error!(%error, "failed to prune backups"),
         }
     }
-}
 
-impl Shared {
     fn unlock_key_fingerprint(&self) -> Option<String> {
         let kek = self.parts.security.key_file().kek();
         Some(UnlockKey::from_bytes(kek.key()?)?.fingerprint())

@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 
+use super::parse::set_if_given;
 use swarm_manager::api::defaults;
 use swarm_manager::api::types::update_config::{FailureAction, UpdateOrder};
 use swarm_manager::api::types::{ServiceSpec, UpdateConfig};
@@ -61,57 +62,44 @@ pub struct PolicyFlags {
     rollback_order: Option<Order>,
 }
 
-/// The flags of either the update or the rollback configuration.
-struct Overrides {
-    parallelism: Option<u64>,
-    delay: Option<prost_types::Duration>,
-    monitor: Option<prost_types::Duration>,
-    max_failure_ratio: Option<f32>,
-    on_failure: Option<OnFailure>,
-    order: Option<Order>,
-}
-
 impl PolicyFlags {
     pub fn apply(&self, spec: &mut ServiceSpec) {
-        let update = Overrides {
-            parallelism: self.update_parallelism,
-            delay: self.update_delay,
-            monitor: self.update_monitor,
-            max_failure_ratio: self.update_max_failure_ratio,
-            on_failure: self.update_failure_action,
-            order: self.update_order,
-        };
-        update.apply(&mut spec.update);
-        let rollback = Overrides {
-            parallelism: self.rollback_parallelism,
-            delay: self.rollback_delay,
-            monitor: self.rollback_monitor,
-            max_failure_ratio: self.rollback_max_failure_ratio,
-            on_failure: self.rollback_failure_action,
-            order: self.rollback_order,
-        };
-        rollback.apply(&mut spec.rollback);
+        edit_config(&mut spec.update, |config| {
+            set_if_given(&mut config.parallelism, &self.update_parallelism);
+            set_if_given(&mut config.delay, &self.update_delay);
+            set_if_given(&mut config.monitor, &self.update_monitor);
+            set_if_given(
+                &mut config.max_failure_ratio,
+                &self.update_max_failure_ratio,
+            );
+            let action = self.update_failure_action.map(|action| action as i32);
+            set_if_given(&mut config.failure_action, &action);
+            let order = self.update_order.map(|order| order as i32);
+            set_if_given(&mut config.order, &order);
+        });
+        edit_config(&mut spec.rollback, |config| {
+            set_if_given(&mut config.parallelism, &self.rollback_parallelism);
+            set_if_given(&mut config.delay, &self.rollback_delay);
+            set_if_given(&mut config.monitor, &self.rollback_monitor);
+            set_if_given(
+                &mut config.max_failure_ratio,
+                &self.rollback_max_failure_ratio,
+            );
+            let action = self.rollback_failure_action.map(|action| action as i32);
+            set_if_given(&mut config.failure_action, &action);
+            let order = self.rollback_order.map(|order| order as i32);
+            set_if_given(&mut config.order, &order);
+        });
     }
 }
 
-impl Overrides {
-    /// Applies the flags, starting from the API's defaults if there is no configuration.
-    fn apply(self, config: &mut Option<UpdateConfig>) {
-        let before = config.unwrap_or_else(defaults::update_config);
-        let mut after = before;
-        after.parallelism = self.parallelism.unwrap_or(after.parallelism);
-        after.delay = self.delay.or(after.delay);
-        after.monitor = self.monitor.or(after.monitor);
-        after.max_failure_ratio = self.max_failure_ratio.unwrap_or(after.max_failure_ratio);
-        if let Some(action) = self.on_failure {
-            after.failure_action = action as i32;
-        }
-        if let Some(order) = self.order {
-            after.order = order as i32;
-        }
-        if after != before {
-            *config = Some(after);
-        }
+/// Applies `change`, starting from the API's defaults if there is no configuration.
+fn edit_config(config: &mut Option<UpdateConfig>, change: impl FnOnce(&mut UpdateConfig)) {
+    let before = config.unwrap_or_else(defaults::update_config);
+    let mut after = before;
+    change(&mut after);
+    if after != before {
+        *config = Some(after);
     }
 }
 
