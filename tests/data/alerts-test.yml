@@ -19,6 +19,26 @@ tests:
       - {alertname: SwarmNodeDown, eval_time: 45s, exp_alerts: *down}
       - {alertname: SwarmNodeDown, eval_time: 1m}
 
+  - name: findings about hosts, volumes and jobs each raise their own alert
+    interval: 1m
+    input_series:
+      - {series: 'swarm_doctor_finding{check="pairing_failed",subject="pairing_failed"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="stale_socket",subject="stale_socket"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="address_conflict",subject="address_conflict"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="volume_left_behind",subject="volume_left_behind"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="job_failed",subject="job_failed"}', values: 1+0x5}
+      - {series: 'swarm_doctor_finding{check="job_missed",subject="job_missed"}', values: 1+0x5}
+    promql_expr_test:
+      - expr: count by (alertname, subject) (ALERTS{alertstate="firing",subject!=""})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="SwarmPairingFailed",subject="pairing_failed"}', value: 1}
+          - {labels: '{alertname="SwarmStaleSocket",subject="stale_socket"}', value: 1}
+          - {labels: '{alertname="SwarmAddressConflict",subject="address_conflict"}', value: 1}
+          - {labels: '{alertname="SwarmVolumeLeftBehind",subject="volume_left_behind"}', value: 1}
+          - {labels: '{alertname="SwarmJobFailed",subject="job_failed"}', value: 1}
+          - {labels: '{alertname="SwarmJobMissed",subject="job_missed"}', value: 1}
+
   - name: trends alert only for the unhealthy cluster
     interval: 1m
     input_series:
