@@ -9,6 +9,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use prost::encoding::{decode_varint, encode_varint};
+
 use super::DbError;
 use super::options::{TABLE_CHECKSUM, TABLE_FORMAT_VERSION};
 use crate::storage::failure::FailureKind;
@@ -53,10 +55,13 @@ fn check_footer(file: &File) -> io::Result<()> {
     let mut footer = [0; FOOTER_BYTES];
     file.read_exact_at(&mut footer, offset)?;
     // The offsets and sizes of the metaindex and the index, as varints, are padded with zeros.
-    let mut handles = &footer[1..41];
-    let mut next_number = || prost::encoding::decode_varint(&mut handles);
-    let is_valid = (0..4).all(|_| next_number().is_ok_and(|number| number <= offset))
-        && handles.iter().all(|padding| *padding == 0)
+    let (mut handles, mut expected) = (&footer[1..41], Vec::<u8>::new());
+    for _ in 0..4 {
+        let number = decode_varint(&mut handles).unwrap_or_default();
+        encode_varint(number.min(offset), &mut expected);
+    }
+    expected.resize(40, 0);
+    let is_valid = footer[1..41] == expected[..]
         && footer[0] == TABLE_CHECKSUM as u8
         && footer[41..45] == TABLE_FORMAT_VERSION.to_le_bytes();
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid footer");

@@ -357,7 +357,7 @@ fn scan_resumes_right_after_each_corrupt_block() {
     let db = Arc::new(Db::open_read_only(&path, &ring(), &DbOptions::default()).unwrap());
     let (mut rows, mut errors) = (0, 0);
     let view = db.view();
-    let result = view.all_rows(ColumnFamily::Obj).each_readable::<()>(|row| {
+    let result = view.each_readable::<()>(ColumnFamily::Obj, &[], |row| {
         rows += u32::from(row.is_ok());
         errors += u32::from(row.is_err());
         Ok(())

@@ -96,6 +96,57 @@ impl View {
     pub fn rows_with_prefix(&self, family: ColumnFamily, prefix: &[u8]) -> Rows<'_> {
         self.scan_prefix(family, prefix, true)
     }
+
+    /// Calls `visit` with each row whose key starts with `prefix`, and with an error for each range
+    /// of keys that cannot be read, until it fails.
+    pub(crate) fn each_readable<E>(
+        &self,
+        family: ColumnFamily,
+        prefix: &[u8],
+        mut visit: impl FnMut(Result<Row<'_>, DbError>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        // A position is the first 16 bytes of a key, as a number. Each seek gets a new cursor,
+        // because one that has met a corrupt block can repeat that error for an intact one.
+        let cursor_at = |position: u128| {
+            let mut rows = self.scan_prefix(family, prefix, false);
+            rows.seek(&position.to_be_bytes());
+            rows
+        };
+        let (mut rows, mut position) = (self.scan_prefix(family, prefix, false), 0);
+        loop {
+            let error = match rows.next_row() {
+                Ok(Some((key, value))) => {
+                    let start = std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+                    position = u128::from_be_bytes(start);
+                    visit(Ok((key, value)))?;
+                    continue;
+                }
+                Ok(None) => return Ok(()),
+                Err(error) => error,
+            };
+            visit(Err(error))?;
+            let Some(next) = first_after(position, |at| cursor_at(at).next_row().is_ok()) else {
+                return Ok(());
+            };
+            (rows, position) = (cursor_at(next), next);
+        }
+    }
+}
+
+/// Returns the first readable position after `failed`. RocksDB cannot step over a corrupt block, so
+/// this gallops past it and then bisects.
+fn first_after(mut failed: u128, is_readable: impl Fn(u128) -> bool) -> Option<u128> {
+    let mut steps = (0..u128::BITS).map(|bit| failed.saturating_add(1 << bit));
+    let mut readable = steps.find(|position| *position > failed && is_readable(*position))?;
+    while failed + 1 < readable {
+        let middle = failed.midpoint(readable);
+        if is_readable(middle) {
+            readable = middle;
+        } else {
+            failed = middle;
+        }
+    }
+    Some(readable)
 }
 
 /// Returns the smallest key after all keys that start with `prefix`, if any.
@@ -131,52 +182,6 @@ impl<'a> Rows<'a> {
                 .map_err(|error| self.db.read_error("scan", error))?;
         }
         Ok(self.iterator.item())
-    }
-
-    /// Calls `visit` with each remaining row, and with an error for each range of keys that cannot
-    /// be read, until it fails.
-    pub(crate) fn each_readable<E>(
-        mut self,
-        mut visit: impl FnMut(Result<Row<'_>, DbError>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut position = Some(0);
-        while let Some(last) = position {
-            match self.next_row() {
-                Ok(Some((key, value))) => {
-                    let prefix = std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
-                    position = Some(u128::from_be_bytes(prefix));
-                    visit(Ok((key, value)))?;
-                }
-                Ok(None) => break,
-                Err(error) => {
-                    visit(Err(error))?;
-                    position = self.skip_corruption(last);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Moves to the first position after `failed` at which the cursor can read again, and returns
-    /// it. A position is the first 16 bytes of a key, as a number. RocksDB cannot step over a
-    /// corrupt block, so this gallops past it and then bisects.
-    fn skip_corruption(&mut self, mut failed: u128) -> Option<u128> {
-        let mut is_readable = |position: u128| {
-            self.seek(&position.to_be_bytes());
-            self.iterator.status().is_ok()
-        };
-        let mut steps = (0..u128::BITS).map(|bit| failed.saturating_add(1 << bit));
-        let mut readable = steps.find(|position| *position > failed && is_readable(*position))?;
-        while failed + 1 < readable {
-            let middle = failed.midpoint(readable);
-            if is_readable(middle) {
-                readable = middle;
-            } else {
-                failed = middle;
-            }
-        }
-        self.seek(&readable.to_be_bytes());
-        Some(readable)
     }
 
     /// Positions the cursor so that the next row is the first at or after `key`.

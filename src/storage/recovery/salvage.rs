@@ -247,9 +247,8 @@ fn copy_objects(
 }
 
 fn copy_table(view: &View, table: Table, store: &Store, term: u64) -> Result<(), StoreError> {
-    let cursor = view.scan_prefix(rows::family_of(table), &[table as u8], false);
     let (mut batch, mut bytes) = (Vec::<(Table, Bytes)>::new(), 0);
-    cursor.each_readable::<StoreError>(|row| {
+    view.each_readable::<StoreError>(rows::family_of(table), &[table as u8], |row| {
         if let Ok((key, sealed)) = row
             && let Ok(row) = rows::open(view.db(), key, sealed)
         {

@@ -14,7 +14,7 @@ use std::{fs, io};
 
 use serde::Serialize;
 
-use crate::storage::db::{ColumnFamily, Db, TableFile, View, meta, table_file};
+use crate::storage::db::{ColumnFamily, Db, DbError, TableFile, View, meta, table_file};
 use crate::storage::dir::files::{children, total_file_bytes};
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::log::{LogPosition, WatermarkFile, scan};
@@ -255,6 +255,9 @@ fn verify_database_files(
         }
         match table_file::verify(&file) {
             Ok(()) => intact += 1,
+            Err(DbError::CorruptTable { reason, .. }) => {
+                report.add_fault(Part::TableFiles, &file, None, reason)
+            }
             Err(error) => report.add_fault(Part::TableFiles, &file, None, error),
         }
         bytes += fs::metadata(&file)?.len();
@@ -341,7 +344,7 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
         let total_bytes: u64 = part_files.map(|file| file.bytes).sum();
         let (mut read, mut verified, mut bytes) = (0_u64, 0, 0);
         for &family in families {
-            let Ok(()) = view.all_rows(family).each_readable::<Infallible>(|row| {
+            let Ok(()) = view.each_readable::<Infallible>(family, &[], |row| {
                 let result = row.map_err(StoreError::from).and_then(|(key, value)| {
                     read += 1;
                     bytes += (key.len() + value.len()) as u64;
