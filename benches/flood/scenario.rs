@@ -232,7 +232,7 @@ async fn start_attacks(authority: &Authority, target: &Swarmd) -> String {
     }
     for attack in [
         call(STATUS, updates((2 << 20) - 8), AwaitHeaders),
-        call(STATUS, updates(65_536), AwaitHeaders),
+        call(STATUS, updates(32_768), AwaitHeaders),
         call("Dispatcher/Session", partial(3 << 20), Stall),
         call(PUBLISH, partial(16 << 10), Stall),
         call(ISSUE, guess, AwaitHeaders),

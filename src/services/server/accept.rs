@@ -87,7 +87,7 @@ pub(super) const WORKER: ConnectionLimits = ConnectionLimits {
 pub(super) const ANONYMOUS: ConnectionLimits = ConnectionLimits {
     total: 4096,
     per_client: 64,
-    streams: 4,
+    streams: 2,
     window_bytes: 64 * 1024,
     lifetime: Some(Duration::from_secs(10)),
     ..WORKER

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
-use http::{HeaderMap, Request, Response, Uri};
+use http::{Request, Response, Uri};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use prost_reflect::{Kind, MessageDescriptor};
@@ -40,8 +40,8 @@ const NODES_PER_ADDRESS: usize = 64;
 /// pass even if it is used up. A larger message counts as one more request for each such size.
 const SMALL_MESSAGE_BYTES: usize = 16 * 1024;
 /// Limits on all other messages in memory, in total and for one caller.
-const BUFFERED_BYTES_MAX: usize = 16 * BUFFERED_BYTES_PER_CALLER;
-const BUFFERED_BYTES_PER_CALLER: usize = 24 << 20;
+const BUFFERED_BYTES_MAX: usize = 32 * BUFFERED_BYTES_PER_CALLER;
+const BUFFERED_BYTES_PER_CALLER: usize = 12 << 20;
 /// Approximate size of a decoded list item, which may take two bytes on the wire.
 const ITEM_BYTES: usize = 256;
 /// Maximum nesting of messages, as in the decoder. Only raft messages can contain themselves.
@@ -49,13 +49,13 @@ const DEPTH_MAX: usize = 100;
 /// A caller over its rate waits for up to this many seconds, which slows a busy node down without
 /// failing its calls. Engines wait no longer for a response.
 const THROTTLE_SECS_MAX: usize = 5;
-/// The metadata of an untrusted call that is read after authorization. The rest is dropped, as are
-/// longer values than [`METADATA_VALUE_BYTES_MAX`].
+/// The metadata that is read on an untrusted connection. The rest is dropped, as are values over
+/// [`METADATA_VALUE_BYTES_MAX`]. `forwarded_cert` is kept so that a false forwarder is denied.
 const UNTRUSTED_METADATA: [&str; 6] = [
     "content-type",
     "te",
     "grpc-timeout",
-    "redirect",
+    "forwarded_cert",
     METADATA_ENGINE_TOKEN,
     METADATA_EPOCH,
 ];
@@ -140,16 +140,13 @@ impl Call {
 
     async fn call_untrusted(
         &self,
-        mut request: Request<Body>,
+        request: Request<Body>,
         inner: Inner,
     ) -> Result<Response<Body>, Status> {
         // A response to any other method would be a protocol error on the link to the leader.
         if request.method() != http::Method::POST {
             return Err(Status::invalid_argument("gRPC requests must use POST"));
         }
-        // Thousands of calls may wait. The URI alone would pin the buffer of all decoded headers.
-        *request.uri_mut() = Uri::from_static(self.method.auth.path);
-        *request.headers_mut() = needed_metadata(request.headers());
         let calls = &self.method.calls;
         let permit = calls.try_acquire(self.holder.clone(), self.weight());
         let permit = Arc::new(permit.ok_or_else(|| exhausted("concurrent calls"))?);
@@ -206,17 +203,19 @@ impl Call {
     }
 }
 
-/// Returns the part of `headers` that [`UNTRUSTED_METADATA`] allows.
-fn needed_metadata(headers: &HeaderMap) -> HeaderMap {
-    let mut needed = HeaderMap::new();
+/// Reduces the head of a request on an untrusted connection to what the manager reads, since
+/// thousands of its calls may wait. The URI alone would pin the buffer of all decoded headers.
+pub(super) fn trim_head<B>(request: &mut Request<B>) {
+    let method = roles::lookup(request.uri().path());
+    *request.uri_mut() = Uri::from_static(method.map_or("/", |method| method.path));
+    let headers = std::mem::take(request.headers_mut());
     for name in UNTRUSTED_METADATA {
         if let Some(value) = headers.get(name)
             && value.len() <= METADATA_VALUE_BYTES_MAX
         {
-            needed.insert(name, value.clone());
+            request.headers_mut().insert(name, value.clone());
         }
     }
-    needed
 }
 
 fn exhausted(what: &str) -> Status {
@@ -649,49 +648,32 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let other = worker("other");
-        let large = frame(&"x".repeat(768 << 10));
+        let large = frame(&"x".repeat(384 << 10));
         let code = call(&limited, &other, STATUS, large.clone()).await;
         assert_eq!(code, Code::ResourceExhausted);
-        let modest = frame(&"x".repeat(767 << 10));
+        let modest = frame(&"x".repeat(383 << 10));
         assert_eq!(call(&limited, &other, STATUS, modest).await, Code::Ok);
         held.pop();
         assert_eq!(call(&limited, &other, STATUS, large).await, Code::Ok);
     }
 
-    /// Returns the limits around a service that never responds, and the requests that reach it.
-    fn recording() -> (Limited, std::sync::mpsc::Receiver<Request<Body>>) {
-        let (sender, requests) = std::sync::mpsc::channel();
-        let record = tower::service_fn(move |request: Request<Body>| {
-            sender.send(request).unwrap();
-            std::future::pending::<Result<Response<Body>, Infallible>>()
-        });
-        (Limited::new(BoxCloneSyncService::new(record)), requests)
-    }
-
-    #[tokio::test]
-    async fn untrusted_call_keeps_only_needed_metadata() {
-        let (mut limited, requests) = recording();
-        for (caller, headers, query) in [
-            (worker("w"), 1, None),
-            (node("m", NodeRole::Manager), 4, Some("query")),
-        ] {
-            let request = Request::post(format!("{HEARTBEAT}?query"))
-                .header("grpc-timeout", "5S")
-                .header("grpc-timeout", "6S")
-                .header("padding", "x")
-                .header("te", "x".repeat(METADATA_VALUE_BYTES_MAX + 1));
-            let request = request.extension(caller).body(whole(frame(&()))).unwrap();
-            assert!(limited.call(request).now_or_never().is_none());
-            let request = requests.try_recv().unwrap();
-            assert_eq!(request.headers().len(), headers);
-            assert_eq!(request.headers()["grpc-timeout"], "5S");
-            assert_eq!(request.uri().query(), query);
+    #[test]
+    fn largest_message_of_each_method_fits_the_buffer() {
+        for method in worker_methods() {
+            let limits = limits_of(method.path);
+            let bytes = limits.bytes + limits.items * ITEM_BYTES;
+            assert!(bytes <= BUFFERED_BYTES_PER_CALLER, "{}", method.path);
         }
     }
 
     #[tokio::test]
     async fn untrusted_stream_is_served_from_its_first_message() {
-        let (limited, requests) = recording();
+        let (sender, requests) = std::sync::mpsc::channel();
+        let record = tower::service_fn(move |request: Request<Body>| {
+            sender.send(request).unwrap();
+            std::future::pending::<Result<Response<Body>, Infallible>>()
+        });
+        let limited = Limited::new(BoxCloneSyncService::new(record));
         for (caller, bytes, is_served) in [
             (worker("w"), prefix(9), false),
             (worker("w"), frame(&()), true),

@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::task::JoinHandle;
@@ -42,15 +43,15 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
+use tower::ServiceBuilder;
 use tower::util::BoxCloneSyncService;
-use tower::{ServiceBuilder, ServiceExt as _};
 
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::{Authorized, Authorizer};
 use crate::runtime::sleep_until;
 use crate::storage::StoreError;
 use accept::ConnectionLimits;
-use limits::Limited;
+use limits::{Limited, trim_head};
 use proxy::{Proxied, Proxy};
 use turn::{StreamExecutor, in_turns};
 
@@ -122,15 +123,17 @@ pub async fn serve(
     while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {
         let connection = accepted.connection;
         let (stop, close) = (stop.clone(), connection.close.clone());
-        let service = service
-            .clone()
-            .map_request(move |mut request: http::Request<Incoming>| {
-                request.extensions_mut().insert(connection.clone());
-                request.map(Body::new)
-            });
+        let (limits, service) = (accepted.limits, TowerToHyperService::new(service.clone()));
+        // Unlike a tower layer, this runs before the stream waits for its first turn.
+        let service = service_fn(move |mut request: http::Request<Incoming>| {
+            if !limits.is_trusted {
+                trim_head(&mut request);
+            }
+            request.extensions_mut().insert(connection.clone());
+            hyper::service::Service::call(&service, request.map(Body::new))
+        });
         connections.spawn(async move {
-            let service = TowerToHyperService::new(service);
-            let (limits, transport) = (accepted.limits, TokioIo::new(accepted.transport));
+            let transport = TokioIo::new(accepted.transport);
             let turns = (!limits.is_trusted)
                 .then(|| accepted.permit.turns())
                 .flatten();

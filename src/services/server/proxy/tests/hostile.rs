@@ -140,6 +140,27 @@ async fn expired_deadline_opens_no_new_link() {
 }
 
 #[tokio::test]
+async fn untrusted_call_keeps_only_needed_metadata() {
+    let (cluster, mut leader, _follower) = leader_and_follower().await;
+    for (role, is_trusted) in [(Role::Worker, false), (Role::Manager, true)] {
+        let mut request = tonic::Request::new(heartbeat());
+        for (key, value) in [
+            ("grpc-timeout", "500S".to_owned()),
+            ("padding", "x".to_owned()),
+            ("swarm-engine-token", "x".repeat(129)),
+        ] {
+            request.metadata_mut().insert(key, value.parse().unwrap());
+        }
+        let mut dispatcher = DispatcherClient::new(leader.dial(&cluster.node("n", role)).await);
+        dispatcher.heartbeat(request).await.unwrap();
+        let headers = leader.next_request().await.headers;
+        assert_eq!(headers["grpc-timeout"], "500S");
+        assert_eq!(headers.contains_key("padding"), is_trusted);
+        assert_eq!(headers.contains_key("swarm-engine-token"), is_trusted);
+    }
+}
+
+#[tokio::test]
 async fn refused_log_stream_reports_the_cause_through_a_follower() {
     let (cluster, _leader, follower) = leader_and_follower().await;
     let worker = follower.dial(&cluster.node("worker", Role::Worker)).await;
