@@ -52,8 +52,11 @@ fn intact_data_is_not_given_up_for_a_corrupt_copy() {
 
     set_flags(&mut nodes[1], &[FORCE]);
     let dry_run = nodes[1].command().arg("--dry-run").output().unwrap();
-    assert_contains(&output_text(&dry_run), "is corrupt at offset");
-    assert_contains(&nodes[1].start_expecting_failure(), "is corrupt at offset");
+    assert_contains(&output_text(&dry_run), "block checksum mismatch");
+    assert_contains(
+        &nodes[1].start_expecting_failure(),
+        "block checksum mismatch",
+    );
 
     set_flags(&mut nodes[1], &[]);
     for node in &mut nodes {
