@@ -25,7 +25,7 @@ const SWARMD: &str = env!("CARGO_BIN_EXE_swarmd");
 const RECORDS: usize = 1_000_000;
 const CALLERS: usize = 100;
 /// The write rates are the medians of this many runs, which alternate between the programs.
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 3;
 /// Long enough for the first sweep of the history, which reads all of it.
 const SETTLING_TIME: Duration = Duration::from_secs(20);
 
