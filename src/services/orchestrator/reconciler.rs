@@ -24,6 +24,10 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 };
 
+/// Maximum number of nodes whose tasks one pass reads. A pass that read for long without writing
+/// would count as stalled. It is low in unit tests, so that they cover several passes.
+const NODES_PER_PASS: usize = if cfg!(test) { 8 } else { 128 };
+
 /// The state of an orchestrator between passes.
 #[derive(Debug, Default)]
 pub(crate) struct Orchestrator<M> {
@@ -141,6 +145,10 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         let due_starts = self.delayed_starts.take_due(now.instant);
         let mut pending = std::mem::take(&mut self.pending);
         self.pending_since = None;
+        if let Some(first_deferred) = pending.nodes.iter().nth(NODES_PER_PASS).cloned() {
+            self.pending.nodes = pending.nodes.split_off(&first_deferred);
+            self.update_pending_since(now);
+        }
         // A task that fails during its start delay is replaced only when that delay ends. Otherwise
         // a task that is rejected immediately would be replaced in a tight loop.
         pending
@@ -271,7 +279,8 @@ impl<M: ServiceMode> Orchestrator<M> {
             TasksAllowed::Accepted => !M::NODE_BOUND && eligibility_changed,
             TasksAllowed::All => false,
         };
-        if removed || loses_tasks || (M::NODE_BOUND && eligibility_changed) {
+        let is_affected = removed || loses_tasks || (M::NODE_BOUND && eligibility_changed);
+        if is_affected && !self.services.is_empty() {
             self.pending.nodes.insert(node.id.clone());
         }
     }
