@@ -640,3 +640,14 @@ fn running_with_image(world: &World, image: Option<&str>) -> usize {
         .filter(|task| crate::services::testutil::image(task) == image)
         .count()
 }
+
+#[test]
+fn tasks_leave_more_failed_nodes_than_one_pass_reads() {
+    let ids = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "survivor"];
+    let mut world = start_world(&ids, replicated(11));
+    for id in &ids[..10] {
+        set_node_state(&mut world, id, NodeState::Down);
+    }
+    world.advance(10 * SECOND);
+    assert_eq!(running_on(&world, "survivor"), 11);
+}
