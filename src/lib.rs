@@ -40,11 +40,11 @@ pub mod storage;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The jemalloc options. Two arenas suffice because few threads allocate concurrently. Freed pages
-/// return to the system within a second, which keeps an idle manager small. That needs the
-/// background thread: without it, only further allocations return pages.
+/// return to the system within 200 ms, which keeps a manager small when it is idle or flooded. That
+/// needs the background thread: without it, only further allocations return pages.
 #[cfg(feature = "jemalloc")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: Option<&'static std::ffi::c_char> = Some(unsafe {
-    &*c"narenas:2,background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0,lg_tcache_max:14"
+    &*c"narenas:2,background_thread:true,dirty_decay_ms:200,muzzy_decay_ms:0,lg_tcache_max:14"
         .as_ptr()
 });
