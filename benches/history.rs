@@ -285,7 +285,8 @@ async fn measure_size(parent: &OsStr, is_large: bool) {
     );
 }
 
-#[tokio::main(flavor = "current_thread")]
+// While `Manager::drop` blocks, the worker closes the connection that a stopping manager waits for.
+#[tokio::main(worker_threads = 1)]
 async fn main() {
     let parent = std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into());
     compare_writes(&parent).await;
