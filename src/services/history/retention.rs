@@ -170,7 +170,8 @@ fn survey(
             is_cut = specs >= settings.specs && record.verb != verb::CREATE;
         }
     };
-    for part in [DATA, CHANGES] {
+    // Rows are deleted in reverse, so a value goes before the records through which it is purged.
+    for part in [CHANGES, DATA] {
         let prefix = [HISTORY_ID_PREFIX, part].concat();
         scan(view, prefix, usize::MAX, &mut visit)?;
     }

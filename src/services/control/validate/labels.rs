@@ -79,10 +79,11 @@ pub(super) fn check_values(annotations: &Annotations) -> Result<(), Invalid> {
             AFFINITY_LABEL => check_choice(key, value, &["prefer", "require", "none"])?,
             IMMUTABLE_STACK_DATA_LABEL => check_choice(key, value, &["true", "false"])?,
             SCHEDULE_LABEL => Schedule::check(value, time::now().seconds)?,
-            DELAY_MAX_LABEL | DOWN_NODE_RETENTION_LABEL | FAILED_TASK_RETENTION_LABEL => {
-                duration_label(Some(annotations), key)?;
-            }
-            RETENTION_LABEL | SECRET_RETENTION_LABEL => duration_label(Some(annotations), key)?,
+            DELAY_MAX_LABEL
+            | DOWN_NODE_RETENTION_LABEL
+            | FAILED_TASK_RETENTION_LABEL
+            | RETENTION_LABEL
+            | SECRET_RETENTION_LABEL => duration_label(Some(annotations), key)?,
             BYTES_LABEL | MAX_REPLICAS_LABEL | SPECS_LABEL if value.parse::<u64>().is_err() => {
                 return Err(Invalid(format!("label {key}: {value:?} is not a number")));
             }
