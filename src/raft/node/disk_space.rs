@@ -8,7 +8,7 @@
 
 use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::ProposeError;
-use crate::storage::dir::files;
+use crate::storage::dir::state_dir;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -70,7 +70,7 @@ impl DiskSpace {
             return false;
         }
         self.next_poll = now + POLL_INTERVAL;
-        match files::free_bytes(&self.dir) {
+        match state_dir::free_bytes(&self.dir) {
             Ok(free) => self.observe_free_bytes(free),
             Err(error) => {
                 tracing::debug!(%error, "cannot determine free disk space");

@@ -39,7 +39,7 @@ use crate::api::types::Network;
 use crate::api::{network, time};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
-use crate::storage::dir::files;
+use crate::storage::dir::state_dir;
 use crate::storage::{By, StoreError};
 use cache::Cache;
 pub use checks::evaluate_status;
@@ -187,7 +187,7 @@ impl FactSources {
         ManagerFacts {
             status: Some(self.admin.local_status()),
             unix_seconds: time::now().seconds,
-            disk_free_bytes: files::free_bytes(&self.admin.state_dir).ok(),
+            disk_free_bytes: state_dir::free_bytes(&self.admin.state_dir).ok(),
             node_certificate: Some(Validity {
                 not_before,
                 not_after,

@@ -267,7 +267,8 @@ impl Db {
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
         let families = family_descriptors(options, &cache);
         let mut db_options = database_options(options);
-        if mode == OpenMode::Create {
+        let is_new = mode == OpenMode::Create;
+        if is_new {
             state_dir::create_dir(path)?;
             db_options.create_if_missing(true);
             db_options.create_missing_column_families(true);
@@ -278,7 +279,8 @@ impl Db {
         } else {
             DB::open_cf_descriptors_read_only(&db_options, path, families, FAIL_IF_WAL_EXISTS)
         };
-        let db = db.map_err(|error| rocksdb_error("open", path, error))?;
+        let operation = if is_new { "create" } else { "open" };
+        let db = db.map_err(|error| rocksdb_error(operation, path, error))?;
         Ok(Db {
             settings: settings(&db)?,
             db,
@@ -570,7 +572,7 @@ impl Db {
             }
         }
         // The compaction writes the live rows before it deletes anything.
-        if files::free_bytes(&self.path).is_ok_and(|free| free < live_bytes + GARBAGE_BYTES_MIN) {
+        if state_dir::require_free(&self.path, live_bytes + GARBAGE_BYTES_MIN).is_err() {
             return Ok(false);
         }
         self.flush_and_compact()?;

@@ -76,12 +76,6 @@ pub fn remove_directory(path: &Path) -> io::Result<()> {
     if_exists(fs::remove_dir_all(path)).map(drop)
 }
 
-/// Returns the bytes available to this user on the file system of `path`.
-pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
-    let stats = rustix::fs::statvfs(path)?;
-    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
-}
-
 /// Returns the parent directory, or `.` for a bare file name.
 pub fn parent_of(path: &Path) -> &Path {
     match path.parent() {

@@ -298,9 +298,11 @@ impl StateDir {
     }
 }
 
-fn free_bytes(path: &Path) -> Result<u64, StateDirError> {
-    let query_error = |error| StateDirError::io("query the free space of", path, error);
-    files::free_bytes(path).map_err(query_error)
+/// Returns the bytes available to this user on the file system of `path`.
+pub(crate) fn free_bytes(path: &Path) -> Result<u64, StateDirError> {
+    let stats = rustix::fs::statvfs(path)
+        .map_err(|errno| StateDirError::io("query the free space of", path, errno.into()))?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// Fails unless `needed` bytes are available on the file system of `path`.

@@ -18,7 +18,8 @@ use prost_types::Timestamp;
 
 use super::cache::IdBloomFilter;
 use super::overlay::TxChange;
-use crate::api::types::{Node, Task, TaskState, node_status};
+use crate::api::task::is_down;
+use crate::api::types::{Node, Task, TaskState};
 use crate::storage::StoreError;
 use crate::storage::db::{Changes, View, meta};
 use crate::storage::tables::counts::{ServiceTasks, TableCounts, TaskCounts};
@@ -317,10 +318,6 @@ impl Summary {
         }
         Ok(())
     }
-}
-
-pub(super) fn is_down(node: &Node) -> bool {
-    node.status().state() == node_status::State::Down
 }
 
 fn created_at(object: &AnyObject) -> Option<&Timestamp> {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::overlay::Overlay;
 use super::read::{Reader, State};
-use super::summary::{RunningOnDownNodes, is_down};
+use super::summary::RunningOnDownNodes;
+use crate::api::task::is_down;
 use crate::api::types::{Node, Task, TaskState};
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::tables::{By, StoreObject, rows};
