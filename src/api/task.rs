@@ -321,11 +321,11 @@ pub(crate) const DELAY_LABEL: &str = "swarmmanager.restart-delay";
 
 /// Returns the delay before this replacement task starts.
 pub(crate) fn start_delay(task: &Task) -> Duration {
-    backoff(task).unwrap_or_else(|| restart_delay(task))
+    own_delay(task).unwrap_or_else(|| restart_delay(task))
 }
 
-/// Returns the backoff stored in [`DELAY_LABEL`], if the task has one.
-pub(crate) fn backoff(task: &Task) -> Option<Duration> {
+/// Returns the delay stored in [`DELAY_LABEL`], if the task has one.
+pub(crate) fn own_delay(task: &Task) -> Option<Duration> {
     time::duration_label(task.annotations.as_ref(), DELAY_LABEL)
 }
 

@@ -115,7 +115,9 @@ fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
         return None;
     }
     let policy_delay = task::restart_delay(task);
-    let Some(previous_delay) = task::backoff(task).filter(|_| lifetime(task) < delay_max) else {
+    // A delay below the policy's is what remained after a node failure, not a backoff.
+    let is_backing_off = |delay: &Duration| *delay >= policy_delay && lifetime(task) < delay_max;
+    let Some(previous_delay) = task::own_delay(task).filter(is_backing_off) else {
         return Some(policy_delay);
     };
     let doubled = previous_delay.max(BACKOFF_BASE).saturating_mul(2);

@@ -249,23 +249,42 @@ fn terminated_tasks_release_resources() {
     assert!(counts[0].starts_with("n1 known=true cpus=0 "), "{counts:?}");
 }
 
-/// The backoff survives leader changes and resets after a task has run long enough.
-#[test]
-fn crash_loop_backs_off() {
+/// Returns a service of one replica whose restart delay grows from `delay` to `delay_max`.
+fn with_backoff(delay: Duration, delay_max: &str) -> Service {
     let mut service = replicated(1);
     let spec = service.spec.get_or_insert_default();
     let labels = &mut spec.annotations.get_or_insert_default().labels;
-    labels.insert(DELAY_MAX_LABEL.to_owned(), "12s".to_owned());
+    labels.insert(DELAY_MAX_LABEL.to_owned(), delay_max.to_owned());
     spec.task.get_or_insert_default().restart = Some(RestartPolicy {
         condition: RestartCondition::Any as i32,
-        delay: Some(time::from_std(2 * SECOND)),
+        delay: Some(time::from_std(delay)),
         ..RestartPolicy::default()
     });
-    let mut world = start_world(&["n1"], service);
-    let find_by_desired_state = |world: &World, state: i32| {
-        let mut tasks = world.tasks().into_iter();
-        tasks.find(|task| task.desired_state == state)
-    };
+    service
+}
+
+fn find_by_desired_state(world: &World, state: i32) -> Option<Arc<Task>> {
+    let mut tasks = world.tasks().into_iter();
+    tasks.find(|task| task.desired_state == state)
+}
+
+#[test]
+fn shortened_delay_after_a_node_failure_is_not_a_backoff() {
+    let mut world = start_world(&["n1", "n2"], with_backoff(60 * SECOND, "1h"));
+    let lost = find_by_desired_state(&world, RUNNING).expect("a task is running");
+    set_node_state(&mut world, &lost.node_id, NodeState::Down);
+    world.advance(55 * SECOND);
+    let failing = find_by_desired_state(&world, RUNNING).expect("the task was replaced");
+    world.report(&failing.id, FAILED, "");
+    world.settle();
+    let next = find_by_desired_state(&world, READY).expect("the task was replaced again");
+    assert_eq!(task::start_delay(&next), 60 * SECOND);
+}
+
+/// The backoff survives leader changes and resets after a task has run long enough.
+#[test]
+fn crash_loop_backs_off() {
+    let mut world = start_world(&["n1"], with_backoff(2 * SECOND, "12s"));
     // Seconds for which a task runs before it fails, and the restart delay that must follow.
     for (ran_s, delay_s) in [(1, 2), (1, 4), (1, 8), (1, 12), (1, 12), (60, 2), (1, 4)] {
         world.advance(ran_s * SECOND);
