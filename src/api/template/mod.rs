@@ -15,6 +15,7 @@ mod lex;
 mod parse;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use super::types::ContainerSpec;
@@ -121,28 +122,28 @@ pub fn render(text: &str, document: &serde_json::Value) -> Result<String, Templa
 /// messages, and the field's text.
 pub(crate) fn map_fields<E>(
     spec: &mut ContainerSpec,
-    mut f: impl FnMut(&str, &str) -> Result<String, E>,
+    mut f: impl FnMut(&dyn Display, &str) -> Result<String, E>,
 ) -> Result<(), E> {
     for entry in &mut spec.env {
         if let Some((name, value)) = entry.split_once('=') {
-            let value = f(&format!("environment variable {name}"), value)?;
+            let value = f(&format_args!("environment variable {name}"), value)?;
             *entry = format!("{name}={value}");
         }
     }
     for mount in &mut spec.mounts {
-        mount.source = f("a mount source", &mount.source)?;
-        mount.target = f("a mount target", &mount.target)?;
+        mount.source = f(&"a mount source", &mount.source)?;
+        mount.target = f(&"a mount target", &mount.target)?;
         if let Some(options) = &mut mount.volume_options {
             for value in options.labels.values_mut() {
-                *value = f("a volume label", value)?;
+                *value = f(&"a volume label", value)?;
             }
             let driver = options.driver_config.iter_mut();
             for value in driver.flat_map(|driver| driver.options.values_mut()) {
-                *value = f("a volume option", value)?;
+                *value = f(&"a volume option", value)?;
             }
         }
     }
-    spec.hostname = f("the hostname", &spec.hostname)?;
+    spec.hostname = f(&"the hostname", &spec.hostname)?;
     Ok(())
 }
 

@@ -37,6 +37,7 @@ mod volume;
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -243,11 +244,15 @@ impl ControlService {
     /// An error that depends on the stored state could be stale, so it is returned only after
     /// leadership is confirmed. On a follower the error becomes `NotLeader`, and the request can be
     /// retried on the leader.
-    async fn write<R: Send + 'static>(
+    // Not `async`, which would embed the large `write` in the future of every caller.
+    fn write<R: Send + 'static>(
         &self,
         write: impl Future<Output = ControlResult<R>> + Send + 'static,
-    ) -> ControlResult<R> {
-        let task = tokio::spawn(write);
+    ) -> impl Future<Output = ControlResult<R>> {
+        self.await_write(tokio::spawn(write))
+    }
+
+    async fn await_write<R>(&self, task: JoinHandle<ControlResult<R>>) -> ControlResult<R> {
         let interrupted =
             |_| ControlError::Internal("the write was interrupted; its outcome is unknown".into());
         match task.await.map_err(interrupted)? {
@@ -260,12 +265,12 @@ impl ControlService {
     }
 
     /// Runs one transaction with the guarantees of [`ControlService::write`].
-    async fn update<R: Send + 'static>(
+    fn update<R: Send + 'static>(
         &self,
         f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send + 'static,
-    ) -> ControlResult<R> {
+    ) -> impl Future<Output = ControlResult<R>> {
         let control = self.clone();
-        self.write(async move { control.transact(f).await }).await
+        self.write(async move { control.transact(f).await })
     }
 
     /// Runs one transaction for a client. Every change that a client makes passes through here.

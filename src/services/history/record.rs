@@ -136,8 +136,8 @@ fn record_edit(tx: &mut Tx, author: &HistoryRecord, edit: Edit) -> Result<(), St
         let meta = before.meta().copied().unwrap_or_default();
         let version = meta.version.unwrap_or_default().index;
         // Looking for the record of that version is much cheaper than looking for any.
-        let last = tx.get::<Resource>(&change_id(tx, &record.kind, &record.name, version)?)?;
-        if last.is_none() && !has_history(tx, &record.kind, &record.name)? {
+        let last_id = change_id(tx, &record.kind, &record.name, version)?;
+        if !tx.exists::<Resource>(&last_id)? && !has_history(tx, &record.kind, &record.name)? {
             let existing = HistoryRecord {
                 // An earlier step of this transaction may have written the object, but the
                 // transaction's index belongs to the record of the edit.

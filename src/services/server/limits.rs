@@ -263,6 +263,10 @@ impl Messages {
         }
         self.reserve(length)?;
         self.read(&mut message, length).await?;
+        // An item takes at least one byte, and a trusted caller is charged for none.
+        if self.call.holder.is_none() && length <= limits.items {
+            return Ok(Some(message.into()));
+        }
         let (request_type, encoded) = (&self.call.method.request_type, &message[PREFIX_BYTES..]);
         let items = count_items(request_type, encoded, limits.items, DEPTH_MAX);
         let decoded_bytes = length + items.unwrap_or(0).min(limits.items) * ITEM_BYTES;

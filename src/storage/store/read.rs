@@ -105,7 +105,7 @@ impl Reader<'_> {
         match self.overlay_row(&key) {
             Some(row) => Ok(row.stored.is_some()),
             None if !self.state.summary.may_contain(table, &key) => Ok(false),
-            None => Ok(self.state.get(&key)?.is_some()),
+            None => Ok(self.state.view.get(rows::family_of(table), &key)?.is_some()),
         }
     }
 

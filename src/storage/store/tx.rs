@@ -81,6 +81,11 @@ impl Tx {
         self.reader().get_as(id)
     }
 
+    /// Returns whether an object exists, without decoding it.
+    pub(crate) fn exists<T: StoreObject>(&self, id: &str) -> Result<bool, StoreError> {
+        self.reader().exists(T::TABLE, id)
+    }
+
     /// Returns the matching objects in index order, without duplicates.
     pub fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
         self.reader().find(&by)
