@@ -153,11 +153,9 @@ check-build: deps
 release: deps
 	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
 
-# Fewer codegen units duplicate less generic code, which keeps swarmd under 50 MB.
 dist:
 	@scripts/deps dist
-	$(CARGO) build --locked --release $(PROGRAMS:%=--bin %) \
-		--config profile.release.package.swarm-manager.codegen-units=2
+	$(CARGO) build --locked --release $(PROGRAMS:%=--bin %)
 	@$(MAKE) --no-print-directory package
 
 include packaging/package.mk
