@@ -24,8 +24,8 @@ use super::local_path::UNLOCK_GRACE;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
     AGENT_TIMEOUT, GRACE_PERIODS, GRACE_PERIODS_AFTER_ELECTION, GRACE_PERIODS_MIN,
-    NODE_CHANGES_MAX, PeriodInUse, RECONNECT_TIME, RECONNECT_TIME_PER_NODE, REVISIONS_MAX,
-    Settings, WRITE_PERIOD, grace_from_label, heartbeat_period, jittered_period,
+    NODE_CHANGES_MAX, PeriodInUse, RECONNECT_TIME, REVISIONS_MAX, Settings, WRITE_PERIOD,
+    grace_from_label, heartbeat_period, jittered_period, registration_time,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -45,9 +45,6 @@ pub(crate) const MESSAGE_UNKNOWN: &str =
 
 /// How long to wait for handlers and streams at the end of a term. Any that remain cannot write.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
-
-/// Maximum number of assignment streams that read their node's tasks at the same time.
-const ASSIGNMENT_LOADS_MAX: usize = 8;
 
 /// Maximum number of concurrent registrations. Each is followed by the node's complete assignments
 /// and a report on each of its tasks. That work slows the next registrations down, so the limit
@@ -92,7 +89,8 @@ pub(crate) struct ActiveTerm {
     pub node_changes: RateLimiter,
     /// Limits concurrent registrations.
     pub registration_permits: Arc<Semaphore>,
-    /// Limits the blocking threads that assignment streams use.
+    /// Limits the assignment streams that read their node's tasks at the same time, so that half of
+    /// the processors remain for registrations and heartbeats.
     pub assignment_load_permits: Arc<Semaphore>,
     /// Cancelled when the term ends, before teardown.
     pub cancel: CancellationToken,
@@ -100,6 +98,9 @@ pub(crate) struct ActiveTerm {
     pub tracker: TaskTracker,
     /// A node that misses its heartbeat deadline gets until this time; see `extra_grace`.
     pub grace_until: Mutex<Instant>,
+    /// The end of the rush of registrations at the start of the term. Until then, calls may time
+    /// out, so no heartbeat counts as missed.
+    busy_until: Instant,
     /// This manager's node ID.
     pub node_id: String,
     cluster_id: String,
@@ -120,9 +121,10 @@ impl ActiveTerm {
         let cluster = cluster.with_context(|| format!("cluster {} not found", term.cluster_id))?;
         let registry = Arc::new(Mutex::new(Registry::default()));
         let writer = Writer::new(term, Arc::clone(&registry), settings.queued_reports_max);
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let active = ActiveTerm {
             store: term.store.clone(),
-            assignment_load_permits: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
+            assignment_load_permits: Arc::new(Semaphore::new(processors.div_ceil(2))),
             registration_permits: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
             revisions: RateLimiter::new(REVISIONS_MAX, WRITE_PERIOD),
@@ -136,6 +138,7 @@ impl ActiveTerm {
             cancel: term.cancel.child_token(),
             tracker: TaskTracker::new(),
             grace_until: Mutex::new(Instant::now()),
+            busy_until: Instant::now() + registration_time(&term.store),
             node_id: term.node_id.clone(),
             cluster_id: term.cluster_id.clone(),
             reset_timer: Notify::new(),
@@ -193,19 +196,14 @@ impl ActiveTerm {
 
     /// Returns the deadline for a node that just sent a heartbeat, if the next is due in `period`.
     pub(crate) fn heartbeat_deadline(&self, period: Duration) -> Instant {
-        Instant::now() + period * GRACE_PERIODS
+        Instant::now().max(self.busy_until) + period * GRACE_PERIODS
     }
 
     /// Returns how long nodes may take to register again after they all lost their sessions.
     fn reconnect_grace(&self) -> Duration {
         let period = self.jittered_period();
         let base = (period * GRACE_PERIODS_AFTER_ELECTION).max(period + RECONNECT_TIME);
-        base + self.registration_time()
-    }
-
-    /// Returns how long this manager may take to register all nodes.
-    fn registration_time(&self) -> Duration {
-        RECONNECT_TIME_PER_NODE * u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX)
+        base + registration_time(&self.store)
     }
 
     /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
@@ -402,7 +400,7 @@ impl ActiveTerm {
         let period = self.cluster_info.borrow().heartbeat_period;
         // By then, an Engine has given up its heartbeat to the previous leader.
         let wait = (period * GRACE_PERIODS_MIN).max(period + AGENT_TIMEOUT);
-        let expected_at = Instant::now() + wait + self.registration_time();
+        let expected_at = self.busy_until + wait;
         loop {
             tokio::time::sleep(self.jittered_period() / 10).await;
             let is_expected = Instant::now() >= expected_at;

@@ -9,6 +9,7 @@ use crate::api::time;
 use crate::api::types::{Cluster, Node};
 use crate::identity::tls::connect::is_host_silent;
 use crate::services::secret_driver::SecretDrivers;
+use crate::storage::{Store, Table};
 
 pub(crate) const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
@@ -37,7 +38,9 @@ pub(crate) const QUEUE_AGE_MAX: Duration = Duration::from_secs(4);
 pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(20);
 
 /// Additional time per node when all nodes reconnect together, for handshakes and registrations.
-pub(crate) const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
+const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
+/// The same per task, which each new session sends and reports again.
+const RECONNECT_TIME_PER_TASK: Duration = Duration::from_micros(100);
 
 /// Node label with extra time, such as `2m`, before a node on an unreliable link is marked down.
 pub(crate) const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
@@ -104,6 +107,12 @@ pub(crate) fn heartbeat_period(cluster: &Cluster) -> Duration {
         return DEFAULT_HEARTBEAT_PERIOD;
     }
     period.clamp(HEARTBEAT_PERIOD_MIN, HEARTBEAT_PERIOD_MAX)
+}
+
+/// Returns how long a manager may be busy when all nodes open new sessions.
+pub(crate) fn registration_time(store: &Store) -> Duration {
+    let count = |table| u32::try_from(store.len(table)).unwrap_or(u32::MAX);
+    RECONNECT_TIME_PER_NODE * count(Table::Node) + RECONNECT_TIME_PER_TASK * count(Table::Task)
 }
 
 /// Returns the duration in the node's [`HEARTBEAT_GRACE_LABEL`], or zero.

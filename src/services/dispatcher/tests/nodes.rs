@@ -54,6 +54,19 @@ async fn silent_node_is_disconnected_then_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_heartbeat_counts_as_missed_while_a_large_cluster_registers() {
+    // These take 6 s to register.
+    let ids = Vec::from_iter((0..2_000).map(|number| format!("n{number}")));
+    let nodes = Vec::from_iter(ids.iter().map(|id| (id.as_str(), NodeState::Unknown)));
+    let harness = Harness::leading(Settings::default(), &nodes).await;
+    let _session = harness.register("n1").await;
+    tokio::time::sleep(seconds(18)).await;
+    assert_ne!(harness.node_status("n1").0, NodeState::Down);
+    tokio::time::sleep(seconds(5)).await;
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
+}
+
+#[tokio::test(start_paused = true)]
 async fn heartbeats_keep_node_ready() {
     let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let (session_id, _feed) = harness.register("n1").await;
