@@ -1,5 +1,6 @@
 //! Manager selection and dialing for certificate renewal and agent sessions.
 
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::agent::connect::{DialError, Dialer};
 use crate::agent::remotes::{SUCCESS_WEIGHT, SharedRemotes};
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::join::{Managers, Scope};
-use crate::identity::tls::connect::{Address, connect_manager};
+use crate::identity::tls::connect::{Address, TransportSecurity, connect};
 
 /// The managers that can renew this node's certificate. The local one is preferred.
 pub(crate) struct NodeManagers {
@@ -65,17 +66,25 @@ impl Managers for NodeManagers {
 }
 
 /// Dials managers with this node's certificate.
-pub(crate) struct NodeDialer(pub Arc<SecurityConfig>);
+pub(crate) struct NodeDialer {
+    pub security: Arc<SecurityConfig>,
+    /// The address from which a simulated node reaches managers on loopback.
+    pub loopback_source: Option<Ipv4Addr>,
+}
 
 impl Dialer for NodeDialer {
     fn epoch(&self) -> Option<u64> {
-        self.0.epoch()
+        self.security.epoch()
     }
 
     fn dial(&self, addr: &str) -> BoxFuture<'static, Result<Channel, DialError>> {
-        let (security, addr) = (self.0.clone(), addr.to_owned());
+        let address = match (addr.parse::<SocketAddrV4>(), self.loopback_source) {
+            (Ok(addr), Some(source)) if addr.ip().is_loopback() => Address::TcpFrom(addr, source),
+            _ => Address::tcp(addr),
+        };
+        let transport = TransportSecurity::node(&self.security);
         Box::pin(async move {
-            connect_manager(&security, &addr).await.map_err(|error| {
+            connect(&address, transport).await.map_err(|error| {
                 if error.is_untrusted() {
                     DialError::Untrusted(error.to_string())
                 } else {

@@ -93,7 +93,10 @@ impl Node {
         };
         fail::fail_point!("node::agent");
         tokio::spawn(renewer.run(cancel.clone()));
-        let dialer = Arc::new(NodeDialer(security.clone()));
+        let dialer = Arc::new(NodeDialer {
+            security: security.clone(),
+            loopback_source: None,
+        });
         let local_channel = map_watch(manager_rx.clone(), &cancel, |running| {
             running.as_ref().map(|running| running.channel.clone())
         });

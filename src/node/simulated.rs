@@ -4,6 +4,7 @@
 //! Its tasks are simulated by [`Executor::Sim`]. Nothing is stored on disk and certificates are not
 //! renewed, so a fleet is short-lived.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -22,6 +23,7 @@ use crate::identity::enroll::join::{self, JoinCredential};
 use crate::identity::tls::connect::Address;
 use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
 
+const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
 /// The number of concurrent joins; more would only queue at the managers.
 const MAX_CONCURRENT_JOINS: usize = 32;
 /// Retries of a failed join, one per second. A node that gives up aborts the whole fleet, so the
@@ -116,9 +118,15 @@ impl JoinContext<'_> {
             ..Executor::Sim.describe()
         });
         let id = security.current().node_id().to_owned();
+        // Like real nodes, each has its own address, since managers limit the handshakes of one.
+        let source = Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + u32::try_from(number)?);
+        let dialer = NodeDialer {
+            security,
+            loopback_source: Some(source),
+        };
         let agent = Agent::start(AgentConfig {
             state_file: None,
-            broker: Broker::remote_only(remotes, Arc::new(NodeDialer(security))),
+            broker: Broker::remote_only(remotes, Arc::new(dialer)),
             executor: Executor::Sim,
             description,
             fail_if_untrusted: false,

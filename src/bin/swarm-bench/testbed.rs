@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, ensure};
+use rustix::process::{Pid, setpriority_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
@@ -17,6 +18,8 @@ use crate::requests::{Control, join_tokens};
 use swarm_manager::api::list::ListRequest as _;
 use swarm_manager::api::types::*;
 
+/// The nice value of the thread that runs all simulated nodes.
+const AGENTS_NICE: i32 = -10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before each scrape of an Engine's metrics. A scrape costs it a few milliseconds of CPU.
 const SCRAPE_DELAY: Duration = Duration::from_millis(50);
@@ -88,6 +91,11 @@ impl Testbed {
             .kill_on_drop(true)
             .spawn()
             .context("cannot start the simulated nodes")?;
+        // Real nodes have their own processors, so a busy manager does not make them time out. Only
+        // root may raise a priority.
+        if let Some(pid) = process.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+            let _ = setpriority_process(Some(pid), AGENTS_NICE);
+        }
         let mut output =
             BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
         let ready_line = tokio::time::timeout(self.timeout, output.next_line())

@@ -307,7 +307,7 @@ async fn connect_any(
     let transport = match &address {
         // The control socket authenticates the local node without TLS.
         Address::Unix(_) => TransportSecurity::Plain,
-        Address::Tcp(_) => transport.clone(),
+        Address::Tcp(_) | Address::TcpFrom(..) => transport.clone(),
     };
     let channel = connect::connect(&address, transport).await;
     let channel = channel.inspect_err(|_| managers.record_failure(&address))?;

@@ -4,7 +4,7 @@
 //! Channels reconnect automatically and present the current credentials each time.
 
 use std::error::Error;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
@@ -65,6 +65,8 @@ impl NotServing {
 pub enum Address {
     /// `host:port`.
     Tcp(String),
+    /// A TCP address, and the local address to connect from.
+    TcpFrom(SocketAddrV4, Ipv4Addr),
     Unix(PathBuf),
 }
 
@@ -84,6 +86,7 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Address::Tcp(address) => f.write_str(address),
+            Address::TcpFrom(address, _) => address.fmt(f),
             Address::Unix(path) => write!(f, "unix://{}", path.display()),
         }
     }
@@ -281,15 +284,18 @@ async fn open(
 }
 
 async fn dial(address: Address, transport: TransportSecurity) -> io::Result<Box<dyn Io>> {
-    match address {
-        Address::Unix(path) => wrap_tls(UnixStream::connect(path).await?, transport).await,
-        Address::Tcp(address) => {
-            let stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
-            enable_keepalive(&stream)?;
-            wrap_tls(stream, transport).await
+    let stream = match address {
+        Address::Unix(path) => return wrap_tls(UnixStream::connect(path).await?, transport).await,
+        Address::Tcp(address) => TcpStream::connect(address).await?,
+        Address::TcpFrom(address, source) => {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind((source, 0).into())?;
+            socket.connect(address.into()).await?
         }
-    }
+    };
+    stream.set_nodelay(true)?;
+    enable_keepalive(&stream)?;
+    wrap_tls(stream, transport).await
 }
 
 async fn wrap_tls(
