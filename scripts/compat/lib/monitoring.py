@@ -161,13 +161,19 @@ def check_queries(_page):
 
 
 def check_hostile_name(page):
+    """Markup is shown as text in the name of a stack, and not at all in that of a node."""
     name = "<img/src=x/onerror=alert(1)>"
+    ctl(f"service create -d --name odd --label com.docker.stack.namespace={name} --replicas 0 odd:1")
+    expect(page.locator("#services")).to_contain_text(name)
+    ready = page.locator(".node.ready")
+    count = ready.count()
     start_workers(name, 1)
-    expect(page.locator("#nodes")).to_contain_text(name)
+    expect(ready).to_have_count(count + 1)
     kill("workers-1")
-    expect(page.locator("#findings")).to_contain_text(name)
-    assert page.locator("img").count() == 0
     wait_alerts("NodeDown")
+    expect(page.locator(".node.down")).to_be_attached()
+    expect(page.locator("#nodes")).not_to_contain_text(name)
+    assert page.locator("img").count() == 0
 
 
 def check_failover(page):
