@@ -363,6 +363,16 @@ fn serve_constant(socket: &Path, body: &'static str) -> tokio::runtime::Runtime 
     runtime
 }
 
+/// Serves a legacy plugin that answers every request with `body`. Returns its name, and a guard
+/// that removes it.
+pub(crate) fn serve_plugin(body: &'static str) -> (String, impl Sized) {
+    std::fs::create_dir_all("/run/docker/plugins").unwrap();
+    let dir = tempfile::TempDir::with_prefix_in("test", "/run/docker/plugins").unwrap();
+    let name = dir.path().file_name().unwrap().display().to_string();
+    let server = serve_constant(&dir.path().join(format!("{name}.sock")), body);
+    (name, (dir, server))
+}
+
 /// No Engine with a newer API than ours exists, so this one is a stand-in.
 #[test]
 fn pair_announces_the_version_of_its_engine() {
@@ -390,11 +400,7 @@ fn pair_announces_the_version_of_its_engine() {
 #[ignore = "make test-compat"]
 fn network_of_a_global_plugin_is_refused_with_the_reason() {
     let Some(machine) = manager() else { return };
-    std::fs::create_dir_all("/run/docker/plugins").unwrap();
-    let dir = tempfile::TempDir::with_prefix_in("global", "/run/docker/plugins").unwrap();
-    let name = dir.path().file_name().unwrap().to_string_lossy();
-    let capabilities = r#"{"Implements":["NetworkDriver"],"Scope":"global"}"#;
-    let _plugin = serve_constant(&dir.path().join(format!("{name}.sock")), capabilities);
+    let (name, _plugin) = serve_plugin(r#"{"Implements":["NetworkDriver"],"Scope":"global"}"#);
     let create = format!("docker network create -d {name} app");
     let text = format!("desc = legacy plugin {name} of type NetworkDriver is not supported");
     machine.assert_fails(&create, &text);

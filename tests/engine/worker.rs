@@ -1,5 +1,6 @@
 //! An unmodified Docker Engine joins, runs containers, survives a manager crash and leaves.
 
+use crate::everyday::serve_plugin;
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, engine_available, short_or_full, wait_for};
@@ -178,8 +179,20 @@ fn large_engine_stays_within_the_limits() {
         "node-generic-resources": Vec::from_iter(gpus),
     });
     engine.reconfigure(&config.to_string());
+    let capabilities = r#"{"Implements":["NetworkDriver"],"Scope":"local"}"#;
+    let plugins = Vec::from_iter((0..50).map(|_| serve_plugin(capabilities)));
+    // An Engine lists a legacy plugin once it has used it.
+    for (name, _) in &plugins {
+        engine.docker(&["network", "create", "--driver", name, "once"]);
+        engine.docker(&["network", "rm", "once"]);
+    }
     engine.join(&manager);
     wait_status(&manager, "READY", TIMEOUT);
+    let node = engine_node(&manager).unwrap();
+    let node = manager.ctl(&["node", "inspect", node["id"].as_str().unwrap()]);
+    for (name, _) in &plugins {
+        assert!(node.contains(name), "{name} is not in {node}");
+    }
     // The Engine reports several states for each task and then rejects it, without the cost of
     // a container.
     manager.ctl(&[
