@@ -10,6 +10,12 @@ use std::{env, fs};
 /// Number of translation units. Compiling one takes about 1.5 GB of memory.
 const TRANSLATION_UNITS: usize = 6;
 
+/// The directory of the compiled archive. Rename it to have existing target directories compile
+/// RocksDB again after a change to this file.
+const ARCHIVE_DIR: &str = "revision-2";
+
+const PATCHED_LOG_READER: &str = "patched_log_reader.cc";
+
 /// The macros that RocksDB's own build defines for Linux with LZ4 and without assertions.
 const DEFINES: [&str; 11] = [
     "NDEBUG",
@@ -30,11 +36,12 @@ const DEFINES: [&str; 11] = [
 /// The archive is kept with the output of `librocksdb-sys`, which is specific to the RocksDB
 /// version, target and profile. Changes to this package or its features then do not rebuild it.
 pub fn link() {
-    let dir = path_from_env("DEP_ROCKSDB_OUT_DIR");
+    let dir = path_from_env("DEP_ROCKSDB_OUT_DIR").join(ARCHIVE_DIR);
     let archive = dir.join("librocksdb.a");
     if !archive.exists() {
         let build_dir = path_from_env("OUT_DIR").join("rocksdb");
         compile(&build_dir);
+        fs::create_dir_all(&dir).expect("writable target directory");
         fs::rename(build_dir.join("librocksdb.a"), archive).expect("writable target directory");
         fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
     }
@@ -59,16 +66,33 @@ fn link_table_verifier() {
         .compile("verify_table");
 }
 
+/// Writes a corrected copy of RocksDB's log reader to `build_dir`.
+///
+/// If a record's type is corrupt and claims that the log was recycled, the original reports a bad
+/// record without consuming it. Opening a database with such a manifest or WAL then never returns.
+/// The copy treats the record like any other whose checksum does not match.
+fn patch_log_reader(root: &Path, build_dir: &Path) {
+    const FAULTY: &str = "with a recycled record\n        return kBadRecord;";
+    const CORRECTED: &str =
+        "\n*drop_size = buffer_.size(); buffer_.clear(); return kBadRecordChecksum;";
+    let source = fs::read_to_string(root.join("rocksdb/db/log_reader.cc")).expect("log reader");
+    assert!(source.contains(FAULTY), "RocksDB's log reader has changed");
+    let patched = source.replace(FAULTY, CORRECTED);
+    fs::write(build_dir.join(PATCHED_LOG_READER), patched).expect("writable OUT_DIR");
+}
+
 /// Writes `librocksdb.a` to `build_dir`.
 fn compile(build_dir: &Path) {
     let root = path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
     fs::create_dir_all(build_dir).expect("writable OUT_DIR");
+    patch_log_reader(&root, build_dir);
 
     let mut build = cc::Build::new();
     let list = fs::read_to_string(root.join("rocksdb_lib_sources.txt")).expect("source list");
     let includes: Vec<String> = list
         .split_whitespace()
         .filter(|file| *file != "util/build_version.cc")
+        .map(|file| file.replace("db/log_reader.cc", PATCHED_LOG_READER))
         .map(|file| format!("#include \"{file}\"\n"))
         .collect();
     for (index, chunk) in includes

@@ -141,6 +141,23 @@ fn flipped_bit_in_any_file_is_found() {
     assert!(verify(temp.path(), &ring).expect("verify").is_clean());
 }
 
+/// Unpatched, RocksDB 11.8 loops forever on this fault.
+#[test]
+fn manifest_record_with_the_type_of_a_recycled_log_is_found() {
+    const HEADER_BYTES: usize = 7;
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let ring = create_member(temp.path());
+    let mut files = checksummed_files(temp.path()).into_keys();
+    let manifest = files.find(|file| path_text(file).contains("MANIFEST"));
+    let manifest = manifest.expect("find manifest");
+    let mut content = fs::read(&manifest).expect("read manifest");
+    // A record's header holds its checksum, its length and, in the last byte, its type.
+    let second_record = HEADER_BYTES + usize::from(u16::from_le_bytes([content[4], content[5]]));
+    content[second_record + HEADER_BYTES - 1] ^= 4;
+    fs::write(&manifest, content).expect("write manifest");
+    assert!(!verify(temp.path(), &ring).is_ok_and(|report| report.is_clean()));
+}
+
 #[test]
 fn corrupt_applied_entry_is_reported_as_repairable_by_a_start() {
     let temp = tempfile::tempdir().expect("create temp dir");
