@@ -179,13 +179,10 @@ fn large_engine_stays_within_the_limits() {
         "node-generic-resources": Vec::from_iter(gpus),
     });
     engine.reconfigure(&config.to_string());
-    let capabilities = r#"{"Implements":["NetworkDriver"],"Scope":"local"}"#;
+    let capabilities = r#"{"Implements":["VolumeDriver"]}"#;
     let plugins = Vec::from_iter((0..50).map(|_| serve_plugin(capabilities)));
-    // An Engine lists a legacy plugin once it has used it.
-    for (name, _) in &plugins {
-        engine.docker(&["network", "create", "--driver", name, "once"]);
-        engine.docker(&["network", "rm", "once"]);
-    }
+    // An Engine reports a legacy volume plugin once it has used it.
+    engine.docker(&["volume", "ls"]);
     engine.join(&manager);
     wait_status(&manager, "READY", TIMEOUT);
     let node = engine_node(&manager).unwrap();
