@@ -18,6 +18,11 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
+/// Returns the number of processors that this process may use.
+pub(crate) fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Sleeps until `deadline`, or forever if it is `None`.
 pub(crate) async fn sleep_until(deadline: Option<Instant>) {
     match deadline {

@@ -23,6 +23,7 @@ use crate::api::time;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::{MemberView, quorum};
+use crate::services::dispatcher::settings::registration_time;
 use crate::services::members::Group;
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::{StateHash, StateHashes};
@@ -182,7 +183,7 @@ impl ConsistencyCheck {
 
     /// Compares the members periodically. Runs on the leader.
     pub(crate) async fn run_periodically(self, store: Store) {
-        let mut delay = INITIAL_DELAY;
+        let mut delay = INITIAL_DELAY + registration_time(&store);
         loop {
             tokio::time::sleep(delay).await;
             delay = self.compare(&store).await.unwrap_or_else(|error| {

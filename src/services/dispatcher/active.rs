@@ -33,6 +33,7 @@ use crate::api::task::is_down;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Cluster, EncryptionKey, Node, Peer, WeightedPeer};
 use crate::api::{pair, time};
+use crate::runtime::processors;
 use crate::services::leader::Term;
 use crate::services::server::quota::RateLimiter;
 use crate::storage::{
@@ -121,10 +122,9 @@ impl ActiveTerm {
         let cluster = cluster.with_context(|| format!("cluster {} not found", term.cluster_id))?;
         let registry = Arc::new(Mutex::new(Registry::default()));
         let writer = Writer::new(term, Arc::clone(&registry), settings.queued_reports_max);
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let active = ActiveTerm {
             store: term.store.clone(),
-            assignment_load_permits: Arc::new(Semaphore::new(processors.div_ceil(2))),
+            assignment_load_permits: Arc::new(Semaphore::new(processors().div_ceil(2))),
             registration_permits: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
             revisions: RateLimiter::new(REVISIONS_MAX, WRITE_PERIOD),

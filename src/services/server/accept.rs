@@ -16,11 +16,12 @@ use super::control_socket::ControlSocket;
 use super::errors::record_refusal;
 use super::handshake_error;
 use super::quota::{Holder, Permit, Quota};
-use super::turn::in_turns;
+use super::turn::{Admission, in_turns};
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::origin::Origin;
 use crate::identity::tls::connect::{Connection, Io, enable_keepalive};
+use crate::runtime::processors;
 
 /// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
 const BACKLOG: u32 = 4096;
@@ -174,6 +175,7 @@ struct Acceptor {
     /// Closes every connection when cancelled.
     close_all: CancellationToken,
     handshakes_by_address: Arc<Quota>,
+    admission: Admission,
     /// Open connections by kind of client.
     managers: Arc<Quota>,
     workers: Arc<Quota>,
@@ -194,6 +196,7 @@ pub(crate) fn incoming(
         security,
         close_all,
         handshakes_by_address: Quota::new(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS),
+        admission: Admission::new(processors()),
         managers: Quota::new(MANAGER.total, MANAGER.per_client),
         workers: Quota::new(WORKER.total, WORKER.per_client),
         anonymous: Quota::new(ANONYMOUS.total, ANONYMOUS.per_client),
@@ -261,12 +264,20 @@ impl Acceptor {
     ) -> io::Result<Accepted> {
         let holder = Holder::address(address.ip());
         let handshake_permit = acquire(&self.handshakes_by_address, Some(&holder))?;
+        let turns = handshake_permit.turns().unwrap_or_default();
+        // The work begins with the client's first message.
+        stream.peek(&mut [0]).await?;
+        if !self.admission.admit(&turns).await {
+            record_refusal("connection", &holder, "too many handshakes are waiting");
+            // Leave it to the timeout. If it were closed now, the client would soon be back.
+            return std::future::pending().await;
+        }
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         let tls = TlsAcceptor::from(self.security.server_config());
         let (reader, writer) = stream.into_split();
         let stream = tokio::io::join(reader.take(HANDSHAKE_BYTES_MAX), writer);
-        let mut stream = in_turns(handshake_permit.turns(), tls.accept(stream)).await?;
+        let mut stream = in_turns(Some(turns), tls.accept(stream)).await?;
         stream.get_mut().0.reader_mut().set_limit(u64::MAX);
         let chain = stream.get_ref().1.peer_certificates().unwrap_or(&[]);
         let connection = Connection::remote(address, chain, self.close_all.child_token())

@@ -3,12 +3,27 @@
 //! The runtime is fair among tasks, so a client with a thousand busy connections and streams would
 //! delay raft messages and heartbeats by a thousand polls. Instead the tasks of one client take
 //! turns, and each turn begins after the other ready tasks have run. Idle processors are still used.
+//!
+//! That does not help against thousands of clients, as when all nodes reconnect after the loss of
+//! a leader. Their handshakes would keep the managers from electing another, so they also pass an
+//! [`Admission`].
 
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
+use futures::FutureExt as _;
 use hyper::rt::Executor;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{sleep, timeout};
+
+/// Each processor admits this many clients per [`ADMISSION_PERIOD`], or 125 a second. Their
+/// handshakes take about a tenth of its time, which leaves enough to serve them.
+const ADMISSIONS_PER_PROCESSOR: usize = 16;
+pub(super) const ADMISSION_PERIOD: Duration = Duration::from_millis(128);
+/// Time for which a client may wait for admission. In a longer queue, clients would give up just as
+/// they are served. A manager allows 2 s for connecting to its peer.
+const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The queue of one client's tasks.
 #[derive(Clone, Default)]
@@ -31,6 +46,29 @@ pub(super) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future
     }
 }
 
+/// A first-come, first-served limit on the rate of new clients. A task returns each permit, so the
+/// rate falls when the runtime is overloaded.
+pub(super) struct Admission(Arc<Semaphore>);
+
+impl Admission {
+    pub(super) fn new(processors: usize) -> Admission {
+        let permits = ADMISSIONS_PER_PROCESSOR * processors;
+        Admission(Arc::new(Semaphore::new(permits)))
+    }
+
+    /// Waits until the client may start, and returns false if that takes too long. A client has one
+    /// place in the queue at a time.
+    pub(super) async fn admit(&self, Turns(queue): &Turns) -> bool {
+        let _turn = queue.lock().await;
+        let permit = timeout(ADMISSION_WAIT_MAX, self.0.clone().acquire_owned());
+        let Ok(permit) = permit.await else {
+            return false;
+        };
+        tokio::spawn(sleep(ADMISSION_PERIOD).map(|()| drop(permit)));
+        true
+    }
+}
+
 /// The executor of the HTTP/2 streams of one connection.
 #[derive(Clone)]
 pub(super) struct StreamExecutor(pub Option<Turns>);
@@ -44,6 +82,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::future::join_all;
 
     use super::*;
 
@@ -65,5 +105,22 @@ mod tests {
         let other = tokio::spawn(in_turns(Some(Turns::default()), std::future::ready(())));
         other.await.unwrap();
         assert!(polls.load(Ordering::Relaxed) - before < 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn crowd_is_admitted_at_a_limited_rate() {
+        let admission = Admission::new(2);
+        let crowd = (0..10_000).map(async |_| admission.admit(&Turns::default()).await);
+        let results = join_all(crowd).await;
+        let admitted = results.into_iter().filter(|admitted| *admitted).count();
+        assert_eq!(admitted, 256);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn greedy_client_does_not_fill_the_admission_queue() {
+        let (admission, greedy, other) = (Admission::new(2), Turns::default(), Turns::default());
+        let flood = join_all((0..1000).map(|_| admission.admit(&greedy)));
+        let later = sleep(ADMISSION_PERIOD).then(|()| admission.admit(&other));
+        assert!(tokio::join!(flood, later).1);
     }
 }
