@@ -162,6 +162,8 @@ impl FaultyGroup {
     }
 
     pub(crate) fn start(&mut self, id: u64, log: MemLog, machine: RecordingMachine) {
+        // The log is never compacted, because this network carries no snapshots.
+        machine.0.with(|recording| recording.retention.interval = 0);
         self.machines.push(machine.clone());
         let outbox = Box::new(NetworkOutbox(self.net.clone()));
         let node = TestMember::start_as(id, log, machine.clone(), outbox);
