@@ -300,6 +300,8 @@ impl Simulation {
                 self.serving_tasks.insert(task.id.clone());
             } else if self.serving_tasks.remove(&task.id)
                 && self.start_first
+                // It may have exited by itself since the previous check.
+                && matches!(task::observed_state(task), RUNNING | SHUTDOWN)
                 && matches!(reason_of(task), Some(("update" | "rollback", _)))
             {
                 let is_older = |other: &Arc<Task>| is_serving(other) && other.id < task.id;
