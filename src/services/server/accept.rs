@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::control_socket::ControlSocket;
 use super::errors::record_refusal;
@@ -184,8 +185,9 @@ struct Acceptor {
 }
 
 /// Accepts connections until `stop` is cancelled, and yields each after its handshake. Cancelling
-/// `close_all` closes the connections.
+/// `close_all` closes the connections. The listener is closed once `tasks` have finished.
 pub(crate) fn incoming(
+    tasks: &TaskTracker,
     listener: Listener,
     security: Arc<SecurityConfig>,
     close_all: CancellationToken,
@@ -202,7 +204,7 @@ pub(crate) fn incoming(
         anonymous: Quota::new(ANONYMOUS.total, ANONYMOUS.per_client),
         established,
     });
-    tokio::spawn(async move {
+    tasks.spawn(async move {
         tokio::select! {
             () = accept_loop(&listener, &acceptor) => {}
             () = stop.cancelled() => {}

@@ -100,7 +100,8 @@ impl InterimServer {
     }
 }
 
-/// Serves `routes` until `stop` is cancelled, then drains calls for up to [`DRAIN_TIMEOUT`].
+/// Serves `routes` until `stop` is cancelled, then drains calls for up to [`DRAIN_TIMEOUT`]. When
+/// it returns, the listener is closed, so its address can be bound again.
 pub async fn serve(
     listener: Listener,
     security: Arc<SecurityConfig>,
@@ -118,8 +119,8 @@ pub async fn serve(
         .layer_fn(metrics::MetricsService)
         .map_response(errors::truncate_status)
         .service(Authorized { authorizer, inner });
-    let connections = TaskTracker::new();
-    let mut incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());
+    let (tasks, close) = (TaskTracker::new(), close_all.child_token());
+    let mut incoming = accept::incoming(&tasks, listener, security, close, stop.clone());
     while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {
         let connection = accepted.connection;
         let (stop, close) = (stop.clone(), connection.close.clone());
@@ -132,7 +133,7 @@ pub async fn serve(
             request.extensions_mut().insert(connection.clone());
             hyper::service::Service::call(&service, request.map(Body::new))
         });
-        connections.spawn(async move {
+        tasks.spawn(async move {
             let transport = TokioIo::new(accepted.transport);
             let turns = (!limits.is_trusted)
                 .then(|| accepted.permit.turns())
@@ -159,8 +160,8 @@ pub async fn serve(
         });
     }
     drop(incoming);
-    connections.close();
-    connections.wait().await;
+    tasks.close();
+    tasks.wait().await;
 }
 
 fn http2_server(
