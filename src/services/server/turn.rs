@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use hyper::rt::Executor;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -21,6 +20,9 @@ use tokio::time::{sleep, timeout};
 /// handshakes take about a tenth of its time, which leaves enough to serve them.
 const ADMISSIONS_PER_PROCESSOR: usize = 16;
 pub(super) const ADMISSION_PERIOD: Duration = Duration::from_millis(128);
+/// Clients per processor that are admitted at once after a quiet time. Their handshakes are over
+/// before an election timeout, so a cluster of this size reconnects without waiting.
+const ADMISSION_BURST_PER_PROCESSOR: usize = 512;
 /// Time for which a client may wait for admission. In a longer queue, clients would give up just as
 /// they are served. A manager allows 2 s for connecting to its peer.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -46,25 +48,36 @@ pub(super) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future
     }
 }
 
-/// A first-come, first-served limit on the rate of new clients. A task returns each permit, so the
-/// rate falls when the runtime is overloaded.
-pub(super) struct Admission(Arc<Semaphore>);
+/// A first-come, first-served token bucket for new clients. A task returns each token, so the rate
+/// falls when the runtime is overloaded.
+pub(super) struct Admission {
+    tokens: Arc<Semaphore>,
+    /// Limits the tokens that return in one period.
+    refills: Arc<Semaphore>,
+}
 
 impl Admission {
     pub(super) fn new(processors: usize) -> Admission {
-        let permits = ADMISSIONS_PER_PROCESSOR * processors;
-        Admission(Arc::new(Semaphore::new(permits)))
+        Admission {
+            tokens: Arc::new(Semaphore::new(ADMISSION_BURST_PER_PROCESSOR * processors)),
+            refills: Arc::new(Semaphore::new(ADMISSIONS_PER_PROCESSOR * processors)),
+        }
     }
 
     /// Waits until the client may start, and returns false if that takes too long. A client has one
     /// place in the queue at a time.
     pub(super) async fn admit(&self, Turns(queue): &Turns) -> bool {
         let _turn = queue.lock().await;
-        let permit = timeout(ADMISSION_WAIT_MAX, self.0.clone().acquire_owned());
-        let Ok(permit) = permit.await else {
+        let token = timeout(ADMISSION_WAIT_MAX, self.tokens.clone().acquire_owned());
+        let Ok(token) = token.await else {
             return false;
         };
-        tokio::spawn(sleep(ADMISSION_PERIOD).map(|()| drop(permit)));
+        let refill = self.refills.clone().acquire_owned();
+        tokio::spawn(async move {
+            let _refill = refill.await;
+            sleep(ADMISSION_PERIOD).await;
+            drop(token);
+        });
         true
     }
 }
@@ -83,6 +96,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use futures::FutureExt as _;
     use futures::future::join_all;
 
     use super::*;
@@ -108,18 +122,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn crowd_is_admitted_at_a_limited_rate() {
+    async fn crowd_is_admitted_in_a_burst_and_then_at_a_limited_rate() {
         let admission = Admission::new(2);
-        let crowd = (0..10_000).map(async |_| admission.admit(&Turns::default()).await);
-        let results = join_all(crowd).await;
-        let admitted = results.into_iter().filter(|admitted| *admitted).count();
-        assert_eq!(admitted, 256);
+        let admit_crowd = async || {
+            let crowd = (0..10_000).map(async |_| admission.admit(&Turns::default()).await);
+            let results = join_all(crowd).await;
+            results.into_iter().filter(|admitted| *admitted).count()
+        };
+        // A crowd waits for one second, which has seven or eight refills of 32.
+        assert_eq!(admit_crowd().await, 1024 + 7 * 32);
+        assert_eq!(admit_crowd().await, 8 * 32);
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(admit_crowd().await, 1024 + 7 * 32);
     }
 
     #[tokio::test(start_paused = true)]
     async fn greedy_client_does_not_fill_the_admission_queue() {
         let (admission, greedy, other) = (Admission::new(2), Turns::default(), Turns::default());
-        let flood = join_all((0..1000).map(|_| admission.admit(&greedy)));
+        let flood = join_all((0..10_000).map(|_| admission.admit(&greedy)));
         let later = sleep(ADMISSION_PERIOD).then(|()| admission.admit(&other));
         assert!(tokio::join!(flood, later).1);
     }
