@@ -3,10 +3,10 @@
 use crate::api::types::{
     EngineDescription, NodeDescription, Platform, PluginDescription, Resources,
 };
+use crate::runtime::processors;
 
 /// Returns the host's name, platform, CPUs and memory.
 pub(crate) fn describe() -> NodeDescription {
-    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
     let memory = rustix::system::sysinfo();
     let system = rustix::system::uname();
     let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
@@ -17,7 +17,7 @@ pub(crate) fn describe() -> NodeDescription {
             os: text(system.sysname()).to_lowercase(),
         }),
         resources: Some(Resources {
-            nano_cpus: cpus as i64 * 1_000_000_000,
+            nano_cpus: processors() as i64 * 1_000_000_000,
             memory_bytes: memory.totalram as i64 * i64::from(memory.mem_unit),
             generic: Vec::new(),
         }),

@@ -15,7 +15,6 @@ mod terms;
 mod verify;
 mod wiring;
 
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -54,7 +53,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Manager {
     member: Handle,
     store: Store,
-    control_socket: PathBuf,
     proxy: Arc<Proxy>,
     reader: Arc<DirectReader>,
     host: Arc<Mutex<HostFacts>>,
@@ -153,7 +151,6 @@ impl Manager {
         Ok(Manager {
             member,
             store,
-            control_socket: config.control_socket,
             proxy,
             reader,
             host,
@@ -220,8 +217,6 @@ impl Manager {
         drop(self.reader);
         self.proxy.end_streams();
         self.tasks.shutdown().await;
-        // The path is still ours: another process replaces only a socket that does not respond.
-        let _ = std::fs::remove_file(&self.control_socket);
         let exit_status = self.member.stop().await;
         self.slow_tasks.shutdown().await;
         self.store.close();

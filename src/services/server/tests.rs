@@ -514,6 +514,28 @@ async fn control_socket_accepts_plaintext_and_tls() {
 }
 
 #[tokio::test]
+async fn listener_is_closed_when_serve_returns() {
+    let (dir, cluster) = (tempfile::tempdir().unwrap(), TestCluster::new());
+    let path = dir.path().join("control.sock");
+    let listener = Listener::Control(ControlSocket::bind(&path, None).unwrap());
+    let node = cluster.node("manager", Role::Manager);
+    let (security, stop) = (node.security.clone(), CancellationToken::new());
+    let authorizer = Arc::new(Authorizer::new(security.clone(), |_| Ok(false)));
+    stop.cancel();
+    // Not spawned, which would give the accept loop time to end.
+    serve(
+        listener,
+        security,
+        authorizer,
+        None,
+        Routes::default(),
+        stop,
+    )
+    .await;
+    ControlSocket::bind(&path, None).unwrap();
+}
+
+#[tokio::test]
 async fn live_control_socket_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");

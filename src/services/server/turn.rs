@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 /// Each processor admits this many clients per [`ADMISSION_PERIOD`], or 125 a second. Their
 /// handshakes take about a tenth of its time, which leaves enough to serve them.
 const ADMISSIONS_PER_PROCESSOR: usize = 16;
-pub(super) const ADMISSION_PERIOD: Duration = Duration::from_millis(128);
+const ADMISSION_PERIOD: Duration = Duration::from_millis(128);
 /// Clients per processor that are admitted at once after a quiet time. Their handshakes are over
 /// before an election timeout, so a cluster of this size reconnects without waiting.
 const ADMISSION_BURST_PER_PROCESSOR: usize = 512;
@@ -27,17 +27,21 @@ const ADMISSION_BURST_PER_PROCESSOR: usize = 512;
 /// they are served. A manager allows 2 s for connecting to its peer.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The queue of one client's tasks.
+/// The queues of one client's tasks.
 #[derive(Clone, Default)]
-pub(crate) struct Turns(Arc<Mutex<()>>);
+pub(crate) struct Turns {
+    polls: Arc<Mutex<()>>,
+    /// A queue of its own, so that admitted handshakes do not wait behind the others.
+    admissions: Arc<Mutex<()>>,
+}
 
 /// Runs `future`, and waits for a turn before each poll. With `None` it does not wait.
 pub(super) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future: F) -> F::Output {
-    let Some(Turns(queue)) = turns else {
+    let Some(turns) = turns else {
         return future.await;
     };
     loop {
-        let turn = queue.lock().await;
+        let turn = turns.polls.lock().await;
         tokio::task::yield_now().await;
         if let Poll::Ready(output) = futures::poll!(&mut future) {
             return output;
@@ -66,10 +70,12 @@ impl Admission {
 
     /// Waits until the client may start, and returns false if that takes too long. A client has one
     /// place in the queue at a time.
-    pub(super) async fn admit(&self, Turns(queue): &Turns) -> bool {
-        let _turn = queue.lock().await;
-        let token = timeout(ADMISSION_WAIT_MAX, self.tokens.clone().acquire_owned());
-        let Ok(token) = token.await else {
+    pub(super) async fn admit(&self, turns: &Turns) -> bool {
+        let token = async {
+            let _turn = turns.admissions.lock().await;
+            self.tokens.clone().acquire_owned().await
+        };
+        let Ok(token) = timeout(ADMISSION_WAIT_MAX, token).await else {
             return false;
         };
         let refill = self.refills.clone().acquire_owned();
@@ -96,7 +102,6 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use futures::FutureExt as _;
     use futures::future::join_all;
 
     use super::*;
@@ -137,10 +142,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn greedy_client_does_not_fill_the_admission_queue() {
+    async fn greedy_client_delays_neither_another_nor_its_own_handshakes() {
         let (admission, greedy, other) = (Admission::new(2), Turns::default(), Turns::default());
         let flood = join_all((0..10_000).map(|_| admission.admit(&greedy)));
-        let later = sleep(ADMISSION_PERIOD).then(|()| admission.admit(&other));
-        assert!(tokio::join!(flood, later).1);
+        let later = timeout(3 * ADMISSION_PERIOD, async {
+            sleep(ADMISSION_PERIOD / 2).await;
+            in_turns(Some(greedy.clone()), std::future::ready(())).await;
+            admission.admit(&other).await
+        });
+        assert_eq!(tokio::join!(flood, later).1, Ok(true));
     }
 }

@@ -15,7 +15,6 @@ use crate::services::server::DRAIN_TIMEOUT;
 use crate::services::server::accept::{
     ANONYMOUS, HANDSHAKE_BYTES_MAX, HANDSHAKES_PER_ADDRESS, WORKER,
 };
-use crate::services::server::turn::ADMISSION_PERIOD;
 
 const STATUS: &str = "/docker.swarmkit.v1.NodeCA/NodeCertificateStatus";
 
@@ -49,7 +48,7 @@ async fn tls_from(
     connector.connect(name, stream).await
 }
 
-/// Opens silent connections until one is refused, and returns the others. The clock must be paused.
+/// Opens silent connections until one is refused, and returns the others.
 async fn fill(
     host: u8,
     manager: &Manager,
@@ -57,7 +56,6 @@ async fn fill(
 ) -> Vec<TlsStream<TcpStream>> {
     let mut streams = Vec::new();
     loop {
-        tokio::time::advance(ADMISSION_PERIOD / 10).await;
         let mut stream = tls_from(host, manager, config).await.unwrap();
         // The server sends its HTTP/2 settings on a connection that it serves.
         if stream.read_u8().await.is_err() {
@@ -228,9 +226,8 @@ async fn silent_connections_are_limited_and_closed() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn worker_has_few_connections() {
-    let _clock = hold_clock();
     let (cluster, leader, _follower) = leader_and_follower().await;
     let [greedy, other] = ["greedy", "other"].map(|id| cluster.node(id, Role::Worker));
     let held = fill(1, &leader, &greedy.security.client_config()).await;
