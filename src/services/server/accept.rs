@@ -1,11 +1,14 @@
 //! The listeners and their accept loop, with limits on handshakes and open connections.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroUsize;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lru::LruCache;
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -28,10 +31,12 @@ use crate::runtime::processors;
 const BACKLOG: u32 = 4096;
 /// Timeout for the TLS handshake, or for the first byte on the control socket.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum concurrent handshakes. Further connections wait in the listen backlog.
+/// Maximum concurrent handshakes from the addresses of managers, and as many from all others.
 const HANDSHAKES_MAX: usize = 4096;
 /// Maximum concurrent handshakes of one address. Its further connections are closed.
 pub(super) const HANDSHAKES_PER_ADDRESS: usize = 128;
+/// Number of addresses of managers that a listener remembers.
+const MANAGER_ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 /// Maximum bytes that a client may send during its handshake. It needs 2 KiB and its certificates.
 pub(super) const HANDSHAKE_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum connections that have completed their handshake and wait to be served.
@@ -177,6 +182,10 @@ struct Acceptor {
     close_all: CancellationToken,
     handshakes_by_address: Arc<Quota>,
     admission: Admission,
+    /// The addresses from which managers have connected. Their handshakes have a quota of their own
+    /// and need no admission, so that a crowd cannot keep the managers apart.
+    manager_addresses: Mutex<LruCache<IpAddr, ()>>,
+    manager_handshakes: Arc<Quota>,
     /// Open connections by kind of client.
     managers: Arc<Quota>,
     workers: Arc<Quota>,
@@ -199,6 +208,8 @@ pub(crate) fn incoming(
         close_all,
         handshakes_by_address: Quota::new(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS),
         admission: Admission::new(processors()),
+        manager_addresses: Mutex::new(LruCache::new(MANAGER_ADDRESSES_MAX)),
+        manager_handshakes: Quota::new(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS),
         managers: Quota::new(MANAGER.total, MANAGER.per_client),
         workers: Quota::new(WORKER.total, WORKER.per_client),
         anonymous: Quota::new(ANONYMOUS.total, ANONYMOUS.per_client),
@@ -215,7 +226,8 @@ pub(crate) fn incoming(
 }
 
 async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    // Room for both quotas, so that a manager does not wait in the backlog behind a crowd.
+    let handshakes = Arc::new(Semaphore::new(2 * HANDSHAKES_MAX));
     while let Ok(permit) = handshakes.clone().acquire_owned().await {
         let accepted = match listener {
             Listener::Remote(listener) => listener.accept().await.map(|(stream, address)| {
@@ -265,11 +277,17 @@ impl Acceptor {
         address: SocketAddr,
     ) -> io::Result<Accepted> {
         let holder = Holder::address(address.ip());
-        let handshake_permit = acquire(&self.handshakes_by_address, Some(&holder))?;
+        let is_from_manager = self.manager_addresses.lock().contains(&address.ip());
+        let handshakes = if is_from_manager {
+            &self.manager_handshakes
+        } else {
+            &self.handshakes_by_address
+        };
+        let handshake_permit = acquire(handshakes, Some(&holder))?;
         let turns = handshake_permit.turns().unwrap_or_default();
         // The work begins with the client's first message.
         stream.peek(&mut [0]).await?;
-        if !self.admission.admit(&turns).await {
+        if !is_from_manager && !self.admission.admit(&turns).await {
             record_refusal("connection", &holder, "too many handshakes are waiting");
             // Leave it to the timeout. If it were closed now, the client would soon be back.
             return std::future::pending().await;
@@ -287,7 +305,10 @@ impl Acceptor {
         let subject = connection.subject.as_deref();
         let node = subject.and_then(|node| Some((node.role?, node.node_id.clone())));
         let (limits, quota, holder) = match node {
-            Some((Role::Manager, id)) => (&MANAGER, &self.managers, Holder::Node(id)),
+            Some((Role::Manager, id)) => {
+                self.manager_addresses.lock().put(address.ip(), ());
+                (&MANAGER, &self.managers, Holder::Node(id))
+            }
             Some((Role::Worker, id)) => (&WORKER, &self.workers, Holder::Node(id)),
             None => (&ANONYMOUS, &self.anonymous, holder),
         };

@@ -22,9 +22,9 @@ const ADMISSIONS_PER_PROCESSOR: usize = 16;
 const ADMISSION_PERIOD: Duration = Duration::from_millis(128);
 /// Clients per processor that are admitted at once after a quiet time. Their handshakes are over
 /// before an election timeout, so a cluster of this size reconnects without waiting.
-const ADMISSION_BURST_PER_PROCESSOR: usize = 512;
+pub(super) const ADMISSION_BURST_PER_PROCESSOR: usize = 512;
 /// Time for which a client may wait for admission. In a longer queue, clients would give up just as
-/// they are served. A manager allows 2 s for connecting to its peer.
+/// they are served.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The queues of one client's tasks.

@@ -11,10 +11,12 @@ use tonic::transport::Channel;
 use super::*;
 use crate::api::types::NodeCertificateStatusRequest;
 use crate::identity::{Clock, tls};
+use crate::runtime::processors;
 use crate::services::server::DRAIN_TIMEOUT;
 use crate::services::server::accept::{
     ANONYMOUS, HANDSHAKE_BYTES_MAX, HANDSHAKES_PER_ADDRESS, WORKER,
 };
+use crate::services::server::turn::ADMISSION_BURST_PER_PROCESSOR;
 
 const STATUS: &str = "/docker.swarmkit.v1.NodeCA/NodeCertificateStatus";
 
@@ -223,6 +225,25 @@ async fn silent_connections_are_limited_and_closed() {
         let mut rest = Vec::new();
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_to_end(&mut rest));
         assert!(read.await.is_ok(), "the server closes the connection");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crowd_delays_new_clients_but_not_known_managers() {
+    let _clock = hold_clock();
+    let (cluster, leader, _follower) = leader_and_follower().await;
+    let config = cluster.node("peer", Role::Manager).security.client_config();
+    let mut first = tls_from(2, &leader, &config).await.unwrap();
+    first.read_u8().await.unwrap();
+    for _ in 1..ADMISSION_BURST_PER_PROCESSOR * processors() {
+        let mut stream = tcp_from(3, &leader).await;
+        stream.write_all(b"not TLS").await.unwrap();
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+    }
+    tokio::select! {
+        biased;
+        _ = tls_from(4, &leader, &config) => panic!("a new address did not wait"),
+        known = tls_from(2, &leader, &config) => drop(known.unwrap()),
     }
 }
 
