@@ -81,7 +81,7 @@ compat-build:
 	$(ENGINE_TESTS) --features failpoints --no-run
 
 SOAK_PARTS = soak-unit soak-membership soak-cluster soak-engines soak-hosts churn
-.PHONY: $(SOAK_PARTS)
+.PHONY: $(SOAK_PARTS) soak-swarmd
 
 soak:
 	@scripts/parts $(foreach part,$(SOAK_PARTS),"make $(part)")
@@ -93,6 +93,12 @@ soak-engines: TESTS = binary(engine) or binary(store)
 soak-unit soak-membership soak-cluster soak-engines:
 	@scripts/deps soak
 	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI= TEST_FILTER='$(TESTS)'
+
+# Unoptimised, swarmd would need hours for the full counts and miss the latency targets.
+soak-membership soak-cluster: export SWARM_TEST_SWARMD = $(abspath $(BINARIES))/swarmd
+soak-membership soak-cluster: soak-swarmd
+soak-swarmd: deps
+	$(CARGO) build --locked --release --features failpoints --bin swarmd
 
 soak-hosts: deps-test
 	SWARM_TEST_SCALE=1 $(ENGINE_TESTS) --features failpoints -- --ignored --test-threads 5 healthy_nodes_outlast
