@@ -400,7 +400,7 @@ impl ActiveTerm {
         let period = self.cluster_info.borrow().heartbeat_period;
         // By then, an Engine has given up its heartbeat to the previous leader.
         let wait = (period * GRACE_PERIODS_MIN).max(period + AGENT_TIMEOUT);
-        let expected_at = self.busy_until + wait;
+        let expected_at = Instant::now() + wait + registration_time(&self.store);
         loop {
             tokio::time::sleep(self.jittered_period() / 10).await;
             let is_expected = Instant::now() >= expected_at;

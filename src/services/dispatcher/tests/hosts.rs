@@ -24,6 +24,20 @@ async fn new_leader_waits_less_only_for_a_silent_host() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_first_commit_does_not_shorten_the_wait() {
+    let mut harness = paired(Host::Silent, false).await;
+    connect(&harness, "10.0.0.2", None).await;
+    harness.step_down().await;
+    harness.store.hold();
+    let (_term, mut serving) = harness.start_term();
+    tokio::time::sleep(seconds(4)).await;
+    assert!(serving.try_recv().is_err());
+    harness.store.release();
+    serving.await.unwrap();
+    assert_down_after(&harness, 13..14).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn engine_of_a_follower_has_time_to_reconnect_unless_its_host_is_silent() {
     // Three periods, and then the probe or `RECONNECT_TIME`.
     for (host, expected) in [(Host::Silent, 16..21), (Host::Answers, 33..37)] {
