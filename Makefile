@@ -1,4 +1,4 @@
-# `make demo` runs the demo and `make test` runs every test. On Debian, both install dependencies.
+# `make demo` runs the demo and `make test` runs the tests. On Debian, both install dependencies.
 
 CARGO ?= cargo
 TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
@@ -14,12 +14,12 @@ export SWARMD_CONFIG = /dev/null
 
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
-	@echo "make test         every test, a tenth of the full counts (without root, lists those that it skips)"
+	@echo "make test         the tests, at a tenth of the full counts (without root, lists those that it skips)"
 	@echo "make test-compat  these three, each sized for an hour (root; downloads what they need):"
 	@echo "  test-compat-clients  Docker CLIs, docker-py, Traefik, Prometheus, Ansible and a browser"
 	@echo "  test-compat-engines  the slow Engine tests, a newer Engine, and the routing mesh under QEMU"
 	@echo "  test-compat-hosts    the operations and migration guides"
-	@echo "make soak         every test with full counts, in parts that are each sized for an hour:"
+	@echo "make soak         the tests with full counts, in parts that are each sized for an hour:"
 	@echo "  $(SOAK_PARTS)"
 	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
 	@echo "make fuzz         coverage-guided fuzzing of each parser for FUZZ_SECONDS (300; TARGETS chooses some)"
