@@ -453,6 +453,9 @@ impl Drop for Swarmd {
                 "last lines of swarmd:\n{}",
                 self.log_lines[tail_start..].join("\n")
             );
+            if let Some(Ok(Some(status))) = self.child.as_mut().map(Child::try_wait) {
+                eprintln!("this swarmd had ended ({status})");
+            }
         }
         if self.is_running() {
             self.kill();
