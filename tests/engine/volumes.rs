@@ -35,6 +35,7 @@ volumes:
 
 /// Prints the number of starts that the local container of `db` has found in the volume.
 const STARTS: &str = "docker logs $(docker ps -q -f name=shop_db)";
+const UPDATE_STATE: &str = "docker service inspect -f {{.UpdateStatus.State}} shop_db";
 const NODE_STATES: &str = "docker node ls --format '{{.Status}}' | xargs";
 
 fn deploy(manager: &Machine, affinity: &str) {
@@ -79,6 +80,8 @@ fn file_survives_updates_a_new_deploy_and_a_rebalance() {
     for starts in 2..=21 {
         manager.sh("docker service update -d --force --no-resolve-image shop_db");
         home.wait_output(STARTS, &starts.to_string());
+        // Storing this state would conflict with the next update.
+        manager.wait_output(UPDATE_STATE, "completed");
     }
 
     manager.sh("docker stack rm shop");
