@@ -58,12 +58,12 @@ pub fn assert_within(elapsed: Duration, target: Duration) {
     assert!(elapsed < limit, "took {elapsed:?}; the limit is {limit:?}");
 }
 
-/// Sleeps between two writes of a background writer, so that `writer_count` such writers make about
-/// 100 writes per second in total. Faster writers would starve the other tests and leave more data
-/// to verify. Does nothing in `make soak`.
-pub async fn pace_writer(writer_count: usize) {
+/// Sleeps between two writes of a background writer, so that it makes about 100 writes per second.
+/// Faster writers would starve the other tests and leave more data to verify. Does nothing in
+/// `make soak`.
+pub async fn pace_writer() {
     if scale() < 1.0 {
-        tokio::time::sleep(Duration::from_millis(10 * writer_count as u64)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 

@@ -17,11 +17,14 @@ use tonic::transport::Channel;
 /// The log line that signals readiness.
 const READY_LINE: &str = "node is ready";
 
-/// Environment variable with the path of another build of `swarmd` to run.
-const PROGRAM_VARIABLE: &str = "SWARM_TEST_SWARMD";
-
 /// The exit code of `swarmctl` while the cluster has no leader.
 pub const EXIT_NO_LEADER: i32 = 3;
+
+/// Returns the `swarmd` to run: the one in `SWARM_TEST_SWARMD`, or else that of this build.
+pub fn program() -> PathBuf {
+    let other = std::env::var_os("SWARM_TEST_SWARMD");
+    other.map_or(env!("CARGO_BIN_EXE_swarmd").into(), PathBuf::from)
+}
 
 /// A restartable `swarmd` process.
 pub struct Swarmd {
@@ -108,9 +111,7 @@ impl Swarmd {
 
     /// Returns the command that starts this node.
     pub fn command(&self) -> Command {
-        let program = std::env::var(PROGRAM_VARIABLE);
-        let program = program.as_deref().unwrap_or(env!("CARGO_BIN_EXE_swarmd"));
-        let mut command = command_on(self.host.as_ref(), program);
+        let mut command = command_on(self.host.as_ref(), program());
         if !self.has_default_address {
             command.arg("--listen-remote-api").arg(self.remote());
         }

@@ -1,6 +1,6 @@
 //! Simulated nodes and the orchestration benchmarks.
 
-use crate::harness::swarmd::Swarmd;
+use crate::harness::swarmd::{self, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, short_or_full, wait_for};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
@@ -17,6 +17,8 @@ fn run_benchmark(args: &str) -> serde_json::Value {
     let dir = tempfile::tempdir().unwrap();
     let output = bench()
         .args(args.split(' '))
+        .arg("--swarmd")
+        .arg(swarmd::program())
         .args(["--format", "json", "--dir"])
         .arg(dir.path())
         .output()

@@ -100,7 +100,7 @@ impl Writer {
                             written.push(name);
                             let now = started.elapsed().as_millis() as u64;
                             task_last_ack_ms.store(now, Ordering::Relaxed);
-                            pace_writer(1).await;
+                            pace_writer().await;
                         }
                         Err(status) => {
                             failures.push(status.to_string());

@@ -3,7 +3,7 @@
 use crate::harness::members::config_spec;
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{TIMEOUT, assert_contains, output_text, pace_writer, scaled, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, output_text, scaled, wait_for};
 use crate::harness::{members, short_or_full};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,8 @@ use tonic::transport::Channel;
 
 /// Concurrent writers during a backup.
 const WRITERS: usize = 16;
+/// The pause with which all writers together make about 100 writes per second.
+const WRITER_PAUSE: Duration = Duration::from_millis(10 * WRITERS as u64);
 
 type SharedNames = Arc<Mutex<BTreeSet<String>>>;
 
@@ -50,21 +52,22 @@ struct Load {
 }
 
 impl Load {
-    async fn start(node: &Swarmd, prefix: &str) -> Load {
+    /// Starts writers that each wait for `pause` between two writes.
+    async fn start(node: &Swarmd, pause: Duration) -> Load {
         let (attempted, acknowledged) = (SharedNames::default(), SharedNames::default());
         let client = node.control().await;
         let writers = (0..WRITERS).map(|writer| {
             let (attempted, acknowledged) = (attempted.clone(), acknowledged.clone());
-            let (mut client, prefix) = (client.clone(), prefix.to_owned());
+            let mut client = client.clone();
             tokio::spawn(async move {
                 for number in 0.. {
-                    let name = format!("{prefix}-{writer}-{number}");
+                    let name = format!("c-{writer}-{number}");
                     attempted.lock().unwrap().insert(name.clone());
                     if try_create_config(&mut client, &name).await.is_err() {
                         return;
                     }
                     acknowledged.lock().unwrap().insert(name);
-                    pace_writer(WRITERS).await;
+                    tokio::time::sleep(pause).await;
                 }
             })
         });
@@ -135,7 +138,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
-    let load = Load::start(&node, "c").await;
+    let load = Load::start(&node, short_or_full(WRITER_PAUSE, Duration::ZERO)).await;
     load.wait_for_writes(200).await;
     let acknowledged_before_backup = load.acknowledged();
     let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
@@ -226,7 +229,8 @@ async fn backup_under_load_restores_as_separate_cluster() {
 async fn backups_stay_readable_during_data_key_rotation() {
     let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
-    let load = Load::start(&node, "c").await;
+    // At full speed, each round would take longer than the last and the state grow exponentially.
+    let load = Load::start(&node, WRITER_PAUSE).await;
     load.wait_for_writes(100).await;
     for _ in 0..short_or_full(3, 50) {
         node.ctl(&["cluster", "rotate-data-key"]);

@@ -82,7 +82,7 @@ async fn create_until_error(
             Ok(_) => acknowledged.lock().unwrap().insert(name),
             Err(_) => return,
         };
-        pace_writer(1).await;
+        pace_writer().await;
     }
 }
 

@@ -654,7 +654,8 @@ fn deleted_objects_free_their_space() {
     node.ctl(&["config", "rm", "c0"]);
     let restore = node.ctl_output(&["history", "restore", "c0"]);
     assert_contains(&output_text(&restore), "its value is not kept");
-    node.ctl(&["history", "purge", "c1"]);
+    // The size limit of the history may have dropped the older ones.
+    node.ctl(&["history", "purge", names.last().unwrap()]);
     node.ctl(&Vec::from_iter(remedy.split(' ').skip(1)));
     wait_for("space is freed", 3 * TIMEOUT, || {
         let dir = node.state_dir();
