@@ -5,7 +5,7 @@
 //! * one Rust file per protobuf package, with gRPC clients and servers;
 //! * `descriptors.bin`, the compiled descriptors, for JSON output and the wire tests;
 //! * `getters.rs`, accessors for the sub-messages of SwarmKit's messages;
-//! * `method_auth.rs`, the RPC authorization table, from `tests/data/swarmkit-wire.json`.
+//! * `method_auth.rs`, the RPC authorization table, from `proto/swarmkit-wire.json`.
 
 mod rocksdb;
 
@@ -21,7 +21,7 @@ use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 const PROTO_DIR: &str = "proto";
 /// A description of SwarmKit's messages and RPCs, with the roles that may call each RPC.
-const WIRE_SCHEMA: &str = "tests/data/swarmkit-wire.json";
+const WIRE_SCHEMA: &str = "proto/swarmkit-wire.json";
 
 /// Rust path by which other generated packages refer to `raftpb`.
 const RAFTPB_PATH: &str = "crate::api::raftpb";
@@ -30,7 +30,6 @@ fn main() {
     rocksdb::link();
 
     println!("cargo:rerun-if-changed={PROTO_DIR}");
-    println!("cargo:rerun-if-changed={WIRE_SCHEMA}");
     let out_dir = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
 
     let files = proto_files(Path::new(PROTO_DIR));

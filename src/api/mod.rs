@@ -13,7 +13,7 @@
 //! * [`validate`], [`defaults`]: field validation and default values.
 //!
 //! Field numbers, types and presence match SwarmKit exactly; the `wire` tests check them against
-//! `tests/data/swarmkit-wire.json`. Encoding is deterministic because map fields are ordered.
+//! `proto/swarmkit-wire.json`. Encoding is deterministic because map fields are ordered.
 //! Unknown enum values survive decoding; unknown fields do not, but [`unknown`] finds them.
 //!
 //! Only `list`, the client of the paged List RPCs, performs I/O.

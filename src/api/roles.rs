@@ -1,6 +1,6 @@
 //! The roles, forwarding rules and limits of all RPCs.
 //!
-//! The build script generates the table from SwarmKit's schema in `tests/data/swarmkit-wire.json`
+//! The build script generates the table from SwarmKit's schema in `proto/swarmkit-wire.json`
 //! and from our extension services. The `identity` module authenticates callers and enforces the
 //! table. The gRPC server enforces the limits. A method that lacks either entry is unreachable.
 

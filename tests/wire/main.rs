@@ -1,6 +1,6 @@
 //! Wire compatibility tests.
 //!
-//! `tests/data/swarmkit-wire.json` records every message, field, enum value, method and required
+//! `proto/swarmkit-wire.json` records every message, field, enum value, method and required
 //! role of SwarmKit's API. Our protobuf definitions must match it exactly.
 
 mod bytes;

@@ -18,7 +18,7 @@ use swarm_manager::api::{FILE_DESCRIPTOR_SET, roles};
 type Descriptions = BTreeMap<String, String>;
 
 fn schema() -> Value {
-    serde_json::from_str(include_str!("../data/swarmkit-wire.json")).unwrap()
+    serde_json::from_str(include_str!("../../proto/swarmkit-wire.json")).unwrap()
 }
 
 fn descriptors() -> Vec<FileDescriptorProto> {
