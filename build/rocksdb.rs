@@ -2,17 +2,18 @@
 //!
 //! That crate would compile its 340 source files one by one, and header parsing dominates. Merged
 //! into a few translation units, as in RocksDB's own unity build, they compile several times
-//! faster. So `.cargo/config.toml` has the crate only generate the bindings.
+//! faster. So `.cargo/config.toml` has the crate only generate the bindings. A build that
+//! does not read that file, such as `cargo install --git`, uses the library that the crate links.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 /// Number of translation units. Compiling one takes about 1.5 GB of memory.
 const TRANSLATION_UNITS: usize = 6;
 
-/// The directory of the compiled archive. Rename it to have existing target directories compile
-/// RocksDB again after a change to this file.
-const ARCHIVE_DIR: &str = "revision-2";
+/// The `ROCKSDB_LIB_DIR` of `.cargo/config.toml`, with which `librocksdb-sys` provides no library.
+const PLACEHOLDER_LIB_DIR: &str = "/nonexistent";
 
 const PATCHED_LOG_READER: &str = "patched_log_reader.cc";
 
@@ -31,32 +32,68 @@ const DEFINES: [&str; 11] = [
     "ROCKSDB_SCHED_GETCPU_PRESENT",
 ];
 
-/// Tells Cargo to link RocksDB statically, after compiling it if necessary.
+/// Tells Cargo to link our build of RocksDB, unless `librocksdb-sys` already links one.
+pub fn link() {
+    link_table_verifier();
+    if sys_crate_provides_library() {
+        println!(
+            "cargo:warning=linking a RocksDB without the log reader patch: a corrupt manifest or \
+             WAL can make a start hang. To get the patch, build with \
+             ROCKSDB_LIB_DIR={PLACEHOLDER_LIB_DIR} and without ROCKSDB_COMPILE"
+        );
+        return;
+    }
+    let dir = ensure_archive();
+    println!("cargo:rustc-link-search=native={}", dir.display());
+    println!("cargo:rustc-link-lib=static:-bundle=rocksdb");
+}
+
+/// Returns whether `librocksdb-sys` compiles the stock sources or links a system library.
+fn sys_crate_provides_library() -> bool {
+    let is_forced = setting("ROCKSDB_COMPILE")
+        .is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
+    is_forced || setting("ROCKSDB_LIB_DIR").as_deref() != Some(PLACEHOLDER_LIB_DIR)
+}
+
+/// Compiles `librocksdb.a` if necessary, and returns its directory.
 ///
 /// The archive is kept with the output of `librocksdb-sys`, which is specific to the RocksDB
 /// version, target and profile. Changes to this package or its features then do not rebuild it.
-pub fn link() {
-    let dir = path_from_env("DEP_ROCKSDB_OUT_DIR").join(ARCHIVE_DIR);
+fn ensure_archive() -> PathBuf {
+    let root = path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
+    let build = configure(&root);
+    let dir = path_from_env("DEP_ROCKSDB_OUT_DIR").join(fingerprint(&build));
     let archive = dir.join("librocksdb.a");
     if !archive.exists() {
         let build_dir = path_from_env("OUT_DIR").join("rocksdb");
-        compile(&build_dir);
+        compile(build, &root, &build_dir);
         fs::create_dir_all(&dir).expect("writable target directory");
         fs::rename(build_dir.join("librocksdb.a"), archive).expect("writable target directory");
         fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
     }
-    link_table_verifier();
-    println!("cargo:rustc-link-search=native={}", dir.display());
-    println!("cargo:rustc-link-lib=static:-bundle=rocksdb");
+    dir
+}
+
+/// Returns a hash of this file, the compiler's version and its flags.
+fn fingerprint(build: &cc::Build) -> String {
+    let compiler = build.get_compiler();
+    let version = compiler.to_command().arg("--version").output();
+    let mut hasher = DefaultHasher::new();
+    include_str!("rocksdb.rs").hash(&mut hasher);
+    version.expect("a C++ compiler").stdout.hash(&mut hasher);
+    compiler.args().hash(&mut hasher);
+    format!("{:016x}", hasher.finish())
 }
 
 /// Compiles and links the one RocksDB call that its C API lacks.
 fn link_table_verifier() {
     const SOURCE: &str = "build/verify_table.cc";
     println!("cargo:rerun-if-changed={SOURCE}");
+    // The headers from which `librocksdb-sys` generates its bindings.
+    let headers = setting("ROCKSDB_INCLUDE_DIR").unwrap_or_else(|| "rocksdb/include".to_owned());
     cc::Build::new()
         .file(SOURCE)
-        .include(path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR").join("rocksdb/include"))
+        .include(path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR").join(headers))
         .cpp(true)
         .cpp_link_stdlib(None)
         .std("c++20")
@@ -82,12 +119,10 @@ fn patch_log_reader(root: &Path, build_dir: &Path) {
 }
 
 /// Writes `librocksdb.a` to `build_dir`.
-fn compile(build_dir: &Path) {
-    let root = path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
+fn compile(mut build: cc::Build, root: &Path, build_dir: &Path) {
     fs::create_dir_all(build_dir).expect("writable OUT_DIR");
-    patch_log_reader(&root, build_dir);
+    patch_log_reader(root, build_dir);
 
-    let mut build = cc::Build::new();
     let list = fs::read_to_string(root.join("rocksdb_lib_sources.txt")).expect("source list");
     let includes: Vec<String> = list
         .split_whitespace()
@@ -103,13 +138,21 @@ fn compile(build_dir: &Path) {
         fs::write(&unit, chunk.concat()).expect("writable OUT_DIR");
         build.file(unit);
     }
+    build
+        .file(root.join("build_version.cc"))
+        .out_dir(build_dir)
+        .compile("rocksdb");
+}
+
+/// Returns the compiler settings for the RocksDB sources in `root`.
+fn configure(root: &Path) -> cc::Build {
+    let mut build = cc::Build::new();
     for name in DEFINES {
         build.define(name, "1");
     }
     // Level 1 takes only a quarter longer to compile than level 0, and keeps the tests fast.
     let is_optimized = env::var("OPT_LEVEL").is_ok_and(|level| level != "0");
     build
-        .file(root.join("build_version.cc"))
         .include(root.join("rocksdb"))
         .include(root.join("rocksdb/include"))
         .include(root.join("rocksdb/third-party/gtest-1.8.1/fused-src"))
@@ -121,9 +164,32 @@ fn compile(build_dir: &Path) {
         .flag("-w")
         .opt_level(if is_optimized { 2 } else { 1 })
         .debug(false)
-        .cargo_metadata(false)
-        .out_dir(build_dir)
-        .compile("rocksdb");
+        .flags(hardware_crc_flags())
+        .cargo_metadata(false);
+    build
+}
+
+/// Returns the flags with which RocksDB computes CRC32C in hardware.
+///
+/// On arm64, RocksDB tests for the instructions at run time. On x86-64 it does not, and some
+/// virtual processors lack them, so the flags follow Rust's target features, as in `librocksdb-sys`.
+fn hardware_crc_flags() -> Vec<&'static str> {
+    if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "aarch64") {
+        return vec!["-march=armv8-a+crc+crypto"];
+    }
+    let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
+    let flag_for = |feature| match feature {
+        "sse4.2" => Some("-msse4.2"),
+        "pclmulqdq" => Some("-mpclmul"),
+        _ => None,
+    };
+    features.split(',').filter_map(flag_for).collect()
+}
+
+/// Reads an environment variable that the user may set.
+fn setting(name: &str) -> Option<String> {
+    println!("cargo:rerun-if-env-changed={name}");
+    env::var(name).ok()
 }
 
 fn path_from_env(name: &str) -> PathBuf {
