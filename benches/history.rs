@@ -13,11 +13,11 @@ use prost::Message as _;
 use swarm_manager::agent::exec::Executor;
 use swarm_manager::api::admin::history_client::HistoryClient;
 use swarm_manager::api::admin::{HistoryRecord, ListHistoryRequest};
+use swarm_manager::api::labels::HISTORY_BYTES_LABEL;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::node::{self, NodeConfig};
-use swarm_manager::services::history::BYTES_LABEL;
 use swarm_manager::storage::{By, StoreError};
 use tonic::transport::Channel;
 
@@ -126,7 +126,7 @@ async fn lift_limit(socket: &Path) -> anyhow::Result<Channel> {
         .get_or_insert_default();
     annotations
         .labels
-        .insert(BYTES_LABEL.into(), u64::MAX.to_string());
+        .insert(HISTORY_BYTES_LABEL.into(), u64::MAX.to_string());
     let request = UpdateClusterRequest {
         cluster_version: cluster.meta().version,
         cluster_id: cluster.id,

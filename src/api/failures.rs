@@ -5,11 +5,9 @@
 
 use std::fmt;
 
+use super::labels::{FAILURES_LABEL, LAST_ERROR_LABEL};
 use super::types::task_status::RuntimeStatus;
 use super::types::{Task, TaskState};
-
-const COUNT_LABEL: &str = "swarmmanager.failures";
-const ERROR_LABEL: &str = "swarmmanager.last-error";
 
 /// Number of consecutive failures that counts as a crash loop.
 pub const CRASH_LOOP_FAILURES: u64 = 3;
@@ -37,8 +35,8 @@ impl Failures {
     pub(crate) fn before(task: &Task) -> Option<Failures> {
         let labels = &task.annotations.as_ref()?.labels;
         Some(Failures {
-            count: labels.get(COUNT_LABEL)?.parse().ok()?,
-            error: labels.get(ERROR_LABEL)?.clone(),
+            count: labels.get(FAILURES_LABEL)?.parse().ok()?,
+            error: labels.get(LAST_ERROR_LABEL)?.clone(),
         })
     }
 
@@ -53,8 +51,8 @@ impl Failures {
     /// Stores the failures in the labels of a replacement task.
     pub(crate) fn record(self, replacement: &mut Task) {
         let labels = &mut replacement.annotations.get_or_insert_default().labels;
-        labels.insert(COUNT_LABEL.to_owned(), self.count.to_string());
-        labels.insert(ERROR_LABEL.to_owned(), self.error);
+        labels.insert(FAILURES_LABEL.to_owned(), self.count.to_string());
+        labels.insert(LAST_ERROR_LABEL.to_owned(), self.error);
     }
 }
 

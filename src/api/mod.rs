@@ -10,6 +10,7 @@
 //!   resources, image references and templates.
 //! * [`task`], [`failures`]: task states, and the causes of task exits.
 //! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
+//! * [`labels`]: the table of `swarmmanager.*` labels.
 //! * [`validate`], [`defaults`]: field validation and default values.
 //!
 //! Field numbers, types and presence match SwarmKit exactly; the `wire` tests check them against
@@ -24,6 +25,7 @@ pub mod failures;
 pub mod generic;
 pub mod ids;
 pub mod image_ref;
+pub mod labels;
 pub mod list;
 pub mod naming;
 pub mod network;

@@ -10,10 +10,6 @@ use super::types::{Node, NodeRole, Task, TaskSpec};
 /// The label by which the Docker CLI groups the objects of a stack.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// Label of an old version of a secret or config: the name that it had. Only the manager sets it.
-/// It is also the key of a custom index, so that finding old versions reads no other objects.
-pub const VERSION_OF_LABEL: &str = "swarmmanager.version-of";
-
 /// The start of the ID of every `Resource` that holds history. There can be millions, so the store
 /// neither indexes nor caches them. They hold secrets, so the `Resource` APIs do not show them.
 pub const HISTORY_ID_PREFIX: &str = "history/";

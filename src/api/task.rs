@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
+use crate::api::labels::{self, DELAY_LABEL, LONGEST_RUN_LABEL, NOTE_LABEL, SCHEDULE_LABEL};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
@@ -127,14 +128,11 @@ pub(crate) fn time_in_state(task: &Task, now: Timestamp) -> Duration {
 /// within milliseconds. Short in unit tests, whose agents take no time.
 pub const SETTLING_TIME: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 500 });
 
-/// The label that holds [`longest_run`].
-const LONGEST_RUN_LABEL: &str = "swarmmanager.longest-run";
-
 /// Returns how long a task that has exited was running, or how long a task that it replaced during
 /// an update was, whichever is longer. Any leader can thus tell whether a slot has outlasted the
 /// update's monitor period.
 pub(crate) fn longest_run(task: &Task) -> Duration {
-    time::duration_label(task.annotations.as_ref(), LONGEST_RUN_LABEL).unwrap_or_default()
+    labels::duration(task.annotations(), LONGEST_RUN_LABEL).unwrap_or_default()
 }
 
 /// Raises the task's [`longest_run`] to `run`, rounded down to milliseconds.
@@ -146,10 +144,6 @@ pub(crate) fn record_run(task: &mut Task, run: Duration) {
         labels.insert(LONGEST_RUN_LABEL.to_owned(), run);
     }
 }
-
-/// The label that holds a warning from the scheduler. While the task runs, it is shown as the
-/// error, which is the only text of a status that `docker service ps` prints.
-pub(crate) const NOTE_LABEL: &str = "swarmmanager.note";
 
 /// Returns the task with a status that its agent reported. A repeated RUNNING keeps the time of the
 /// first. An exit records the length of the run by the agent's clock, since the report may be late.
@@ -220,9 +214,6 @@ pub fn iteration(service: &Service) -> Option<Version> {
 pub(crate) fn is_stale_iteration(task: &Task, service: &Service) -> bool {
     task.job_iteration != iteration(service)
 }
-
-/// Service label with the cron expression of a job, such as `CRON_TZ=Europe/Berlin 0 3 * * *`.
-pub(crate) const SCHEDULE_LABEL: &str = "swarmmanager.schedule";
 
 /// Returns the schedule of a job, or `None` for any other service.
 pub fn schedule(service: &Service) -> Option<&str> {
@@ -315,10 +306,6 @@ pub fn restart_delay(task: &Task) -> Duration {
     delay.unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
 }
 
-/// The label that overrides the policy's restart delay for one replacement task: with a backoff, or
-/// with what is left of the delay when a node is marked down.
-pub(crate) const DELAY_LABEL: &str = "swarmmanager.restart-delay";
-
 /// Returns the delay before this replacement task starts.
 pub(crate) fn start_delay(task: &Task) -> Duration {
     own_delay(task).unwrap_or_else(|| restart_delay(task))
@@ -326,7 +313,7 @@ pub(crate) fn start_delay(task: &Task) -> Duration {
 
 /// Returns the delay stored in [`DELAY_LABEL`], if the task has one.
 pub(crate) fn own_delay(task: &Task) -> Option<Duration> {
-    time::duration_label(task.annotations.as_ref(), DELAY_LABEL)
+    labels::duration(task.annotations(), DELAY_LABEL)
 }
 
 #[cfg(test)]

@@ -11,8 +11,6 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use time::macros::datetime;
 
-use super::types::Annotations;
-
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// Test hook: an environment variable naming a file that holds a clock offset in seconds.
@@ -22,17 +20,6 @@ const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
 /// Maximum magnitude of a duration from a client. Engines and the Docker API use 64-bit
 /// nanoseconds, which cover 292 years. Adding that much to a clock cannot overflow.
 pub(super) const DURATION_SECONDS_MAX: i64 = i64::MAX / 1_000_000_000;
-
-/// Parses a label's value, such as `10m`, as a duration. Returns `None` if it is missing or
-/// invalid.
-pub(crate) fn duration_label(
-    annotations: Option<&Annotations>,
-    label: &str,
-) -> Option<StdDuration> {
-    humantime::parse_duration(annotations?.labels.get(label)?)
-        .ok()
-        .filter(|duration| duration.as_secs() <= DURATION_SECONDS_MAX as u64)
-}
 
 pub fn now() -> Timestamp {
     from_system(system_now())

@@ -3,7 +3,6 @@
 use prost_types::Duration;
 
 use super::time::{self, DURATION_SECONDS_MAX};
-use super::types::Annotations;
 
 /// A validation error. The message names the offending field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,21 +66,6 @@ pub(crate) fn duration_nanos(field: &str, duration: &Duration) -> Result<i128, I
         )));
     }
     Ok(time::duration_nanos(duration))
-}
-
-/// Validates the duration in a label, if it is set and not empty.
-pub(crate) fn duration_label(
-    annotations: Option<&Annotations>,
-    label: &str,
-) -> Result<(), Invalid> {
-    match annotations.and_then(|annotations| annotations.labels.get(label)) {
-        Some(text) if !text.is_empty() && time::duration_label(annotations, label).is_none() => {
-            Err(Invalid(format!(
-                "label {label}: {text:?} is not a duration of up to 292 years, such as 10m"
-            )))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Returns the candidate with the least edit distance from the first 100 characters of `text`.

@@ -4,7 +4,7 @@
 //! credentials tend to end up: commands, driver options, and the errors that quote them.
 
 use crate::api::admin::Scope;
-use crate::api::task::NOTE_LABEL;
+use crate::api::labels::NOTE_LABEL;
 use crate::api::types::*;
 
 /// The beginning of an Engine's error for a container that has exited; `CODE)` follows.

@@ -14,6 +14,7 @@ use crate::cluster::{ClusterArgs, Manager, usage};
 use crate::services::{self, STACK_REPLICAS, Stack, bare_container, service_spec};
 use crate::testbed::Testbed;
 use swarm_manager::api::ids::new_id;
+use swarm_manager::api::labels::HISTORY_BYTES_LABEL;
 use swarm_manager::api::types::watch_client::WatchClient;
 use swarm_manager::api::types::watch_request::WatchEntry;
 use swarm_manager::api::types::{
@@ -24,7 +25,6 @@ use swarm_manager::api::{defaults, time};
 use swarm_manager::cells;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::output::{Format, Row, print_rows};
-use swarm_manager::services::history::BYTES_LABEL;
 
 const LABEL_UPDATES_PER_CYCLE: usize = 50;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -167,7 +167,7 @@ async fn limit_history(testbed: &Testbed) -> Result<()> {
     let mut cluster = response.into_inner().clusters.pop().context("no cluster")?;
     let spec = cluster.spec.get_or_insert_default();
     let labels = &mut spec.annotations.get_or_insert_default().labels;
-    labels.insert(BYTES_LABEL.to_owned(), (8 << 20).to_string());
+    labels.insert(HISTORY_BYTES_LABEL.to_owned(), (8 << 20).to_string());
     let request = UpdateClusterRequest {
         cluster_version: cluster.meta().version,
         cluster_id: cluster.id,

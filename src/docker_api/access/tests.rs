@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use crate::api::admin::Scope;
-use crate::api::task::NOTE_LABEL;
+use crate::api::labels::NOTE_LABEL;
 use crate::api::types::{Cluster, Config, Secret, Service, Task, TaskState};
 use crate::api::unknown::DESCRIPTORS;
 use crate::docker_api::models::{Swarm, ToJson};

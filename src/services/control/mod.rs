@@ -63,13 +63,10 @@ pub(crate) use direct::DirectReader;
 pub(crate) use error::{ControlError, ControlResult};
 pub(crate) use list::Scan;
 pub(super) use node::check_engine_promotion;
-pub use node::gc::DOWN_NODE_RETENTION_LABEL;
 pub(crate) use node::gc::remove_stale_nodes;
 pub(crate) use node::orphans::sweep_orphans;
 pub(crate) use node::removed::removed_node_predicate;
 pub(super) use secret::without_data;
-pub use validate::labels::{FALLBACK_LABEL, IMMUTABLE_STACK_DATA_LABEL};
-pub use validate::limits::MAX_REPLICAS_LABEL;
 pub(crate) use validate::service::check as check_service_spec;
 pub(crate) use versions::gc::VersionGc;
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
+use crate::api::labels::{self, HEARTBEAT_GRACE_LABEL};
 use crate::api::time;
 use crate::api::types::{Cluster, Node};
 use crate::identity::tls::connect::is_host_silent;
@@ -41,9 +42,6 @@ pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(20);
 const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
 /// The same per task, which each new session sends and reports again.
 const RECONNECT_TIME_PER_TASK: Duration = Duration::from_micros(100);
-
-/// Node label with extra time, such as `2m`, before a node on an unreliable link is marked down.
-pub(crate) const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 
 /// The most task statuses that a node may revise in a period without advancing their states, as an
 /// Engine does for all its tasks after a restart.
@@ -117,8 +115,7 @@ pub(crate) fn registration_time(store: &Store) -> Duration {
 
 /// Returns the duration in the node's [`HEARTBEAT_GRACE_LABEL`], or zero.
 pub(crate) fn grace_from_label(node: &Node) -> Duration {
-    let annotations = node.spec().annotations.as_ref();
-    time::duration_label(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
+    labels::duration(node.spec().annotations(), HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }
 
 /// The shortest heartbeat period any node may still be using. Nodes learn of a change with their

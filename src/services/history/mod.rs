@@ -30,7 +30,6 @@ use crate::identity::pki::cert::sha256;
 use crate::storage::{AnyObject, By, ReadTx, StoreError};
 
 pub(crate) use record::{append, record, record_rollback, retain};
-pub use retention::{BYTES_LABEL, RETENTION_LABEL, SECRET_RETENTION_LABEL, SPECS_LABEL};
 #[cfg(test)]
 pub(crate) use retention::{Settings, sweep};
 pub(crate) use retention::{erase, erase_all, sweep_periodically};

@@ -10,22 +10,17 @@ use prost::Message as _;
 
 use super::{CHANGES, DATA, EXTENSION_ID, HORIZON_ID, id_prefix, record_in, scan, verb};
 use crate::api::admin::HistoryRecord;
+use crate::api::labels::{
+    self, HISTORY_BYTES_LABEL, HISTORY_RETENTION_LABEL, HISTORY_SECRET_RETENTION_LABEL,
+    HISTORY_SPECS_LABEL,
+};
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::api::time;
-use crate::api::types::Cluster;
+use crate::api::types::{Annotations, Cluster};
 use crate::services::bootstrap::default_cluster;
 use crate::services::leader::reconcile::read;
 use crate::services::records;
 use crate::storage::{ReadTx, Store, StoreError, Table, Tx};
-
-/// Cluster label: the number of specs that the history keeps per object.
-pub const SPECS_LABEL: &str = "swarmmanager.history-specs";
-/// Cluster label: the size of the history in bytes, above which its oldest records are deleted.
-pub const BYTES_LABEL: &str = "swarmmanager.history-bytes";
-/// Cluster label: how long a removed object stays in the history, such as `720h`.
-pub const RETENTION_LABEL: &str = "swarmmanager.history-retention";
-/// Cluster label: how long the value of a removed secret is kept. `0s` keeps none.
-pub const SECRET_RETENTION_LABEL: &str = "swarmmanager.history-secret-retention";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// After a sweep, one check is skipped per this many rows, which bounds its share of the CPU.
@@ -50,15 +45,14 @@ pub(crate) struct Settings {
 impl Settings {
     /// Reads the limits, with defaults for missing or invalid labels.
     pub(crate) fn of(cluster: Option<&Cluster>) -> Settings {
-        const DAY: Duration = Duration::from_secs(86_400);
-        let annotations = cluster.map(|cluster| cluster.spec().annotations());
-        let number = |label: &str| annotations?.labels.get(label)?.parse::<u64>().ok();
-        let duration = |label: &str| time::duration_label(annotations, label);
+        let unset = Annotations::default();
+        let annotations = cluster.map_or(&unset, |cluster| cluster.spec().annotations());
+        let duration = |label| labels::duration(annotations, label).unwrap_or_default();
         Settings {
-            specs: number(SPECS_LABEL).unwrap_or(50),
-            bytes: number(BYTES_LABEL).unwrap_or(128 << 20),
-            retention: duration(RETENTION_LABEL).unwrap_or(DAY * 30),
-            secret_retention: duration(SECRET_RETENTION_LABEL).unwrap_or(DAY),
+            specs: labels::number(annotations, HISTORY_SPECS_LABEL),
+            bytes: labels::number(annotations, HISTORY_BYTES_LABEL),
+            retention: duration(HISTORY_RETENTION_LABEL),
+            secret_retention: duration(HISTORY_SECRET_RETENTION_LABEL),
         }
     }
 }

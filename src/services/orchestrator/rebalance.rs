@@ -6,16 +6,14 @@
 //! fails while the old one still runs, the move is abandoned and the old task stays.
 
 use super::lifecycle::{self, SlotKey, TaskFactory};
-use super::slots::{MOVED_TASK_LABEL, moved_task_id};
+use super::slots::moved_task_id;
 use super::start::DelayedStart;
 use super::stop::StopReason;
 use super::updater::{has_unfinished_update, is_outdated};
+use crate::api::labels::{MOVED_NODE_LABEL, MOVED_TASK_LABEL};
 use crate::api::task::{self, PENDING, READY, REMOVE, RUNNING, SETTLING_TIME, SHUTDOWN};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
-
-/// Label on the new task of a move. Its value is the ID of the old task's node.
-const MOVED_NODE_LABEL: &str = "swarmmanager.moved-node";
 
 /// Starts moving a task. Returns `false` and does nothing if the task is not running, does not
 /// match its service's spec or is already being replaced, or if its service is not replicated or

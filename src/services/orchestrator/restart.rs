@@ -10,14 +10,12 @@ use super::lifecycle::{self, SlotKey, TaskFactory};
 use super::start::DelayedStart;
 use super::updater::{self, is_outdated};
 use crate::api::failures::Failures;
-use crate::api::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN};
+use crate::api::labels::{self, DELAY_LABEL, DELAY_MAX_LABEL};
+use crate::api::task::{self, COMPLETE, READY, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, Task};
 use crate::services::dispatcher::settings::{GRACE_PERIODS_MIN, heartbeat_period};
 use crate::storage::{StoreError, Tx};
-
-/// Service label that enables exponential restart backoff up to the given duration, such as `5m`.
-pub(crate) const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
 
 /// Minimum delay that the backoff doubles. Without it, a zero delay would never grow.
 const BACKOFF_BASE: Duration = Duration::from_millis(500);
@@ -109,8 +107,7 @@ pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &mut RestartHi
 /// not enable backoff or the task did not fail. The delay doubles with each failure. It returns to
 /// the policy's delay once a task has run for as long as the maximum delay.
 fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
-    let annotations = service.spec.as_ref()?.annotations.as_ref();
-    let delay_max = time::duration_label(annotations, DELAY_MAX_LABEL)?;
+    let delay_max = labels::duration(service.spec().annotations(), DELAY_MAX_LABEL)?;
     if !has_exited(task) || task::observed_state(task) == COMPLETE {
         return None;
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::lifecycle;
+use crate::api::labels::MOVED_TASK_LABEL;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::Task;
 
@@ -82,9 +83,6 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
 pub(crate) fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
     (1u64..).filter(|slot| !occupied.contains_key(slot))
 }
-
-/// Label that [`super::rebalance`] sets on a new task. Its value is the ID of the task being moved.
-pub(super) const MOVED_TASK_LABEL: &str = "swarmmanager.moved-task";
 
 /// Returns the ID of the task that this one replaces in a rebalance move.
 pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {

@@ -3,12 +3,8 @@
 //! The reason is stored in the task's labels, so it appears in `inspect` and in watch events. Only
 //! the first reason is kept.
 
+use crate::api::labels::{STOP_DETAIL_LABEL, STOP_REASON_LABEL};
 use crate::api::types::Task;
-
-/// Label with the reason code, such as `update`.
-pub(crate) const REASON_LABEL: &str = "swarmmanager.stop-reason";
-/// Label with a clause that completes "stopped because".
-pub(crate) const DETAIL_LABEL: &str = "swarmmanager.stop-detail";
 
 /// The reason why the manager stops a task.
 #[derive(Debug, Clone, PartialEq, Eq, strum_macros::IntoStaticStr)]
@@ -39,12 +35,12 @@ pub(crate) enum StopReason {
 }
 
 impl StopReason {
-    /// Returns the value of [`REASON_LABEL`].
+    /// Returns the value of [`STOP_REASON_LABEL`].
     pub(crate) fn code(&self) -> &'static str {
         self.into()
     }
 
-    /// Returns the value of [`DETAIL_LABEL`].
+    /// Returns the value of [`STOP_DETAIL_LABEL`].
     fn detail(&self) -> String {
         match self {
             StopReason::Update => "its service was updated".to_owned(),
@@ -68,9 +64,9 @@ impl StopReason {
     /// Records the reason in the task's labels, unless it already has one.
     pub(crate) fn record(&self, task: &mut Task) {
         let labels = &mut task.annotations.get_or_insert_default().labels;
-        if !labels.contains_key(REASON_LABEL) {
-            labels.insert(REASON_LABEL.to_owned(), self.code().to_owned());
-            labels.insert(DETAIL_LABEL.to_owned(), self.detail());
+        if !labels.contains_key(STOP_REASON_LABEL) {
+            labels.insert(STOP_REASON_LABEL.to_owned(), self.code().to_owned());
+            labels.insert(STOP_DETAIL_LABEL.to_owned(), self.detail());
         }
     }
 }
@@ -78,5 +74,8 @@ impl StopReason {
 /// Returns the recorded reason code and detail.
 pub(crate) fn reason_of(task: &Task) -> Option<(&str, &str)> {
     let labels = &task.annotations.as_ref()?.labels;
-    Some((labels.get(REASON_LABEL)?, labels.get(DETAIL_LABEL)?))
+    Some((
+        labels.get(STOP_REASON_LABEL)?,
+        labels.get(STOP_DETAIL_LABEL)?,
+    ))
 }

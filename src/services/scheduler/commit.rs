@@ -9,6 +9,7 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use super::requirements::Requirements;
+use crate::api::labels::NOTE_LABEL;
 use crate::api::task::{self, ASSIGNED, PENDING, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus};
 use crate::services::leader::reconcile::update_in_batches;
@@ -139,7 +140,7 @@ fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp)
         .clone_from(&placement.generic);
     if let Some(note) = &placement.volume_note {
         let labels = &mut task.annotations.get_or_insert_default().labels;
-        labels.insert(task::NOTE_LABEL.to_owned(), note.clone());
+        labels.insert(NOTE_LABEL.to_owned(), note.clone());
     }
     task.status = Some(TaskStatus {
         state: ASSIGNED,

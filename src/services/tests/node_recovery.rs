@@ -10,7 +10,8 @@ use tonic::Request;
 use crate::api::admin::ListUpdatesRequest;
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::defaults::update_config;
-use crate::api::task::{self, DELAY_LABEL, FAILED, READY, RUNNING};
+use crate::api::labels::{DELAY_LABEL, DELAY_MAX_LABEL};
+use crate::api::task::{self, FAILED, READY, RUNNING};
 use crate::api::time;
 use crate::api::types::assignment::Item;
 use crate::api::types::node_spec::Availability;
@@ -26,7 +27,6 @@ use crate::api::types::{
 };
 use crate::services::dispatcher::assignments::{AssignmentSet, DependencySource};
 use crate::services::explain::Explainer;
-use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Agents, World, scaled};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::api::admin::ScheduleState;
-use crate::api::task::{self, COMPLETE, FAILED, SCHEDULE_LABEL};
+use crate::api::labels::SCHEDULE_LABEL;
+use crate::api::task::{self, COMPLETE, FAILED};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{

@@ -42,6 +42,7 @@ use goldenscript::{Command, Runner};
 
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
+use crate::api::labels::AFFINITY_LABEL;
 use crate::api::types::{
     Annotations, Cluster, ClusterSpec, Node, OrchestrationConfig, Service, ServiceSpec, Task,
     TaskStatus, Version,
@@ -51,7 +52,6 @@ use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::service::update::{replace_spec, roll_back};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::lifecycle::{IdSource, TaskFactory};
-use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
 use crate::services::scheduler::volumes::stored::{self, Edit};
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,

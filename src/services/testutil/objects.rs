@@ -6,6 +6,7 @@ use std::time::Duration;
 use goldenscript::{Argument, ArgumentConsumer};
 
 use crate::api::defaults::update_config;
+use crate::api::labels::AFFINITY_LABEL;
 use crate::api::task;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::mount::{Type as MountType, VolumeOptions};
@@ -23,7 +24,6 @@ use crate::api::types::{
     SpreadOver, TaskSpec, TaskState, UpdateConfig, Version, node_status, placement_preference,
 };
 use crate::api::{generic, time};
-use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 

@@ -17,6 +17,11 @@ use crate::errors::ConflictBackoff;
 use crate::resolve::{self, cluster_name};
 use crate::{doctor, key_value};
 use swarm_manager::api::admin::{MemberStatus, RotateDataKeyRequest, StatusResponse};
+use swarm_manager::api::labels::{
+    AFFINITY_LABEL, DOWN_NODE_RETENTION_LABEL, FAILED_TASK_RETENTION_LABEL, HISTORY_BYTES_LABEL,
+    HISTORY_RETENTION_LABEL, HISTORY_SECRET_RETENTION_LABEL, HISTORY_SPECS_LABEL,
+    IMMUTABLE_STACK_DATA_LABEL, MAX_REPLICAS_LABEL,
+};
 use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{
@@ -25,12 +30,7 @@ use swarm_manager::cli::output::{
 };
 use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::raft::QuorumStatus;
-use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
-use swarm_manager::services::control::{IMMUTABLE_STACK_DATA_LABEL, MAX_REPLICAS_LABEL};
-use swarm_manager::services::history;
 use swarm_manager::services::monitor::evaluate_status;
-use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
-use swarm_manager::services::scheduler::volumes::spec::AFFINITY_LABEL;
 use token::TokenRole;
 
 #[derive(Subcommand)]
@@ -427,10 +427,10 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
             DOWN_NODE_RETENTION_LABEL,
             duration(args.down_node_retention),
         ),
-        (history::RETENTION_LABEL, duration(args.history_retention)),
-        (history::SECRET_RETENTION_LABEL, secret_retention),
-        (history::SPECS_LABEL, text(args.history_specs)),
-        (history::BYTES_LABEL, text(args.history_size)),
+        (HISTORY_RETENTION_LABEL, duration(args.history_retention)),
+        (HISTORY_SECRET_RETENTION_LABEL, secret_retention),
+        (HISTORY_SPECS_LABEL, text(args.history_specs)),
+        (HISTORY_BYTES_LABEL, text(args.history_size)),
         (MAX_REPLICAS_LABEL, text(args.max_replicas)),
         (AFFINITY_LABEL, args.volume_affinity.clone()),
         (IMMUTABLE_STACK_DATA_LABEL, text(args.immutable_stack_data)),

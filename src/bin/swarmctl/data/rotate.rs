@@ -14,11 +14,10 @@ use crate::context::Context;
 use crate::errors::error_line;
 use crate::resolve::{self, service_name};
 use crate::service::{self, flags::container_mut, wait::WaitOptions};
-use swarm_manager::api::naming::VERSION_OF_LABEL;
+use swarm_manager::api::labels::{FALLBACK_LABEL, VERSION_OF_LABEL};
 use swarm_manager::api::task::{is_job, schedule};
 use swarm_manager::api::types::ServiceSpec;
 use swarm_manager::cli::output::print_line;
-use swarm_manager::services::control::FALLBACK_LABEL;
 
 #[derive(clap::Args)]
 pub struct Args {

@@ -17,6 +17,7 @@ use prost_types::Timestamp;
 use super::orphans::{self, OrphanOutcome};
 use super::remove;
 use super::removed::{Removal, purge_expired_overflowed};
+use crate::api::labels::{self, DOWN_NODE_RETENTION_LABEL};
 use crate::api::naming::is_desired_manager;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
@@ -29,9 +30,6 @@ use crate::storage::{By, Store, Tx};
 
 /// Time allowed for registration. It normally takes seconds, but a first boot can be slow.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Cluster label: the time after which a down worker without runnable tasks is removed, such as
-/// `720h`. By default workers are never removed.
-pub const DOWN_NODE_RETENTION_LABEL: &str = "swarmmanager.down-node-retention";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Removes stale nodes periodically. Runs on the leader.
@@ -90,8 +88,7 @@ pub(crate) async fn sweep(
 
 /// Returns the cluster's retention for down workers, if set.
 fn down_retention(cluster: &Cluster) -> Option<Duration> {
-    let annotations = cluster.spec.as_ref()?.annotations.as_ref();
-    time::duration_label(annotations, DOWN_NODE_RETENTION_LABEL)
+    labels::duration(cluster.spec().annotations(), DOWN_NODE_RETENTION_LABEL)
         .filter(|retention| !retention.is_zero())
 }
 

@@ -20,17 +20,17 @@ use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, any_of, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
+use super::validate::labels::check_values;
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
     set_version,
 };
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::types::*;
-use crate::api::{pair, validate};
+use crate::api::{labels, pair};
 use crate::identity::Caller;
 use crate::identity::keys::ca_key;
 use crate::raft::MemberView;
-use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
 use crate::services::keys::network;
 use crate::services::members;
 use crate::services::node_limits::truncate_description;
@@ -222,7 +222,7 @@ impl Scan for ListNodesRequest {
 
 /// Validates a spec and returns the desired role.
 fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
-    validate::duration_label(spec.annotations.as_ref(), HEARTBEAT_GRACE_LABEL)?;
+    check_values(&spec.annotations().labels, labels::Object::Node)?;
     known_enum::<node_spec::Membership>("membership", spec.membership)?;
     known_enum::<node_spec::Availability>("availability", spec.availability)?;
     known_enum::<NodeRole>("desired role", spec.desired_role)

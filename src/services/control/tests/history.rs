@@ -14,6 +14,7 @@ use crate::api::admin::{
     PurgeHistoryRequest, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreHistoryResponse,
     VolumeCopy,
 };
+use crate::api::labels::{HISTORY_BYTES_LABEL, HISTORY_SPECS_LABEL};
 use crate::api::naming::{HISTORY_ID_PREFIX, STACK_LABEL};
 use crate::api::time;
 use crate::services::history::{self, Settings, query};
@@ -550,7 +551,7 @@ async fn limits_delete_the_oldest_records_and_restores_notice() {
     for number in 0..6 {
         indexes.push(f.set_image("web", &format!("web:{number}")).await);
     }
-    f.sweep_after(0, &[(history::SPECS_LABEL, "3")]).await;
+    f.sweep_after(0, &[(HISTORY_SPECS_LABEL, "3")]).await;
     let kept = Vec::from_iter(f.changes("web").await.iter().map(|record| record.index));
     assert_eq!(kept, indexes[3..]);
     let request = RestoreHistoryRequest {
@@ -574,7 +575,7 @@ async fn limits_delete_the_oldest_records_and_restores_notice() {
     let refusal = status_text(&f.control.restore_history(request).await);
     assert!(refusal.contains("complete only from index"), "{refusal}");
 
-    f.sweep_after(0, &[(history::BYTES_LABEL, "800")]).await;
+    f.sweep_after(0, &[(HISTORY_BYTES_LABEL, "800")]).await;
     assert_eq!(f.changes("").await[0].index, indexes[5]);
     history::erase_all(&f.store).await.unwrap();
     assert!(f.all::<Resource>().is_empty());
@@ -596,7 +597,7 @@ async fn leader_sweeps_when_the_settings_change_or_records_are_added() {
     let limit = |tx: &mut Tx| -> ControlResult<()> {
         let mut cluster = fetch_for_update::<Cluster>(tx, "cluster")?;
         let spec = cluster.spec.get_or_insert_default();
-        spec.annotations = labelled("default", &[(history::SPECS_LABEL, "2")]);
+        spec.annotations = labelled("default", &[(HISTORY_SPECS_LABEL, "2")]);
         Ok(tx.update(cluster).map(drop)?)
     };
     f.store.update(limit).await.unwrap();

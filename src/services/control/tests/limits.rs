@@ -3,7 +3,7 @@
 use service_spec::Mode;
 
 use super::*;
-use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
+use crate::api::labels::{DELAY_MAX_LABEL, MAX_REPLICAS_LABEL};
 
 fn replicated(replicas: u64) -> ServiceSpec {
     ServiceSpec {

@@ -1,8 +1,9 @@
 //! Garbage collection of nodes.
 
 use super::*;
+use crate::api::labels::DOWN_NODE_RETENTION_LABEL;
 use crate::api::time;
-use crate::services::control::node::gc::{DOWN_NODE_RETENTION_LABEL, sweep};
+use crate::services::control::node::gc::sweep;
 
 /// Returns an accepted node. Without a description, it has never registered.
 fn node(id: &str, description: Option<NodeDescription>) -> Node {

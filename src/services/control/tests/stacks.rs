@@ -3,8 +3,9 @@
 use update_service_request::Rollback;
 
 use super::*;
-use crate::api::naming::{STACK_LABEL, VERSION_OF_LABEL};
-use crate::api::task::{SCHEDULE_LABEL, is_idle, iteration};
+use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, SCHEDULE_LABEL, VERSION_OF_LABEL};
+use crate::api::naming::STACK_LABEL;
+use crate::api::task::{is_idle, iteration};
 use crate::services::leader::reconcile::Reconciler as _;
 
 const SHOP: &[(&str, &str)] = &[(STACK_LABEL, "shop")];

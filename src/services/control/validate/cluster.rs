@@ -1,5 +1,6 @@
 //! Validation of cluster specs.
 
+use crate::api::labels::Object;
 use crate::api::types::*;
 use crate::api::validate;
 use crate::services::bootstrap::DEFAULT_CLUSTER;
@@ -27,7 +28,7 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
             "modification of cluster name is not allowed: it must be {DEFAULT_CLUSTER:?}"
         )));
     }
-    super::labels::check_values(spec.annotations())?;
+    super::labels::check_values(&spec.annotations().labels, Object::Cluster)?;
     check_raft_ticks(spec)
 }
 

@@ -1,54 +1,41 @@
-//! The `swarmmanager.*` labels that clients may set.
+//! Validation of `swarmmanager.*` labels against the table in [`crate::api::labels`].
 //!
 //! On a service, secret or config, any other label with that prefix, or with nearly the name of a
 //! setting, is rejected, because a misspelled setting would have no effect.
 
-use super::limits::MAX_REPLICAS_LABEL;
-use crate::api::task::SCHEDULE_LABEL;
+use std::collections::BTreeMap;
+
+use crate::api::labels::{self, Label, Object, PREFIX, SCHEDULE_LABEL, Type};
 use crate::api::time;
 use crate::api::types::{Annotations, ServiceSpec};
-use crate::api::validate::{Invalid, duration_label, nearest};
-use crate::services::control::node::gc::DOWN_NODE_RETENTION_LABEL;
-use crate::services::history::{BYTES_LABEL, RETENTION_LABEL, SECRET_RETENTION_LABEL, SPECS_LABEL};
+use crate::api::validate::{Invalid, nearest};
 use crate::services::orchestrator::jobs::cron::Schedule;
-use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
-use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
-use crate::services::scheduler::volumes::spec::AFFINITY_LABEL;
 
-const PREFIX: &str = "swarmmanager.";
-
-/// Cluster label: if `true`, the secrets and configs of stacks are immutable, as with Docker.
-pub const IMMUTABLE_STACK_DATA_LABEL: &str = "swarmmanager.immutable-stack-data";
-
-/// Label of a secret or config during a rotation: the ID of the last version that worked, which is
-/// not deleted while the label is set.
-pub const FALLBACK_LABEL: &str = "swarmmanager.fallback";
-
-const SERVICE_LABELS: &[&str] = &[AFFINITY_LABEL, DELAY_MAX_LABEL, SCHEDULE_LABEL];
+type Labels = BTreeMap<String, String>;
 
 /// Maximum edit distance at which a key without [`PREFIX`] counts as a misspelled setting.
 const TYPOS_MAX: usize = 2;
 
-/// Returns whether `key` has the prefix, or is nearly one of `known`.
-fn is_setting(key: &str, known: &[&str]) -> bool {
-    let is_near = |label: &&str| {
-        key.len().abs_diff(label.len()) <= TYPOS_MAX
-            && strsim::levenshtein(&key.to_lowercase(), label) <= TYPOS_MAX
+fn is_setting(key: &str, object: Object) -> bool {
+    labels::settings(object).any(|label| label.name == key)
+}
+
+/// Returns whether `key` has the prefix, or is nearly the name of one of the object's settings.
+fn resembles_setting(key: &str, object: Object) -> bool {
+    let is_near = |label: &Label| {
+        key.len().abs_diff(label.name.len()) <= TYPOS_MAX
+            && strsim::levenshtein(&key.to_lowercase(), label.name) <= TYPOS_MAX
     };
-    key.starts_with(PREFIX) || known.iter().any(is_near)
+    key.starts_with(PREFIX) || labels::settings(object).any(is_near)
 }
 
 /// Validates the labels of a service and of its containers.
 pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
-    let mut container_labels = spec.task().container().labels.keys();
-    if let Some(key) = container_labels.find(|key| is_setting(key, SERVICE_LABELS)) {
-        return Err(Invalid(format!(
-            "label {key:.100} has no effect on a container; use `--label` or `deploy.labels`"
-        )));
-    }
-    check_keys(spec.annotations(), SERVICE_LABELS)?;
-    check_values(spec.annotations())?;
-    if !is_job && spec.annotations().labels.contains_key(SCHEDULE_LABEL) {
+    check_container(&spec.task().container().labels)?;
+    let labels = &spec.annotations().labels;
+    check_keys(labels, Object::Service)?;
+    check_values(labels, Object::Service)?;
+    if !is_job && labels.contains_key(SCHEDULE_LABEL) {
         return Err(Invalid(format!(
             "label {SCHEDULE_LABEL} needs a job; set the mode to replicated-job or global-job"
         )));
@@ -56,49 +43,63 @@ pub(super) fn check_service(spec: &ServiceSpec, is_job: bool) -> Result<(), Inva
     Ok(())
 }
 
+fn check_container(labels: &Labels) -> Result<(), Invalid> {
+    for key in labels.keys() {
+        if resembles_setting(key, Object::Service) && !is_setting(key, Object::Container) {
+            return Err(Invalid(format!(
+                "label {key:.100} has no effect on a container; use `--label` or `deploy.labels`"
+            )));
+        }
+    }
+    check_values(labels, Object::Container)
+}
+
 /// Validates the labels of a secret or config.
 pub(crate) fn check_data(annotations: &Annotations) -> Result<(), Invalid> {
-    check_keys(annotations, &[FALLBACK_LABEL])
+    check_keys(&annotations.labels, Object::SecretOrConfig)?;
+    check_values(&annotations.labels, Object::SecretOrConfig)
 }
 
-fn check_keys(annotations: &Annotations, known: &[&str]) -> Result<(), Invalid> {
-    let is_unknown = |key: &&String| is_setting(key, known) && !known.contains(&key.as_str());
-    let Some(key) = annotations.labels.keys().find(is_unknown) else {
-        return Ok(());
-    };
-    let nearest = nearest(key, known.iter().copied());
-    Err(Invalid(format!(
-        "unknown label {key:.100}; did you mean {nearest}?"
-    )))
-}
-
-/// Validates the values of the labels of a service or of the cluster.
-pub(super) fn check_values(annotations: &Annotations) -> Result<(), Invalid> {
-    for (key, value) in &annotations.labels {
-        match key.as_str() {
-            AFFINITY_LABEL => check_choice(key, value, &["prefer", "require", "none"])?,
-            IMMUTABLE_STACK_DATA_LABEL => check_choice(key, value, &["true", "false"])?,
-            SCHEDULE_LABEL => Schedule::check(value, time::now().seconds)?,
-            DELAY_MAX_LABEL
-            | DOWN_NODE_RETENTION_LABEL
-            | FAILED_TASK_RETENTION_LABEL
-            | RETENTION_LABEL
-            | SECRET_RETENTION_LABEL => duration_label(Some(annotations), key)?,
-            BYTES_LABEL | MAX_REPLICAS_LABEL | SPECS_LABEL if value.parse::<u64>().is_err() => {
-                return Err(Invalid(format!("label {key}: {value:?} is not a number")));
-            }
-            _ => {}
+fn check_keys(labels: &Labels, object: Object) -> Result<(), Invalid> {
+    for key in labels.keys() {
+        if resembles_setting(key, object) && !is_setting(key, object) {
+            let nearest = nearest(key, labels::settings(object).map(|label| label.name));
+            return Err(Invalid(format!(
+                "unknown label {key:.100}; did you mean {nearest}?"
+            )));
         }
     }
     Ok(())
 }
 
-fn check_choice(key: &str, value: &str, choices: &[&str]) -> Result<(), Invalid> {
-    if choices.contains(&value) {
-        return Ok(());
+/// Validates the values of an object's settings, and ignores its other labels.
+pub(crate) fn check_values(labels: &Labels, object: Object) -> Result<(), Invalid> {
+    for label in labels::settings(object) {
+        if let Some(value) = labels.get(label.name) {
+            check_value(label, value)?;
+        }
     }
-    let (all, nearest) = (choices.join(", "), nearest(value, choices.iter().copied()));
+    Ok(())
+}
+
+fn check_value(label: &Label, value: &str) -> Result<(), Invalid> {
+    let expected = match label.value {
+        Type::Schedule => return Schedule::check(value, time::now().seconds),
+        Type::Choice(choices) if !choices.contains(&value) => {
+            let nearest = nearest(value, choices.iter().copied());
+            format!("one of {}; did you mean {nearest}?", choices.join(", "))
+        }
+        Type::Duration if !value.is_empty() && labels::parse_duration(value).is_none() => {
+            "a duration of up to 292 years, such as 10m".to_owned()
+        }
+        Type::Number if value.parse::<u64>().is_err() => "a number".to_owned(),
+        Type::Choice(_) | Type::Duration | Type::Number | Type::Text | Type::Internal => {
+            return Ok(());
+        }
+    };
+    let shown = format!("{value:.100}");
     Err(Invalid(format!(
-        "label {key}: \"{value:.100}\" is not one of {all}; did you mean {nearest}?"
+        "label {}: {shown:?} is not {expected}",
+        label.name
     )))
 }

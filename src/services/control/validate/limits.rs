@@ -2,15 +2,12 @@
 
 use prost::Message as _;
 
+use crate::api::labels::{self, MAX_REPLICAS_LABEL};
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Cluster, ServiceSpec};
+use crate::api::types::{Annotations, Cluster, ServiceSpec};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Tx};
-
-/// Cluster label that sets the replica limit: a service's maximum replica count or job concurrency.
-pub const MAX_REPLICAS_LABEL: &str = "swarmmanager.max-replicas";
-const DEFAULT_MAX_REPLICAS: u64 = 100_000;
 
 /// The limit on job completions, as a multiple of the replica limit. A job retains all its
 /// completed tasks.
@@ -53,11 +50,11 @@ impl TaskTotals {
 /// as it does not grow.
 pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> ControlResult<()> {
     let clusters = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    let labels = clusters.first().map(|c| &c.spec().annotations().labels);
-    let setting = labels.and_then(|labels| labels.get(MAX_REPLICAS_LABEL)?.parse::<u64>().ok());
-    let replicas_max = setting.unwrap_or(DEFAULT_MAX_REPLICAS);
+    let unset = Annotations::default();
+    let settings = clusters.first().map_or(&unset, |c| c.spec().annotations());
+    let replicas_max = labels::number(settings, MAX_REPLICAS_LABEL);
     // A replica limit below the default does not lower the completion and size limits.
-    let base = replicas_max.max(DEFAULT_MAX_REPLICAS);
+    let base = replicas_max.max(labels::number(&unset, MAX_REPLICAS_LABEL));
     let completions_max = base.saturating_mul(COMPLETIONS_PER_REPLICA);
     let bytes_max = base.saturating_mul(BYTES_PER_REPLICA);
     let new = TaskTotals::of(spec);

@@ -10,10 +10,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Versioned, base_name, label};
-use crate::api::naming::VERSION_OF_LABEL;
+use crate::api::labels::{FALLBACK_LABEL, VERSION_OF_LABEL};
 use crate::api::task::{RUNNING, data_references, is_terminal};
 use crate::api::types::{Config, Secret, Service, TaskSpec};
-use crate::services::control::validate::labels::FALLBACK_LABEL;
 use crate::services::history;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::storage::{

@@ -16,10 +16,11 @@ use zeroize::Zeroize as _;
 use super::error::{ControlError, ControlResult};
 use super::list::filter::labels_match;
 use super::lookup::services_using;
-use super::validate::labels::{self, IMMUTABLE_STACK_DATA_LABEL};
+use super::validate::labels;
 use super::{create_named, fetch_for_update, set_version};
 use crate::api::ids;
-use crate::api::naming::{STACK_LABEL, VERSION_OF_LABEL};
+use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, VERSION_OF_LABEL, is_true};
+use crate::api::naming::STACK_LABEL;
 use crate::api::types::{Annotations, Cluster, IndexEntry, Version};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 use crate::storage::{By, StoreError, StoreObject, Tx};
@@ -182,7 +183,10 @@ fn label<'a, T: StoreObject>(object: &'a T, key: &str) -> Option<&'a str> {
 
 fn is_stack_data_immutable(tx: &Tx) -> Result<bool, StoreError> {
     let cluster = tx.find::<Cluster>(By::All)?.pop().unwrap_or_default();
-    Ok(label(&*cluster, IMMUTABLE_STACK_DATA_LABEL) == Some("true"))
+    Ok(is_true(
+        cluster.spec().annotations(),
+        IMMUTABLE_STACK_DATA_LABEL,
+    ))
 }
 
 fn immutable(detail: &str) -> ControlError {

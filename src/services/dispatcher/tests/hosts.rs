@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::local_path::{Host, connect, paired};
 use super::*;
-use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
+use crate::api::labels::HEARTBEAT_GRACE_LABEL;
 
 /// Asserts that `e2` is marked down within `expected` seconds from now.
 async fn assert_down_after(harness: &Harness, expected: Range<u64>) {

@@ -5,7 +5,7 @@
 //! registered node may be shown as disconnected after 7.5 s of silence.
 
 use super::*;
-use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
+use crate::api::labels::HEARTBEAT_GRACE_LABEL;
 use crate::storage::ProposeError;
 
 const UNKNOWN_MESSAGE: &str =

@@ -20,8 +20,8 @@ use tracing::debug;
 
 use super::history::RestartHistory;
 use super::lifecycle::{self, SlotKey};
+use crate::api::labels::{self, FAILED_TASK_RETENTION_LABEL};
 use crate::api::task::{self, ASSIGNED, COMPLETE, ORPHANED, REMOVE};
-use crate::api::time;
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::bootstrap::default_cluster;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_items};
@@ -35,15 +35,9 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Queue length above which a pass starts immediately.
 const BATCH_ENTRIES_MAX: usize = 1000;
 
-/// Cluster label with the retention of failed tasks in removed slots, such as `10m`.
-pub const FAILED_TASK_RETENTION_LABEL: &str = "swarmmanager.failed-task-retention";
-
 /// Maximum number of stopped tasks kept per slot so that a new leader can count the restarts
 /// towards `max_attempts`.
 const RETAINED_ATTEMPTS_MAX: u64 = 1_000;
-
-/// Default for [`FAILED_TASK_RETENTION_LABEL`].
-const DEFAULT_FAILED_TASK_RETENTION: Duration = Duration::from_secs(5 * 60);
 
 /// Number of slots read per store view.
 const SLOTS_PER_VIEW: usize = 64;
@@ -339,9 +333,7 @@ fn history_limit(cluster: &Cluster) -> i64 {
 }
 
 fn failed_task_retention(cluster: &Cluster) -> Duration {
-    let annotations = cluster.spec().annotations.as_ref();
-    time::duration_label(annotations, FAILED_TASK_RETENTION_LABEL)
-        .unwrap_or(DEFAULT_FAILED_TASK_RETENTION)
+    labels::duration(cluster.spec().annotations(), FAILED_TASK_RETENTION_LABEL).unwrap_or_default()
 }
 
 /// Returns how much longer to keep a task that is marked for removal. Only failed tasks of services

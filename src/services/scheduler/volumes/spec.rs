@@ -1,12 +1,10 @@
 //! The volumes that tie a task to a node, and the label that says how strongly.
 
+use crate::api::labels::AFFINITY_LABEL;
 use crate::api::task::is_replicated;
 use crate::api::template::{Context, Expander};
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::{Annotations, Cluster, Service, Task, TaskSpec};
-
-/// The label of a service, or of the cluster for the default, that holds an `Affinity`.
-pub const AFFINITY_LABEL: &str = "swarmmanager.volume-affinity";
 
 /// Maximum number of volumes that are tracked per task.
 const VOLUMES_PER_TASK_MAX: usize = 16;
