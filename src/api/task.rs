@@ -125,8 +125,8 @@ pub(crate) fn time_in_state(task: &Task, now: Timestamp) -> Duration {
 
 /// Time for which a task must stay RUNNING before it replaces another. An Engine reports RUNNING
 /// even for a container that never became healthy, if it then exited with code 0; COMPLETE follows
-/// within milliseconds. Short in unit tests, whose agents take no time.
-pub const SETTLING_TIME: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 500 });
+/// within milliseconds.
+pub const SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// Returns how long a task that has exited was running, or how long a task that it replaced during
 /// an update was, whichever is longer. Any leader can thus tell whether a slot has outlasted the

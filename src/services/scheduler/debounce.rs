@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The quiet period and the maximum delay. They can be short, since under load changes accumulate
-/// anyway while the previous pass commits. Unit tests use SwarmKit's values.
-const QUIET_PERIOD: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2 });
-const DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 1000 } else { 20 });
+/// anyway while the previous pass commits.
+const QUIET_PERIOD: Duration = Duration::from_millis(2);
+const DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// A timer that coalesces a burst of changes.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ mod tests {
         let mut debounce = Debounce::default();
         let mut pass_at = None;
         for change in 0..60 {
-            let now = start + change * Duration::from_millis(20);
+            let now = start + change * QUIET_PERIOD / 2;
             if debounce.due().is_some_and(|due| due <= now) {
                 pass_at = debounce.due();
                 break;
