@@ -3,9 +3,10 @@
 //! Goals: writes at most 20% slower than in the build that `SWARM_BENCH_BASELINE` names. With a
 //! million records, at most 50 MB more memory, as fast a start, and one object's history in 50 ms.
 
-use std::ffi::OsStr;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+#[path = "../tests/harness/mod.rs"]
+mod harness;
+
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -21,7 +22,10 @@ use swarm_manager::node::{self, NodeConfig};
 use swarm_manager::storage::{By, StoreError};
 use tonic::transport::Channel;
 
-const SWARMD: &str = env!("CARGO_BIN_EXE_swarmd");
+use harness::TIMEOUT;
+use harness::process::{cpu_time, memory_mb};
+use harness::swarmd::{self, Swarmd};
+
 const RECORDS: usize = 1_000_000;
 const CALLERS: usize = 100;
 /// The write rates are the medians of this many runs, which alternate between the programs.
@@ -29,21 +33,20 @@ const ROUNDS: usize = 3;
 /// Long enough for the first sweep of the history, which reads all of it.
 const SETTLING_TIME: Duration = Duration::from_secs(20);
 
-struct Manager {
-    process: Child,
+/// One run of a `swarmd`, which is stopped gracefully on drop.
+struct Manager<'a> {
+    process: &'a mut Swarmd,
     channel: Channel,
     start_time: Duration,
 }
 
-impl Manager {
+impl<'a> Manager<'a> {
     /// Starts a manager and waits for its first write, which lifts the history's size limit.
-    async fn start(program: &OsStr, dir: &Path) -> Manager {
-        let (started, socket) = (Instant::now(), dir.join("control.sock"));
-        let mut command = Command::new(program);
-        command.arg("--state-dir").arg(dir.join("state"));
-        command.args(["--listen-addr", "127.0.0.1:0", "--listen-control-api"]);
-        let process = command.arg(&socket).stderr(Stdio::null()).spawn().unwrap();
+    async fn start(process: &'a mut Swarmd) -> Self {
+        let (started, socket) = (Instant::now(), process.socket());
+        process.spawn();
         let channel = loop {
+            assert!(started.elapsed() < TIMEOUT, "the manager accepts no write");
             if let Ok(channel) = lift_limit(&socket).await {
                 break channel;
             }
@@ -88,27 +91,13 @@ impl Manager {
 
     /// Returns the user and system time so far, in microseconds.
     fn cpu_us(&self) -> f64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.id())).unwrap();
-        // Fields 14 and 15, in hundredths of a second.
-        let ticks = stat.split_whitespace().skip(13).take(2);
-        ticks.map(|ticks| ticks.parse::<f64>().unwrap() * 1e4).sum()
-    }
-
-    fn resident_mb(&self) -> u64 {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
-        let mut words = status
-            .split_whitespace()
-            .skip_while(|word| *word != "VmRSS:");
-        words.nth(1).unwrap().parse::<u64>().unwrap() >> 10
+        cpu_time(self.process.pid()).as_secs_f64() * 1e6
     }
 }
 
-impl Drop for Manager {
+impl Drop for Manager<'_> {
     fn drop(&mut self) {
-        let pid = rustix::process::Pid::from_child(&self.process);
-        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-        let _ = self.process.wait();
+        self.process.stop();
     }
 }
 
@@ -226,15 +215,16 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     values[values.len() / 2]
 }
 
-async fn compare_writes(parent: &OsStr) {
+async fn compare_writes() {
     const UPDATES_PER_CALLER: usize = 150;
-    let baseline = std::env::var_os("SWARM_BENCH_BASELINE");
-    let programs = baseline.as_deref().into_iter().chain([SWARMD.as_ref()]);
+    let baseline = std::env::var_os("SWARM_BENCH_BASELINE").map(PathBuf::from);
+    let programs = baseline.into_iter().chain([swarmd::program()]);
     let mut results = Vec::from_iter(programs.map(|program| (program, Vec::new())));
     for _ in 0..ROUNDS {
         for (program, runs) in &mut results {
-            let dir = tempfile::tempdir_in(parent).unwrap();
-            let manager = Manager::start(program, dir.path()).await;
+            let mut node = Swarmd::prepare_for_bench();
+            node.program.clone_from(program);
+            let manager = Manager::start(&mut node).await;
             let serial = manager.write("serial", 1, 500, relabel).await;
             let cpu_before = manager.cpu_us();
             let parallel = manager.write("parallel", CALLERS, UPDATES_PER_CALLER, relabel);
@@ -252,20 +242,25 @@ async fn compare_writes(parent: &OsStr) {
     }
 }
 
-async fn measure_size(parent: &OsStr, is_large: bool) {
-    let dir = tempfile::tempdir_in(parent).unwrap();
-    let start = || Manager::start(SWARMD.as_ref(), dir.path());
-    start().await.write("web", CALLERS, 1, force).await;
+async fn measure_size(is_large: bool) {
+    let mut node = Swarmd::prepare_for_bench();
+    Manager::start(&mut node)
+        .await
+        .write("web", CALLERS, 1, force)
+        .await;
     if is_large {
-        add_records(dir.path()).await;
+        add_records(node.dir.path()).await;
     }
     // Enough to compact the raft log, so that a start reads the same entries in both cases.
-    start().await.write("other", CALLERS, 210, force).await;
+    Manager::start(&mut node)
+        .await
+        .write("other", CALLERS, 210, force)
+        .await;
     let mut start_times = Vec::new();
     for _ in 0..3 {
-        start_times.push(start().await.start_time.as_secs_f64());
+        start_times.push(Manager::start(&mut node).await.start_time.as_secs_f64());
     }
-    let manager = start().await;
+    let manager = Manager::start(&mut node).await;
     let request = ListHistoryRequest {
         object: "web7".into(),
         limit: 100,
@@ -281,16 +276,15 @@ async fn measure_size(parent: &OsStr, is_large: bool) {
         if is_large { RECORDS } else { 0 },
         median(start_times.into_iter()) * 1e3,
         listed.records.len(),
-        manager.resident_mb()
+        memory_mb(manager.process.pid(), "VmRSS").round()
     );
 }
 
 // While `Manager::drop` blocks, the worker closes the connection that a stopping manager waits for.
 #[tokio::main(worker_threads = 1)]
 async fn main() {
-    let parent = std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into());
-    compare_writes(&parent).await;
+    compare_writes().await;
     for is_large in [false, true] {
-        measure_size(&parent, is_large).await;
+        measure_size(is_large).await;
     }
 }

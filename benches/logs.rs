@@ -4,7 +4,9 @@
 //! message as Engines do, then in batches as `swarmd` agents do.
 //! Goal: 50,000 lines/s in constant memory.
 
-use std::process::{Child, Command, Stdio};
+#[path = "../tests/harness/mod.rs"]
+mod harness;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -17,30 +19,14 @@ use swarm_manager::api::types::{
     AttachNetworkRequest, CreateNetworkRequest, ListenSubscriptionsRequest, LogContext, LogMessage,
     LogSelector, LogSubscriptionOptions, PublishLogsMessage,
 };
-use swarm_manager::cli::connect::control_socket;
 use swarm_manager::services::logbroker::LogReader;
 use tonic::transport::Channel;
 
+use harness::process::memory_mb;
+use harness::swarmd::Swarmd;
+
 const ROUNDS: usize = 3;
 const ROUND_TIME: Duration = Duration::from_secs(3);
-
-/// A `swarmd` process that is killed when dropped.
-struct Manager(Child);
-
-impl Manager {
-    fn resident_memory(&self) -> Result<String> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        Ok(resident.context("no VmRSS")?.trim().to_owned())
-    }
-}
-
-impl Drop for Manager {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Creates the cheapest task on the manager's own node, an attachment, and returns its ID.
 async fn create_task(channel: Channel) -> Result<String> {
@@ -87,22 +73,9 @@ async fn publish(channel: Channel, node_id: String, batch_lines: usize) -> Resul
 }
 
 async fn measure(batch_lines: usize) -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let socket = dir.path().join("control.sock");
-    let log = dir.path().join("log");
-    let manager = Command::new(env!("CARGO_BIN_EXE_swarmd"))
-        .args(["--listen-addr=127.0.0.1:0", "--state-dir"])
-        .arg(dir.path().join("state"))
-        .arg("--listen-control-api")
-        .arg(&socket)
-        .stdout(Stdio::null())
-        .stderr(std::fs::File::create(&log)?)
-        .spawn()
-        .map(Manager)?;
-    while !std::fs::read_to_string(&log)?.contains("node is ready") {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let channel = control_socket(&socket).await?;
+    let manager = Swarmd::start(&[]);
+    let resident = || format!("{:.1} MB", memory_mb(manager.pid(), "VmRSS"));
+    let channel = manager.channel().await;
     let node_id = AdminClient::new(channel.clone())
         .status(StatusRequest::default())
         .await?
@@ -110,10 +83,10 @@ async fn measure(batch_lines: usize) -> Result<()> {
         .node_id;
     println!(
         "{batch_lines} line(s) per message, resident {} when idle",
-        manager.resident_memory()?
+        resident()
     );
     tokio::spawn(publish(
-        control_socket(&socket).await?,
+        manager.channel().await,
         node_id.clone(),
         batch_lines,
     ));
@@ -132,17 +105,11 @@ async fn measure(batch_lines: usize) -> Result<()> {
             lines += reader.next().await?.context("the logs ended")?.len();
         }
         let rate = lines as f64 / started.elapsed().as_secs_f64();
-        println!(
-            "  {rate:>9.0} lines/s, resident {}",
-            manager.resident_memory()?
-        );
+        println!("  {rate:>9.0} lines/s, resident {}", resident());
     }
     // Stop reading while the publisher continues, to show that the broker does not buffer it all.
     tokio::time::sleep(ROUND_TIME).await;
-    println!(
-        "     client stalled, resident {}",
-        manager.resident_memory()?
-    );
+    println!("     client stalled, resident {}", resident());
     Ok(())
 }
 

@@ -3,11 +3,17 @@
 //! Goals: under 1 ms added per request, under 10 MB of anonymous memory when idle, and no growth
 //! while 200 MB are streamed in either direction.
 
+#[path = "../tests/harness/mod.rs"]
+mod harness;
+
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
+
+use harness::process::memory_mb;
+use harness::{pair, swarmd};
 
 const REQUESTS: usize = 2000;
 const STREAM_BYTES: u64 = 200_000_000;
@@ -66,32 +72,13 @@ fn exchange(
     Ok(start.elapsed())
 }
 
-fn anonymous_mb(pid: u32) -> f64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("read status");
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("RssAnon:"));
-    let kb = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-    kb.expect("parse RssAnon") / 1024.0
-}
-
 fn main() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (engine, front) = (dir.path().join("engine"), dir.path().join("proxy"));
     let listener = UnixListener::bind(&engine)?;
     std::thread::spawn(move || listener.incoming().flatten().map(respond).for_each(drop));
-    let mut proxy = Command::new(env!("CARGO_BIN_EXE_swarmd"))
-        .args(["proxy", "--listen"])
-        .arg(&front)
-        .arg("--manager")
-        .arg(&engine)
-        .arg("--engine")
-        .arg(&engine)
-        .spawn()?;
-    while UnixStream::connect(&front).is_err() {
-        assert!(proxy.try_wait()?.is_none(), "the proxy has exited");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let proxy = pair::start_proxy(Command::new(swarmd::program()), &front, &engine, &engine);
+    let anonymous_mb = || memory_mb(proxy.0.id(), "RssAnon");
     // A swarm route costs two requests, because the proxy probes the manager first.
     for (name, socket, path) in [
         ("direct", &engine, "/build"),
@@ -104,14 +91,11 @@ fn main() -> io::Result<()> {
         let (median, p99) = (times[REQUESTS / 2], times[REQUESTS * 99 / 100]);
         println!("{name}: median {median:?}, p99 {p99:?}");
     }
-    println!("idle: {:.1} MB anonymous", anonymous_mb(proxy.id()));
+    println!("idle: {:.1} MB anonymous", anonymous_mb());
     for (name, bytes) in [("up", (STREAM_BYTES, 0)), ("down", (0, STREAM_BYTES))] {
         let mut peak = 0.0;
-        exchange(&front, "/build", bytes, || {
-            peak = anonymous_mb(proxy.id()).max(peak)
-        })?;
+        exchange(&front, "/build", bytes, || peak = anonymous_mb().max(peak))?;
         println!("200 MB {name}: at most {peak:.1} MB anonymous");
     }
-    proxy.kill()?;
-    proxy.wait().map(drop)
+    Ok(())
 }

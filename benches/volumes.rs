@@ -6,44 +6,25 @@
 //! Goal: tasks with a volume converge within 1.3 times the time of those without. A numeric
 //! argument sets the number of replicas.
 
+#[path = "../tests/harness/mod.rs"]
+mod harness;
+
 use std::io::{BufRead as _, BufReader};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
 use swarm_manager::api::admin::StatusRequest;
-use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::types::ListServiceStatusesRequest;
-use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::cli::connect::control_socket;
+
+use harness::process::Process;
+use harness::swarmd::Swarmd;
 
 /// Number of runs per case. The median is reported.
 const RUNS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// A child process that is killed when it is dropped.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Runs `swarmctl` and returns its output.
-fn ctl(socket: &Path, arguments: &str) -> Result<String> {
-    let output = Command::new(env!("CARGO_BIN_EXE_swarmctl"))
-        .env("SWARM_SOCKET", socket)
-        .args(arguments.split_whitespace())
-        .output()?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "swarmctl {arguments}: {error}");
-    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
-}
 
 async fn wait_until(what: &str, mut is_done: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let start = Instant::now();
@@ -56,21 +37,11 @@ async fn wait_until(what: &str, mut is_done: impl AsyncFnMut() -> Result<bool>) 
 
 /// Returns the seconds that the first and the second creation of a service take to converge.
 async fn run(replicas: u64, flags: &str) -> Result<[f64; 2]> {
-    let parent = std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into());
-    let dir = tempfile::tempdir_in(parent)?;
-    let socket = dir.path().join("control.sock");
-    let manager = Command::new(env!("CARGO_BIN_EXE_swarmd"))
-        .arg("--state-dir")
-        .arg(dir.path().join("state"))
-        .args(["--listen-addr", "127.0.0.1:0", "--listen-control-api"])
-        .arg(&socket)
-        .stderr(Stdio::null())
-        .spawn()?;
-    let _manager = Process(manager);
-    wait_until("a leader", async || Ok(ctl(&socket, "node ls").is_ok())).await?;
+    let mut manager = Swarmd::prepare_for_bench();
+    manager.start_and_wait_ready();
     let agents = Command::new(env!("CARGO_BIN_EXE_swarm-bench"))
         .args(["agents", "100", "--socket"])
-        .arg(&socket)
+        .arg(manager.socket())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()?;
@@ -78,14 +49,14 @@ async fn run(replicas: u64, flags: &str) -> Result<[f64; 2]> {
     let mut lines = BufReader::new(agents.0.stdout.take().context("no output")?).lines();
     lines.next().context("the nodes did not join")??;
 
-    let channel = control_socket(&socket).await?;
-    let mut admin = AdminClient::new(channel.clone());
-    let mut control = ControlClient::new(channel);
+    let mut admin = manager.admin().await;
+    let mut control = manager.control().await;
     let mut times = [0.0; 2];
     for time in &mut times {
         let start = Instant::now();
         let create = format!("service create -d --name db --replicas {replicas} {flags} sim");
-        let services = vec![ctl(&socket, &create)?];
+        let id = manager.ctl(&Vec::from_iter(create.split_whitespace()));
+        let services = vec![id.trim().to_owned()];
         let request = ListServiceStatusesRequest { services };
         wait_until("the tasks to run", async || {
             let response = control.list_service_statuses(request.clone()).await?;
@@ -96,7 +67,7 @@ async fn run(replicas: u64, flags: &str) -> Result<[f64; 2]> {
         })
         .await?;
         *time = start.elapsed().as_secs_f64();
-        ctl(&socket, "service rm db")?;
+        manager.ctl(&["service", "rm", "db"]);
         wait_until("the tasks to be deleted", async || {
             let status = admin.status(StatusRequest {}).await?.into_inner();
             Ok(*status.object_counts.get("task").context("no task count")? == 0)

@@ -19,6 +19,9 @@
 
 pub mod agent;
 pub mod api;
+#[cfg(test)]
+#[path = "testutil/child.rs"]
+mod child;
 pub mod cli;
 pub mod docker_api;
 #[cfg(test)]
@@ -29,6 +32,9 @@ pub mod manager;
 pub mod node;
 pub mod raft;
 mod runtime;
+#[cfg(test)]
+#[path = "testutil/scale.rs"]
+mod scale;
 pub mod services;
 pub mod spawn;
 pub mod storage;

@@ -3,7 +3,6 @@
 //! Floods a leader and then a follower for 60 s each. Goals: no manager grows by more than 100 MB,
 //! the memory is returned, no write fails, no node goes down, and a new node joins.
 
-#[allow(unused_imports)]
 #[path = "../../tests/harness/mod.rs"]
 mod harness;
 mod scenario;

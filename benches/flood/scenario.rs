@@ -28,6 +28,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::harness::authority::{Authority, TlsOptions};
 use crate::harness::members::config_spec;
+use crate::harness::process::memory_mb;
 use crate::harness::swarmd::Swarmd;
 
 const FLOOD_TIME: Duration = Duration::from_secs(60);
@@ -100,11 +101,7 @@ pub(crate) fn run() {
 
 /// Returns the resident memory that is not backed by a file, such as the program.
 fn resident_mb(manager: &Swarmd) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", manager.pid()));
-    let status = status.expect("the manager is running");
-    let line = status.lines().find(|line| line.starts_with("RssAnon:"));
-    let kb = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
-    kb.expect("parse RssAnon") / 1024
+    memory_mb(manager.pid(), "RssAnon") as u64
 }
 
 /// Joins simulated nodes from 127.0.0.1.

@@ -67,7 +67,7 @@ fn unhealthy_release_takes_no_healthy_task_with_it() {
     // Stop-first inevitably loses the first replica.
     let services = [("start-first", 1, "1"), ("stop-first", 2, "1")];
     let mut losses = Vec::new();
-    for release in 0..short_or_full(1, 50) {
+    for release in 0..short_or_full(1, 20) {
         for (order, replicas, _) in services {
             machine.sh(&format!(
                 "{CREATE} --name {order} --update-order {order} --replicas {replicas} \

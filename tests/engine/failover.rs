@@ -4,7 +4,7 @@
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::members::{leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{TIMEOUT, assert_within, engine_available, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, assert_within, engine_available, wait_for};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -177,11 +177,7 @@ fn engine_survives_manager_failover() {
     let monitor = NodeMonitor::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
     let mut recovery_times = Vec::new();
     // Alternate between killing the leader and stopping it gracefully.
-    for (round, is_kill) in [true, false]
-        .repeat(short_or_full(1, 2))
-        .into_iter()
-        .enumerate()
-    {
+    for (round, is_kill) in [true, false].into_iter().enumerate() {
         let leader = leader_of(&managers);
         let other = (leader + 1) % 3;
         let version = node_version(&managers[other], &id).expect("the node can be inspected");

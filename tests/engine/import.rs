@@ -1,32 +1,29 @@
 //! `swarm-db import-docker` on the directories of real Engine managers.
 
-use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::lan::{Host, Lan};
+use crate::harness::engine::IMAGE;
+use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
 use crate::harness::members::status;
-use crate::harness::pair::{self, Pair};
-use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
-fn init(host: &Host) -> Engine {
-    let engine = Engine::start_on(host);
-    engine.docker(&["swarm", "init", "--advertise-addr", &host.ip.to_string()]);
-    engine
+fn init(lan: &Lan) -> Machine {
+    let machine = Machine::start(lan, Setup::Engine);
+    machine.sh("docker swarm init --advertise-addr eth0");
+    machine
 }
 
-fn join(host: &Host, manager: &Engine, role: &str) -> Engine {
-    let engine = Engine::start_on(host);
-    let token = manager.docker(&["swarm", "join-token", "-q", role]);
-    let addr = manager.docker(&["info", "-f", "{{.Swarm.NodeAddr}}"]);
-    engine.join_from(&host.ip.to_string(), &token, &addr);
-    engine
+fn join(lan: &Lan, manager: &Machine, role: &str) -> Machine {
+    let machine = Machine::start(lan, Setup::Engine);
+    machine.join(manager, role);
+    machine
 }
 
 /// Repeats a script against an Engine until it prints `expected`. An election among Engines takes
 /// up to 20 s per round.
 #[track_caller]
-fn wait_output(engine: &Engine, script: &str, expected: &str) {
+fn wait_output(machine: &Machine, script: &str, expected: &str) {
     wait_for(script, 3 * TIMEOUT, || {
-        let output = pair::shell(&engine.socket(), script)?;
+        let output = machine.try_sh(script)?;
         (output == expected).then_some(()).ok_or(output)
     });
 }
@@ -34,42 +31,37 @@ fn wait_output(engine: &Engine, script: &str, expected: &str) {
 /// Replaces an Engine manager with a pair (`swarmd` in front of that Engine), as the migration
 /// guide does. Also checks that the import fails while the Engine runs. `mode` is a flag of
 /// `import-docker`, and `flags` are for `swarmd`.
-fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
-    let mut swarmd = Swarmd::prepare_on(host, flags);
-    swarmd
-        .flags
-        .push(format!("--pair-engine={}", engine.socket().display()));
-    pair::configure_wait_for_init(&mut swarmd);
-    let source = engine.swarm_dir();
-    let mut command = host.command(env!("CARGO_BIN_EXE_swarm-db"));
+fn import(mut machine: Machine, mode: &str, flags: &[&str]) -> Machine {
+    let state_dir = machine.install_swarmd(flags).state_dir();
+    let source = machine.engine.swarm_dir();
+    let mut command = machine.host.command(env!("CARGO_BIN_EXE_swarm-db"));
     command
         .args(["import-docker", mode])
         .arg(&source)
-        .arg(swarmd.state_dir());
+        .arg(state_dir);
     let error = stdout(command.output().unwrap()).unwrap_err();
     assert!(
         error.contains("in use by a running Docker Engine"),
         "{error}"
     );
 
-    engine.stop();
+    machine.engine.stop();
     stdout(command.output().unwrap()).unwrap();
     std::fs::rename(&source, source.with_extension("old")).unwrap();
-    engine.restart();
-    swarmd.start_and_wait_ready();
-    Pair { swarmd, engine }
+    machine.engine.restart();
+    machine.start_pair();
+    machine.swarmd().wait_ready();
+    machine
 }
 
 /// Imports the first manager of a two-node swarm with `--takeover`. The second node has the given
 /// `role`: a worker keeps its container, whereas a manager must leave and join again as a worker.
 fn take_over(role: &str) {
     let lan = Lan::new();
-    let host = lan.add_host();
-    let manager = init(&host);
-    let second_node = join(&lan.add_host(), &manager, role);
+    let manager = init(&lan);
+    let second_node = join(&lan, &manager, role);
     wait_output(&manager, "docker node ls | grep -c 'host.*Ready'", "2");
-    let sh = |script: &str| pair::shell(&manager.socket(), script).unwrap();
-    sh(&format!(
+    manager.sh(&format!(
         "create() {{
              docker service create -d --no-resolve-image --stop-grace-period 1ms --network app \
                  --secret password \"$@\" {IMAGE} sleep 3600
@@ -81,30 +73,30 @@ fn take_over(role: &str) {
          create --name db --constraint node.labels.disk==ssd --constraint node.role==manager"
     ));
     wait_output(&manager, "docker service ls | grep -c 1/1", "2");
-    let containers = second_node.wait_running(1, TIMEOUT);
+    let containers = second_node.engine.wait_running(1, TIMEOUT);
     let print_preserved_state = "docker info -f '{{.Swarm.Cluster.ID}}'
         docker swarm ca
         docker swarm join-token -q worker
         docker service inspect -f '{{.ID}} {{.Endpoint.Ports}} {{.Endpoint.VirtualIPs}}' web
         docker inspect -f '{{.ID}} {{range .NetworksAttachments}}{{.Addresses}}{{end}}' \
             $(docker service ps -q -f desired-state=running web)";
-    let before = sh(print_preserved_state);
+    let before = manager.sh(print_preserved_state);
     // Lengthen the heartbeat period, so that a slow test machine causes no rescheduling.
-    sh("docker swarm update --dispatcher-heartbeat 20s");
+    manager.sh("docker swarm update --dispatcher-heartbeat 20s");
 
-    let pair = import(&host, manager, "--takeover", &[]);
+    let mut pair = import(manager, "--takeover", &[]);
     if role == "worker" {
         pair.wait_output(print_preserved_state, &before);
     } else {
-        second_node.docker(&["swarm", "leave", "--force"]);
-        pair.swarmd.ctl(&["node", "demote", "--wait", "host2"]);
-        pair.swarmd.ctl(&["node", "rm", "--force", "host2"]);
-        second_node.docker(&[
+        second_node.engine.docker(&["swarm", "leave", "--force"]);
+        pair.swarmd().ctl(&["node", "demote", "--wait", "host2"]);
+        pair.swarmd().ctl(&["node", "rm", "--force", "host2"]);
+        second_node.engine.docker(&[
             "swarm",
             "join",
             "--token",
-            &pair.swarmd.token("worker"),
-            &host.ip.to_string(),
+            &pair.swarmd().token("worker"),
+            &pair.host.ip.to_string(),
         ]);
     }
     let node_query = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'";
@@ -112,6 +104,7 @@ fn take_over(role: &str) {
     pair.sh("docker service scale -d web=2");
     assert_eq!(
         second_node
+            .engine
             .wait_running(2, TIMEOUT)
             .contains(&containers[0]),
         role == "worker"
@@ -144,16 +137,19 @@ fn in_place_import_replaces_one_of_three_managers() {
         return;
     }
     let lan = Lan::new();
-    let mut first = init(&lan.add_host());
-    let mut second = join(&lan.add_host(), &first, "manager");
-    let host = lan.add_host();
-    let third = join(&host, &first, "manager");
+    let mut first = init(&lan);
+    let mut second = join(&lan, &first, "manager");
+    let third = join(&lan, &first, "manager");
     let count_reachable = "docker node ls | grep -c -e Leader -e Reachable";
     wait_output(&third, count_reachable, "3");
-    first.docker(&["swarm", "update", "--snapshot-interval=5"]);
-    first.docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
+    first
+        .engine
+        .docker(&["swarm", "update", "--snapshot-interval=5"]);
+    first
+        .engine
+        .docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
 
-    let mut pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
+    let mut pair = import(third, "--in-place", &["--allow-engine-managers"]);
     wait_output(&first, count_reachable, "3");
     // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the Engine's
     // node. The node of `swarmd` is therefore drained unless it leads. The query counts the two
@@ -164,32 +160,32 @@ fn in_place_import_replaces_one_of_three_managers() {
     wait_output(&first, node_query, "2");
     // If the Engine's node is removed and joins again, it must not copy the drain from `swarmd`.
     let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
-    pair.swarmd.stop();
+    pair.swarmd().stop();
     pair.engine.docker(&["swarm", "leave"]);
     let remove = format!("docker node rm -f {id} >&2 || true; docker node ls -q -f id={id}");
     wait_output(&first, &remove, "");
-    pair.swarmd.start_and_wait_ready();
+    pair.swarmd().start_and_wait_ready();
     wait_output(&first, node_query, "2");
     wait_output(&first, count_reachable, "3");
     // With `second` down, this write needs the imported member's acknowledgment. Once `first` is
     // down instead, only the imported member has the write and can be elected.
-    second.stop();
+    second.engine.stop();
     let list = "docker config ls --format '{{.Name}}'";
     wait_output(
         &first,
         &format!("echo | docker config create after - >&2 || true; {list}"),
         "after",
     );
-    first.stop();
-    second.restart();
+    first.engine.stop();
+    second.engine.restart();
     wait_output(&second, list, "after");
     wait_for("the imported member leads", TIMEOUT, || {
-        let status = status(&pair.swarmd);
+        let status = status(pair.swarmd());
         (status["isLeader"] == true)
             .then_some(())
             .ok_or(status.to_string())
     });
-    first.restart();
+    first.engine.restart();
     wait_output(&first, count_reachable, "3");
     pair.wait_output(
         "docker node inspect -f '{{.Spec.Role}} {{.Spec.Availability}}' host3",

@@ -6,17 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
+use crate::harness::process::cpu_time;
 use crate::harness::{TIMEOUT, engine_available, pair, scaled, wait_for};
-
-/// Returns the user and system time of a process.
-fn cpu_time(pid: u32) -> Duration {
-    const TICK: Duration = Duration::from_millis(10);
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    let times = stat.split(' ').skip(13).take(2);
-    TICK * times
-        .map(|ticks| ticks.parse::<u32>().unwrap())
-        .sum::<u32>()
-}
 
 /// Returns the CPU time that a process uses in the next `period`.
 fn cpu_time_during(pid: u32, period: Duration) -> Duration {

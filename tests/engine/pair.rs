@@ -4,10 +4,11 @@
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixListener;
 
-use crate::harness::engine::{Engine, IMAGE};
+use crate::harness::engine::IMAGE;
 use crate::harness::engine_available;
 use crate::harness::lan::Lan;
-use crate::harness::pair::{Pair, shell, spawn};
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::pair::{api_socket, shell};
 
 // Shell commands whose output the tests check.
 const PRINT_NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
@@ -16,36 +17,21 @@ const LIST_NODES: &str =
 const LIST_RUNNING_SERVICES: &str =
     r#"docker ps --format '{{.Label "com.docker.swarm.service.name"}}' | sort | xargs"#;
 
-fn create_service(pair: &Pair, name: &str, flags: &str) {
-    pair.sh(&format!(
-        "docker service create -d --no-resolve-image --name {name} --stop-grace-period 0s \
-         --restart-delay 0s {flags} {IMAGE} sleep 100000"
-    ));
-}
-
-#[track_caller]
-fn assert_fails(pair: &Pair, script: &str, expected: &str) {
-    let error = pair.try_sh(script).expect_err(script);
-    assert!(error.contains(expected), "{script}: {error}");
-}
-
 #[test]
 fn pair_appears_as_one_manager() {
     if !engine_available() {
         return;
     }
-    let mut pair = Pair::prepare(&Lan::new().add_host());
-    spawn(&mut pair.swarmd);
+    let mut pair = Machine::start(&Lan::new(), Setup::Pair);
     pair.engine
         .docker(&["swarm", "init", "--advertise-addr", "eth0"]);
-    assert_fails(&pair, "docker swarm init", "manages a swarm");
+    pair.assert_fails("docker swarm init", "manages a swarm");
     pair.engine.docker(&["swarm", "leave", "--force"]);
 
     let output = pair.sh("docker swarm init");
     let id = shell(&pair.engine.socket(), PRINT_NODE_ID).unwrap();
     assert!(output.contains(&id), "{output}");
-    create_service(
-        &pair,
+    pair.create_service(
         "pinned",
         &format!("--constraint node.id=={id} --constraint node.role==manager"),
     );
@@ -84,18 +70,16 @@ fn pair_appears_as_one_manager() {
     pair.sh("docker swarm init");
     pair.wait_output(LIST_NODES, "host1:Active:Leader");
 
-    let socket = pair.socket();
-    drop(pair.engine);
-    shell(&socket, "docker service ls; docker info").unwrap();
-    let error = shell(&socket, "docker ps").unwrap_err();
-    assert!(error.contains("cannot reach the Docker Engine"), "{error}");
+    pair.engine.stop();
+    pair.sh("docker service ls; docker info");
+    pair.assert_fails("docker ps", "cannot reach the Docker Engine");
 }
 
 /// Checks that the swarm's overlay networks and the Engine's local ones appear as one set.
-fn check_networks(pair: &Pair) {
+fn check_networks(pair: &Machine) {
     pair.sh("for name in used unused; do docker network create -d overlay $name; done");
     pair.sh("docker network create plain");
-    create_service(pair, "attached", "--network used");
+    pair.create_service("attached", "--network used");
     // Unlike the CLI, API clients refer to the `host` network by the ID that the Engine gave it.
     let spec = serde_json::json!({
         "Name": "onhost",
@@ -115,20 +99,16 @@ fn check_networks(pair: &Pair) {
         pair.sh("docker network inspect used -f {{.Containers}}")
             .contains("attached.1.")
     );
-    assert_fails(pair, "docker network create unused", "already exists");
-    assert_fails(
-        pair,
-        "docker network create -d overlay plain",
-        "already exists",
-    );
-    assert_fails(pair, "docker network rm used", "in use");
+    pair.assert_fails("docker network create unused", "already exists");
+    pair.assert_fails("docker network create -d overlay plain", "already exists");
+    pair.assert_fails("docker network rm used", "in use");
     pair.sh("docker network rm plain unused; docker network create unused");
     pair.sh("docker network create -d overlay plain; docker network prune -f");
     assert_eq!(pair.sh(list), "bridge host ingress none used");
 }
 
 /// Checks that the swarm's events and the Engine's are merged in time order.
-fn check_events(pair: &Pair) {
+fn check_events(pair: &Machine) {
     let since = pair.sh("date +%s.%N");
     pair.sh(&format!(
         "docker service update -d --label-add n=1 pinned; docker run --rm --name once {IMAGE} true
@@ -145,29 +125,21 @@ fn role_constraints_use_the_role_of_the_paired_swarmd() {
         return;
     }
     let lan = Lan::new();
-    let mut first = Pair::start(&lan.add_host());
-    create_service(&first, "everywhere", "--mode global");
-    create_service(
-        &first,
-        "managers",
-        "--mode global --constraint node.role==manager",
-    );
-    create_service(
-        &first,
-        "workers",
-        "--mode global --constraint node.role==worker",
-    );
+    let mut first = Machine::start(&lan, Setup::Pair);
+    first.sh("docker swarm init");
+    first.create_service("everywhere", "--mode global");
+    first.create_service("managers", "--mode global --constraint node.role==manager");
+    first.create_service("workers", "--mode global --constraint node.role==worker");
 
     // The second Engine joins as a plain worker, and cannot be promoted until its `swarmd` joins.
-    let mut second = Pair::prepare(&lan.add_host());
-    let id = Engine::join(&second.engine, &first.swarmd);
-    spawn(&mut second.swarmd);
+    let mut second = Machine::prepare(&lan, Setup::Pair);
+    let id = second.engine.join(first.swarmd());
+    second.start_pair();
     second.wait_output(LIST_RUNNING_SERVICES, "everywhere workers");
     let container = second.sh("docker ps -qf name=everywhere");
-    assert_fails(&first, "docker node promote host2", "--pair-engine");
+    first.assert_fails("docker node promote host2", "--pair-engine");
 
-    let (token, addr) = (first.swarmd.token("manager"), first.swarmd.remote());
-    second.sh(&format!("docker swarm join --token {token} {addr}"));
+    second.join(&first, "manager");
     second.wait_output(LIST_NODES, "host1:Active:Leader\nhost2:Active:Reachable");
     second.wait_output(LIST_RUNNING_SERVICES, "everywhere managers");
     first.sh("docker node demote host2");
@@ -178,7 +150,7 @@ fn role_constraints_use_the_role_of_the_paired_swarmd() {
     second.wait_output("docker node inspect self -f {{.ID}}", &id);
 
     // Requests that `swarmd` passes to its Engine need no quorum.
-    first.swarmd.kill();
+    first.swarmd().kill();
     assert_eq!(second.sh("docker ps -qf name=everywhere"), container);
 }
 
@@ -206,21 +178,21 @@ fn pairing_completes_after_a_crash() {
         ]
         .concat(),
     );
-    let mut pair = Pair::prepare(&lan.add_host());
-    pair.swarmd
+    let mut pair = Machine::prepare(&lan, Setup::Pair);
+    pair.swarmd()
         .env
         // Crash the first time that this failpoint is reached.
         .push(("SWARM_TEST_KILL_AT".into(), "pair::joined:1".into()));
-    spawn(&mut pair.swarmd);
+    pair.start_pair();
     let join = format!(
         "docker swarm join --token {} {}",
         leader.token("manager"),
         leader.remote()
     );
     pair.try_sh(&join).unwrap_err();
-    pair.swarmd.wait_exit();
+    pair.swarmd().wait_exit();
 
-    spawn(&mut pair.swarmd);
+    crate::harness::pair::spawn(pair.swarmd());
     pair.wait_output(
         &format!("{LIST_NODES} --filter role=manager | cut -d: -f1,2"),
         "host1:Active\nhost2:Active",
@@ -236,33 +208,34 @@ fn mounted_socket_works_after_a_restart() {
     if !engine_available() {
         return;
     }
-    let mut pair = Pair::prepare(&Lan::new().add_host());
-    let listener = UnixListener::bind(pair.socket()).unwrap();
+    let mut pair = Machine::prepare(&Lan::new(), Setup::Pair);
+    // The containers mount the manager's own socket, as on a host without the proxy.
+    let socket = api_socket(pair.swarmd());
+    let listener = UnixListener::bind(&socket).unwrap();
     // Let swarmd inherit the socket, as with systemd's socket activation.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
-    pair.swarmd.env = vec![
+    pair.swarmd().env = vec![
         ("LISTEN_FDS".into(), "1".into()),
         (
             "LISTEN_FDS_FIRST_FD".into(),
             listener.as_raw_fd().to_string(),
         ),
     ];
-    spawn(&mut pair.swarmd);
+    pair.start_pair();
     pair.sh("docker swarm init");
-    create_service(
-        &pair,
+    pair.create_service(
         "client",
-        &format!("--mount type=bind,src={},dst=/api", pair.socket().display()),
+        &format!("--mount type=bind,src={},dst=/api", socket.display()),
     );
-    create_service(&pair, "other", "");
+    pair.create_service("other", "");
     pair.wait_output(LIST_RUNNING_SERVICES, "client other");
-    let containers = |pair: &Pair| {
+    let containers = |pair: &Machine| {
         ["client", "other"].map(|name| pair.sh(&format!("docker ps -qf name={name}")))
     };
     let before = containers(&pair);
-    let restart = |pair: &mut Pair| {
-        pair.swarmd.kill();
-        pair.swarmd.start_and_wait_ready();
+    let restart = |pair: &mut Machine| {
+        pair.swarmd().kill();
+        pair.swarmd().start_and_wait_ready();
         let list = "pid=$(docker inspect -f {{.State.Pid}} $(docker ps -qf name=client))
                     docker -H unix:///proc/$pid/root/api service ls -q | wc -l";
         pair.wait_output(list, "2");
@@ -273,12 +246,12 @@ fn mounted_socket_works_after_a_restart() {
 
     pair.sh(&format!(
         "docker run -d --name plain -v {}:/api {IMAGE} sleep 100000",
-        pair.socket().display()
+        socket.display()
     ));
     // A socket that swarmd binds itself is new, so the task that mounts it is replaced.
     drop(listener);
-    std::fs::remove_file(pair.socket()).unwrap();
-    pair.swarmd.env.clear();
+    std::fs::remove_file(&socket).unwrap();
+    pair.swarmd().env.clear();
     let after = restart(&mut pair);
     assert_ne!(after[0], before[0]);
     assert_eq!(after[1], before[1]);

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::members::status;
-use crate::harness::{TIMEOUT, assert_contains, engine_available, mounts, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, engine_available, mounts, scaled, wait_for};
 
 /// Shell functions for the stack `shop`. Most take the name of a service in the stack file.
 const FUNCTIONS: &str = r#"
@@ -98,8 +98,12 @@ impl Shop {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn changed_files_reach_only_their_users_and_leave_no_versions_behind() {
-    let Some(shop) = Shop::start(1) else { return };
-    shop.sh("deploy");
+    if !engine_available() {
+        return;
+    }
+    let shop = Shop::without_stack(1);
+    // Before version 23, the CLI does not know jobs in stack files.
+    shop.sh("sed -i '/^  report:/,/^configs:/{/^configs:/!d}' stack.yml; deploy");
     shop.wait("page; password", "Welcome\nchange-me");
     shop.sh(
         "docker service create -d --no-resolve-image --name other --config shop_page \
@@ -125,15 +129,15 @@ fn changed_files_reach_only_their_users_and_leave_no_versions_behind() {
     shop.sh("echo broken >index.html; deploy");
     shop.wait("state web; page", "rollback_completed\nWelcome back");
 
-    for round in 1..=20 {
+    let rounds = scaled(20).max(3);
+    for round in 1..=rounds {
         // The updater's own writes can make a deploy fail, as with Docker.
         shop.retry(&format!(
             "echo Welcome {round} >index.html; echo {round} >password.txt; deploy"
         ));
     }
-    shop.wait("page; password", "Welcome 20\n20");
+    shop.wait("page; password", &format!("Welcome {rounds}\n{rounds}"));
     shop.wait("versions", "2\n2");
-    assert_eq!(shop.sh("docker service ps -q shop_report"), "");
 
     shop.sh("swarmctl cluster update --immutable-stack-data true");
     shop.machines[0].assert_fails(
@@ -204,6 +208,7 @@ fn leader_that_dies_in_a_deploy_loses_no_version() {
     shop.wait(&content("shop_page"), "Welcome again");
     shop.retry("deploy");
     shop.wait("page", "Welcome again");
+    assert_eq!(shop.sh("docker service ps -q shop_report"), "");
 }
 
 #[test]

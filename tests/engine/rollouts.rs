@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
+use crate::harness::machine::{Machine, Setup};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, engine_available, short_or_full, stdout, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, engine_available, stdout, wait_for};
 
+const REPLICAS: &str = "docker service ls --format {{.Replicas}}";
 const SLEEP: &str = "exec sleep 100000";
 
 /// A manager and one Engine worker.
@@ -69,27 +71,9 @@ fn rollouts_are_safe_and_report_their_state() {
         manager,
     };
     cluster.engine.join(&cluster.manager);
-    stop_first_waits_for_a_slow_container(&cluster);
     failed_rollback_pauses_and_shows_the_crash_loop(&cluster);
     start_first_names_the_predecessor_that_holds_its_port(&cluster);
     unhealthy_container_that_exits_cleanly_is_explained(&cluster);
-}
-
-fn stop_first_waits_for_a_slow_container(cluster: &Cluster) {
-    // As process 1, `sleep` ignores SIGTERM.
-    cluster.create_and_wait("db", "--stop-grace-period 1h", SLEEP);
-    let old_containers = cluster.engine.wait_running(1, TIMEOUT);
-    cluster.ctl("service update -d --stop-grace-period 0s db");
-    cluster.wait_output("service explain db", "waiting for its predecessor");
-    // SwarmKit would start the replacement after a minute anyway. `make soak` waits longer than
-    // that, to show that `swarmd` does not.
-    let deadline = Instant::now() + Duration::from_secs(short_or_full(1, 70));
-    while Instant::now() < deadline {
-        assert_eq!(cluster.engine.running_containers(), old_containers);
-    }
-    cluster.engine.docker(&["kill", &old_containers[0]]);
-    cluster.wait_output("service explain db", "all 1 tasks are running");
-    cluster.ctl("service rm db");
 }
 
 fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
@@ -137,4 +121,61 @@ fn unhealthy_container_that_exits_cleanly_is_explained(cluster: &Cluster) {
     // Either the Engine reports "unhealthy container", or the manager mentions the health check.
     cluster.wait_output("service explain sick", "health");
     cluster.ctl("service rm sick");
+}
+
+/// Updates a service whose container takes `stop_time` to stop.
+fn check_stop_first(stop_time: Duration) {
+    let machine = Machine::start(&Lan::new(), Setup::Pair);
+    machine.sh("docker swarm init");
+    // As process 1, `sleep` ignores SIGTERM.
+    machine.create_service("db", "--stop-grace-period 1h");
+    machine.wait_output(REPLICAS, "1/1");
+    let old = machine.sh("docker ps -q");
+    machine.sh("docker service update -d --no-resolve-image --stop-grace-period 0s db");
+    machine.wait_output(
+        "swarmctl service explain db | grep -q 'waiting for its predecessor'",
+        "",
+    );
+    let deadline = Instant::now() + stop_time;
+    while Instant::now() < deadline {
+        assert_eq!(machine.sh("docker ps -q"), old);
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    machine.sh(&format!("docker kill {old}"));
+    machine.wait_output(&format!("docker ps -q | grep -vc {old}"), "1");
+}
+
+#[test]
+fn stop_first_waits_for_a_slow_container() {
+    if engine_available() {
+        check_stop_first(Duration::from_secs(1));
+    }
+}
+
+#[test]
+fn pending_task_is_explained_and_starts_after_the_fix() {
+    if !engine_available() {
+        return;
+    }
+    let machine = Machine::start(&Lan::new(), Setup::Pair);
+    machine.sh("docker swarm init");
+    machine.create_service("db", "--reserve-memory 1000T");
+    machine.wait_output(
+        "docker service ps --no-trunc db | grep -c 'insufficient resources'",
+        "1",
+    );
+    let explanation = machine.sh("swarmctl task explain db.1");
+    assert_contains(&explanation, "host1");
+    assert_contains(&explanation, "--reserve-memory");
+    machine.sh("docker service update -d --no-resolve-image --reserve-memory 8M db");
+    machine.wait_output(REPLICAS, "1/1");
+}
+
+/// SwarmKit would start the replacement after a minute.
+#[test]
+#[ignore]
+fn stop_first_waits_longer_than_a_minute() {
+    if engine_available() {
+        check_stop_first(Duration::from_secs(70));
+    }
 }

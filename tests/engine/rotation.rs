@@ -4,12 +4,10 @@ use super::failover::{NodeMonitor, container_states, node_version, wait_ready, w
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::members::{leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, engine_available, scale, wait_for};
+use crate::harness::{TIMEOUT, engine_available, wait_for};
 use std::time::{Duration, Instant};
 use swarm_manager::identity::UnlockKey;
 
-/// An Engine renews a one-hour certificate within 36 minutes. The rest is a safety margin.
-const FIRST_RENEWAL_WITHIN: Duration = Duration::from_secs(40 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's certificate and its issuer's public key, both as JSON text.
@@ -226,31 +224,29 @@ fn engines_stay_up_through_every_rotation() {
     }
 }
 
-/// Waits for the Engines' own renewal timers, so it runs only in the soak suite.
+/// An Engine renews a one-hour certificate at most 36 minutes after it was issued. The manager's
+/// clock is behind while the Engines join, so that most of this time has already passed.
+#[cfg(feature = "failpoints")]
 #[test]
+#[ignore]
 fn an_engine_renews_by_itself() {
-    if scale() < 1.0 || !engine_available() {
+    if !engine_available() {
         return;
     }
-    let managers = [Swarmd::start(&[])];
-    managers[0].ctl(&["ca", "set", "--cert-expiry", "1h"]);
-    let (engines, ids) = two_engines(&managers[0]);
+    let mut manager = Swarmd::prepare(&[]);
+    manager.enable_test_clock();
+    manager.set_clock(-35 * 60);
+    manager.start_and_wait_ready();
+    manager.ctl(&["ca", "set", "--cert-expiry", "1h"]);
+    let (engines, ids) = two_engines(&manager);
     let before = engines.each_ref().map(container_states);
-    let monitor = NodeMonitor::start(&managers, &ids, POLL_INTERVAL);
-    let initial_certificates: Vec<_> = ids.iter().map(|id| certificate(&managers[0], id)).collect();
-    let started = Instant::now();
-    wait_renewed(
-        &managers[0],
-        &ids,
-        &initial_certificates,
-        FIRST_RENEWAL_WITHIN,
-    );
-    println!("both have renewed after {:?}", started.elapsed());
-    // The nodes must stay up until `FIRST_RENEWAL_WITHIN` has passed.
-    std::thread::sleep(FIRST_RENEWAL_WITHIN.saturating_sub(started.elapsed()));
+    let monitor = NodeMonitor::start(std::slice::from_ref(&manager), &ids, POLL_INTERVAL);
+    let aged: Vec<_> = ids.iter().map(|id| certificate(&manager, id)).collect();
+    manager.set_clock(0);
+    wait_renewed(&manager, &ids, &aged, 3 * TIMEOUT);
     for id in &ids {
-        wait_ready(&managers[0], id);
+        wait_ready(&manager, id);
     }
     assert_eq!(engines.each_ref().map(container_states), before);
-    assert_never_down(&monitor, "40 minutes");
+    assert_never_down(&monitor, "renewal");
 }

@@ -48,7 +48,7 @@ fn node_id(machine: &Machine) -> String {
 fn has_ipvs() -> bool {
     let exists = Path::new("/proc/net/ip_vs").exists();
     if !exists {
-        eprintln!("no IPVS: skipping the routing mesh");
+        crate::harness::mounts::report_skipped("load balancing needs IPVS");
     }
     exists
 }

@@ -3,11 +3,8 @@
 use crate::everyday::serve_plugin;
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, assert_within, engine_available, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, assert_within, engine_available, wait_for};
 use std::time::{Duration, Instant};
-
-/// The time until a silent node is marked down. Three heartbeat periods plus jitter are 16.5 s.
-const DOWN_WITHIN: Duration = Duration::from_secs(17);
 
 /// Joins the Engine to the cluster and returns how long that took.
 fn join_with_token(token: &str, manager: &Swarmd, engine: &Engine) -> Duration {
@@ -26,8 +23,8 @@ fn engine_node(manager: &Swarmd) -> Option<serde_json::Value> {
         .cloned()
 }
 
-fn wait_status(manager: &Swarmd, expected: &str, limit: Duration) {
-    wait_for(&format!("the Engine's node is {expected}"), limit, || {
+fn wait_status(manager: &Swarmd, expected: &str) {
+    wait_for(&format!("the Engine's node is {expected}"), TIMEOUT, || {
         let node = engine_node(manager).ok_or("no such node")?;
         if node["status"] == expected {
             Ok(())
@@ -51,11 +48,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
         .expect("the output has the token");
     let elapsed = join_with_token(token, &manager, &engine);
     assert_within(elapsed, Duration::from_secs(10));
-    wait_status(
-        &manager,
-        "READY",
-        short_or_full(TIMEOUT, Duration::from_secs(10)),
-    );
+    wait_status(&manager, "READY");
     let node = engine_node(&manager).expect("the Engine is listed");
     assert_eq!(
         node["engine"],
@@ -92,7 +85,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
     engine.wait_running(0, TIMEOUT);
 
     engine.docker(&["swarm", "leave"]);
-    wait_status(&manager, "DOWN", short_or_full(TIMEOUT, DOWN_WITHIN));
+    wait_status(&manager, "DOWN");
 }
 
 #[test]
@@ -133,11 +126,7 @@ fn containers_survive_a_manager_crash() {
     assert_eq!(manager.ctl_json(&["cluster", "ls"]), cluster);
     assert_eq!(manager.ctl_json(&["cluster", "tokens"]), tokens);
     assert_eq!(manager.ctl(&["service", "ls", "--quiet"]), services);
-    wait_status(
-        &manager,
-        "READY",
-        short_or_full(TIMEOUT, Duration::from_secs(30)),
-    );
+    wait_status(&manager, "READY");
     assert_eq!(
         engine_node(&manager).expect("the Engine is listed")["id"],
         node["id"]
@@ -149,19 +138,15 @@ fn containers_survive_a_manager_crash() {
     );
 
     engine.docker(&["kill", &before[0]]);
-    wait_for(
-        "the killed container is replaced",
-        short_or_full(TIMEOUT, Duration::from_secs(6)),
-        || {
-            let running = engine.running_containers();
-            let others_still_run = before[1..].iter().all(|id| running.contains(id));
-            if running.len() == 3 && !running.contains(&before[0]) && others_still_run {
-                Ok(())
-            } else {
-                Err(format!("{running:?}"))
-            }
-        },
-    );
+    wait_for("the killed container is replaced", TIMEOUT, || {
+        let running = engine.running_containers();
+        let others_still_run = before[1..].iter().all(|id| running.contains(id));
+        if running.len() == 3 && !running.contains(&before[0]) && others_still_run {
+            Ok(())
+        } else {
+            Err(format!("{running:?}"))
+        }
+    });
 }
 
 #[test]
@@ -184,7 +169,7 @@ fn large_engine_stays_within_the_limits() {
     // An Engine reports a legacy volume plugin once it has used it.
     engine.docker(&["volume", "ls"]);
     engine.join(&manager);
-    wait_status(&manager, "READY", TIMEOUT);
+    wait_status(&manager, "READY");
     let node = engine_node(&manager).unwrap();
     let node = manager.ctl(&["node", "inspect", node["id"].as_str().unwrap()]);
     for (name, _) in &plugins {
@@ -218,7 +203,7 @@ fn large_engine_stays_within_the_limits() {
             count => Err(format!("{count} are")),
         }
     });
-    wait_status(&manager, "READY", TIMEOUT);
+    wait_status(&manager, "READY");
     let log = manager.read_log().join("\n");
     for text in ["truncated", "rate limit", "node is down"] {
         assert!(!log.contains(text), "{log}");

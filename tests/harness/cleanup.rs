@@ -18,10 +18,10 @@ const TMPFS_FREE_BYTES_MIN: u64 = 4 << 30;
 ///
 /// On a shared disk, the writes of one test can stall an fsync of another past the election
 /// timeout. A tmpfs prevents that and, like a disk, keeps the writes of a killed process.
-/// The disk is used in `make soak`, and if the tmpfs is short of space.
+/// The disk is used if `SWARM_TEST_ON_DISK` is set, and if the tmpfs is short of space.
 pub fn directory() -> TempDir {
     let free_bytes = rustix::fs::statvfs(TMPFS_DIR).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
-    if super::scale() < 1.0 && free_bytes >= TMPFS_FREE_BYTES_MIN {
+    if std::env::var_os("SWARM_TEST_ON_DISK").is_none() && free_bytes >= TMPFS_FREE_BYTES_MIN {
         directory_in(TMPFS_DIR)
     } else {
         directory_on_disk()
@@ -31,6 +31,13 @@ pub fn directory() -> TempDir {
 /// Like [`directory`], for tests that depend on a real file system.
 pub fn directory_on_disk() -> TempDir {
     directory_in(DISK_DIR)
+}
+
+/// Creates a directory on the disk that the benchmarks measure: in `SWARM_BENCH_DIR`, or else in
+/// the current directory.
+pub fn bench_directory() -> TempDir {
+    let parent = std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into());
+    TempDir::new_in(parent).expect("a temporary directory")
 }
 
 fn directory_in(parent: &str) -> TempDir {

@@ -5,13 +5,13 @@
 //! units are tested by `scripts/compat/systemd`.
 
 use std::net::Ipv4Addr;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 
 use super::engine::{self, Engine, IMAGE};
 use super::lan::{Host, Lan};
-use super::pair::{self, Pair};
+use super::pair;
+use super::process::Process;
 use super::swarmd::Swarmd;
 use super::{TIMEOUT, assert_contains, stdout, wait_for};
 
@@ -27,7 +27,7 @@ pub enum Setup {
 }
 
 pub struct Machine {
-    proxy: Option<Child>,
+    proxy: Option<Process>,
     swarmd: Option<Swarmd>,
     pub engine: Engine,
     pub host: Host,
@@ -36,52 +36,52 @@ pub struct Machine {
 impl Machine {
     /// Boots a new machine that is in no swarm.
     pub fn start(lan: &Lan, setup: Setup) -> Machine {
-        let host = lan.add_host();
-        let (engine, swarmd) = match setup {
-            Setup::Engine => (Engine::start_on(&host), None),
-            Setup::Pair => {
-                let Pair { mut swarmd, engine } = Pair::prepare(&host);
-                (swarmd.has_default_address, swarmd.port) = (true, 2377);
-                (engine, Some(swarmd))
-            }
-        };
-        let mut machine = Machine {
-            proxy: None,
-            swarmd,
-            engine,
-            host,
-        };
+        let mut machine = Machine::prepare(lan, setup);
         machine.start_pair();
         machine
     }
 
-    fn start_pair(&mut self) {
+    /// Like [`Machine::start`], but starts only the Engine.
+    pub fn prepare(lan: &Lan, setup: Setup) -> Machine {
+        let host = lan.add_host();
+        let mut machine = Machine {
+            proxy: None,
+            swarmd: None,
+            engine: Engine::start_on(&host),
+            host,
+        };
+        if let Setup::Pair = setup {
+            let swarmd = machine.install_swarmd(&[]);
+            (swarmd.has_default_address, swarmd.port) = (true, 2377);
+        }
+        machine
+    }
+
+    /// Configures a `swarmd` that pairs with the Engine, without starting it.
+    pub fn install_swarmd(&mut self, flags: &[&str]) -> &mut Swarmd {
+        let engine = self.engine.socket().display().to_string();
+        let mut swarmd = Swarmd::prepare_on(&self.host, flags);
+        swarmd.flags.extend(["--pair-engine".to_owned(), engine]);
+        pair::configure_wait_for_init(&mut swarmd);
+        self.swarmd.insert(swarmd)
+    }
+
+    /// Starts `swarmd` and the proxy, if they are installed.
+    pub fn start_pair(&mut self) {
         let socket = self.socket();
         let Some(swarmd) = &mut self.swarmd else {
             return;
         };
         swarmd.host = Some(self.host.clone());
         pair::spawn(swarmd);
-        let mut proxy = self.host.command(SWARMD);
-        proxy.args(["proxy", "--listen"]).arg(&socket);
-        proxy.arg("--engine").arg(self.engine.socket());
-        proxy.arg("--manager").arg(pair::api_socket(swarmd));
-        self.proxy = Some(proxy.spawn().expect("the proxy starts"));
-        wait_for("the proxy listens", TIMEOUT, || {
-            UnixStream::connect(&socket).map_err(|error| error.to_string())
-        });
-    }
-
-    fn stop_proxy(&mut self) {
-        if let Some(mut proxy) = self.proxy.take() {
-            let _ = proxy.kill();
-            let _ = proxy.wait();
-        }
+        let (engine, manager) = (self.engine.socket(), pair::api_socket(swarmd));
+        let command = self.host.command(SWARMD);
+        self.proxy = Some(pair::start_proxy(command, &socket, &engine, &manager));
     }
 
     pub fn power_off(&mut self) {
         self.host.power_off();
-        self.stop_proxy();
+        self.proxy = None;
         self.swarmd.iter_mut().for_each(Swarmd::kill);
     }
 
@@ -166,11 +166,5 @@ impl Machine {
             "docker service create -d --no-resolve-image --name {name} --stop-grace-period 0s \
              --restart-delay 0s {flags} $IMAGE sleep 100000"
         ));
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        self.stop_proxy();
     }
 }

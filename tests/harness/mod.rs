@@ -1,5 +1,5 @@
-//! The harness for tests that run real `swarmd`, `swarmctl` and Docker Engine processes. It
-//! synchronizes on log lines, exits and responses, each with a timeout.
+//! The harness for tests and benchmarks that run real `swarmd`, `swarmctl` and Docker Engine
+//! processes. It synchronizes on log lines, exits and responses, each with a timeout.
 #![allow(dead_code)]
 
 pub mod authority;
@@ -15,7 +15,10 @@ pub mod members;
 pub mod mounts;
 pub mod network;
 pub mod pair;
+pub mod process;
 pub mod recipe;
+#[path = "../../src/testutil/scale.rs"]
+mod scale;
 pub mod swarmd;
 
 use std::ffi::OsStr;
@@ -27,56 +30,33 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+#[allow(unused_imports, reason = "the benchmarks have fixed counts")]
+pub(crate) use scale::{scaled, short_or_full};
+
 /// The default timeout, generous enough for a loaded two-core machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const DAY_SECS: i64 = 24 * 3600;
 
-/// Returns the factor for iteration counts and sizes: 0.1 in `make test` and 1.0 in `make soak`.
-pub fn scale() -> f64 {
-    std::env::var("SWARM_TEST_SCALE")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(0.1)
-}
-
-/// Multiplies a count by the test scale. The result is at least 1.
-pub fn scaled(full: usize) -> usize {
-    ((full as f64 * scale()) as usize).max(1)
-}
-
-/// Returns `full` in `make soak` and `short` otherwise, for values that `scaled` does not suit.
-pub fn short_or_full<T>(short: T, full: T) -> T {
-    if scale() < 1.0 { short } else { full }
-}
-
-/// Asserts a latency target. It is exact only in `make soak`, which expects an idle machine. Other
-/// runs allow five times as long, and at least five seconds.
+/// Asserts that an operation did not stall. A loaded machine may take five times as long as
+/// `usual`, and at least five seconds. Only the benchmarks measure latency.
 #[track_caller]
-pub fn assert_within(elapsed: Duration, target: Duration) {
-    let limit = short_or_full(target.max(Duration::from_secs(1)) * 5, target);
+pub fn assert_within(elapsed: Duration, usual: Duration) {
+    let limit = usual.max(Duration::from_secs(1)) * 5;
     assert!(elapsed < limit, "took {elapsed:?}; the limit is {limit:?}");
 }
 
 /// Sleeps between two writes of a background writer, so that it makes about 100 writes per second.
-/// Faster writers would starve the other tests and leave more data to verify. Does nothing in
-/// `make soak`.
+/// Faster writers would starve the other tests and leave more data to verify.
 pub async fn pace_writer() {
-    if scale() < 1.0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    tokio::time::sleep(Duration::from_millis(10)).await;
 }
 
 /// Returns a command that is killed if it hangs. The test then panics and prints its nodes' logs,
 /// which it could not do if the test runner's timeout killed it.
 pub fn bounded_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
-    command.args([
-        "--foreground",
-        "--verbose",
-        "--signal=KILL",
-        short_or_full("4m", "30m"),
-    ]);
+    command.args(["--foreground", "--verbose", "--signal=KILL", "4m"]);
     command.arg(program);
     command
 }

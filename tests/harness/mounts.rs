@@ -5,6 +5,9 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
+
 /// Reports a skipped test, or fails if all tests are required.
 pub fn skip(reason: &str) {
     let variables_forbidding_skips = ["SWARM_TEST_REQUIRE_ALL", "CI"];
@@ -14,6 +17,11 @@ pub fn skip(reason: &str) {
             .any(|name| std::env::var_os(name).is_some()),
         "this test has to run here, but cannot: {reason}"
     );
+    report_skipped(reason);
+}
+
+/// Lists the current test as skipped in whole or in part, even if all tests are required.
+pub fn report_skipped(reason: &str) {
     eprintln!("SKIPPED: {reason}");
     // Test runners hide the output of passing tests, so `make test` prints this file.
     if let Some(path) = std::env::var_os("SWARM_TEST_SKIP_LOG") {
@@ -110,21 +118,28 @@ const FILLER: &str = "filler";
 
 /// Grows a filler file until `free_bytes` bytes remain on the file system mounted at `disk`.
 pub fn fill(disk: &Path, free_bytes: u64) {
-    let stat = rustix::fs::statvfs(disk).expect("stat the file system");
-    let bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(free_bytes);
     let file = std::fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(disk.join(FILLER))
         .expect("open the filler");
-    let new_len = file.metadata().expect("stat the filler").len() + bytes;
-    rustix::fs::fallocate(
-        &file,
-        rustix::fs::FallocateFlags::empty(),
-        0,
-        new_len.max(1),
-    )
-    .expect("grow the filler");
+    // Other processes write and delete meanwhile, so the free space is measured before each step.
+    // A step that fails is undone as a whole; small ones make progress beside any writer.
+    const STEP_BYTES: u64 = 4 << 20;
+    for _ in 0..100_000 {
+        let stat = rustix::fs::statvfs(disk).expect("stat the file system");
+        let excess = (stat.f_bavail * stat.f_frsize).saturating_sub(free_bytes);
+        if excess == 0 {
+            return;
+        }
+        let end = file.metadata().expect("stat the filler").len();
+        let step = excess.min(STEP_BYTES).next_multiple_of(stat.f_frsize);
+        match rustix::fs::fallocate(&file, FallocateFlags::empty(), end, step) {
+            Ok(()) | Err(Errno::NOSPC | Errno::INTR) => {}
+            Err(error) => panic!("grow the filler: {error}"),
+        }
+    }
+    panic!("{} does not fill up", disk.display());
 }
 
 impl Drop for SmallDisk {

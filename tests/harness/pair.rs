@@ -1,59 +1,13 @@
-//! A `swarmd` paired with the Docker Engine of its test host. The two appear as one node.
+//! The parts of a pair: a `swarmd` that serves the Docker API, and the proxy in front of it.
+//! `Machine` puts them on a host with an Engine.
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::engine::Engine;
-use super::lan::Host;
+use super::process::Process;
 use super::swarmd::Swarmd;
 use super::{TIMEOUT, stdout, wait_for, which};
-
-pub struct Pair {
-    pub swarmd: Swarmd,
-    pub engine: Engine,
-}
-
-impl Pair {
-    /// Starts the Engine and configures `swarmd` with `--wait-for-init`, but does not start
-    /// `swarmd`.
-    pub fn prepare(host: &Host) -> Pair {
-        let engine = Engine::start_on(host);
-        let mut swarmd =
-            Swarmd::prepare_on(host, &["--pair-engine", &engine.socket().to_string_lossy()]);
-        configure_wait_for_init(&mut swarmd);
-        Pair { swarmd, engine }
-    }
-
-    /// Starts both processes and creates a cluster.
-    pub fn start(host: &Host) -> Pair {
-        let mut pair = Pair::prepare(host);
-        spawn(&mut pair.swarmd);
-        pair.sh("docker swarm init");
-        pair
-    }
-
-    /// Returns the path of the pair's Docker API socket.
-    pub fn socket(&self) -> PathBuf {
-        api_socket(&self.swarmd)
-    }
-
-    /// Runs a shell script in which `docker` talks to the pair. Panics if it fails.
-    #[track_caller]
-    pub fn sh(&self, script: &str) -> String {
-        self.try_sh(script).expect(script)
-    }
-
-    /// Like [`Pair::sh`], but returns the output of a failed script as an error.
-    pub fn try_sh(&self, script: &str) -> Result<String, String> {
-        shell(&self.socket(), script)
-    }
-
-    /// Repeats a script until its trimmed output equals `expected`.
-    pub fn wait_output(&self, script: &str, expected: &str) {
-        wait_output(&self.swarmd, script, expected);
-    }
-}
 
 /// Returns the Docker API socket of a node configured by [`configure_wait_for_init`].
 pub fn api_socket(node: &Swarmd) -> PathBuf {
@@ -72,6 +26,18 @@ pub fn spawn(node: &mut Swarmd) {
     wait_for("the Docker API socket", TIMEOUT, || {
         UnixStream::connect(api_socket(node)).map_err(|error| error.to_string())
     });
+}
+
+/// Runs `swarmd`, a command without arguments, as the proxy. Waits until it listens on `socket`.
+pub fn start_proxy(mut swarmd: Command, socket: &Path, engine: &Path, manager: &Path) -> Process {
+    swarmd.args(["proxy", "--listen"]).arg(socket);
+    swarmd.arg("--engine").arg(engine);
+    swarmd.arg("--manager").arg(manager);
+    let proxy = Process::spawn(&mut swarmd);
+    wait_for("the proxy listens", TIMEOUT, || {
+        UnixStream::connect(socket).map_err(|error| error.to_string())
+    });
+    proxy
 }
 
 /// Runs a shell script in which `docker` talks to `socket`.

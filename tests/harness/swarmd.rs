@@ -1,6 +1,7 @@
 //! One `swarmd` process and the clients that connect to it.
 
 use super::lan::{Host, command_on};
+use super::process::Process;
 use super::{TIMEOUT, bounded_command, cleanup, eventually, free_port};
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
@@ -28,6 +29,8 @@ pub fn program() -> PathBuf {
 
 /// A restartable `swarmd` process.
 pub struct Swarmd {
+    /// The executable for the next start.
+    pub program: PathBuf,
     /// Holds the state directory, the control socket and any files that the test adds.
     pub dir: TempDir,
     /// The TCP port on which the node listens for other nodes.
@@ -51,6 +54,7 @@ impl Swarmd {
     /// Prepares a node with an empty state directory, without starting it.
     pub fn prepare(flags: &[&str]) -> Swarmd {
         Swarmd {
+            program: program(),
             dir: cleanup::directory(),
             port: free_port(),
             flags: flags.iter().map(|flag| flag.to_string()).collect(),
@@ -61,6 +65,13 @@ impl Swarmd {
             log: None,
             log_lines: Vec::new(),
         }
+    }
+
+    /// Prepares a manager in a [`cleanup::bench_directory`].
+    pub fn prepare_for_bench() -> Swarmd {
+        let mut node = Swarmd::prepare(&[]);
+        node.dir = cleanup::bench_directory();
+        node
     }
 
     /// Starts a node and waits until it is ready. Without join flags, it creates a cluster.
@@ -111,7 +122,7 @@ impl Swarmd {
 
     /// Returns the command that starts this node.
     pub fn command(&self) -> Command {
-        let mut command = command_on(self.host.as_ref(), program());
+        let mut command = command_on(self.host.as_ref(), &self.program);
         if !self.has_default_address {
             command.arg("--listen-remote-api").arg(self.remote());
         }
@@ -391,7 +402,10 @@ impl Swarmd {
                 .map_while(Result::ok)
                 .try_for_each(|line| sender.send(line))
         });
-        Lines { child, lines }
+        Lines {
+            _process: Process(child),
+            lines,
+        }
     }
 
     /// Connects to the control socket, without retrying.
@@ -477,7 +491,7 @@ pub fn swarmctl(socket: &Path, args: &[&str]) -> Output {
 
 /// The standard output of a running command, which is killed on drop.
 pub struct Lines {
-    child: Child,
+    _process: Process,
     lines: mpsc::Receiver<String>,
 }
 
@@ -485,12 +499,5 @@ impl Lines {
     /// Waits for the next line.
     pub fn next(&self) -> String {
         self.lines.recv_timeout(TIMEOUT).expect("a line of output")
-    }
-}
-
-impl Drop for Lines {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

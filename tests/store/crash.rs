@@ -1,6 +1,7 @@
 //! Acknowledged writes survive SIGKILL.
 
-use crate::member::{Member, create_node_key, scaled, service};
+use crate::member::{Member, create_node_key, service};
+use crate::scale::scaled;
 use rand::Rng;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -28,12 +29,8 @@ fn ring() -> DekRing {
     DekRing::single(Dek::from_bytes(&[9; 32]).expect("32 bytes"))
 }
 
-/// The child process entry point. Prints each acknowledged index. A no-op in a normal test run.
-#[test]
-fn writing_child() {
-    let Ok(dir) = std::env::var(CHILD_DIR_VARIABLE) else {
-        return;
-    };
+/// The child process entry point. Prints each acknowledged index.
+fn writing_child(dir: &Path) {
     let dir = StateDir::open(dir).expect("open the directory");
     let mut member = Member::open_with(dir, &ring(), &options());
     let mut out = std::io::stdout().lock();
@@ -60,8 +57,7 @@ fn writing_child() {
 
 /// Kills a child after a random number of writes and returns its last acknowledged index.
 fn write_and_kill(dir: &Path) -> u64 {
-    let mut child = Command::new(std::env::current_exe().expect("find the test binary"))
-        .args(["--exact", "crash::writing_child", "--nocapture"])
+    let mut child = crate::child::rerun_test()
         .env(CHILD_DIR_VARIABLE, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -87,6 +83,9 @@ fn write_and_kill(dir: &Path) -> u64 {
 
 #[test]
 fn every_acknowledged_entry_survives_a_kill() {
+    if let Some(dir) = std::env::var_os(CHILD_DIR_VARIABLE) {
+        return writing_child(Path::new(&dir));
+    }
     let temp = tempfile::tempdir().expect("create a directory");
     let mut acknowledged = 0;
     for round in 0..scaled(20).max(3) {

@@ -1,12 +1,12 @@
 //! Disk-full handling: every operation fails cleanly and succeeds once space is freed.
 
-use crate::member::{Member, append_request, create_node_key, scaled};
+use crate::member::{Member, append_request, create_node_key};
 use crate::mounts::{SmallDisk, fill};
 use crate::rotation::{SharedLog, assert_rotated, current_key, key_file};
+use crate::scale::scaled;
 use prost::Message as _;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::process::Command;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use swarm_manager::api::raftpb::{ConfState, SnapshotMetadata};
@@ -93,12 +93,7 @@ const CHILD_DISK_VARIABLE: &str = "SWARM_TEST_FULL_DISK";
 
 /// The child process entry point. Fills the disk, writes until an error, attempts maintenance and
 /// aborts. Prints each acknowledged index.
-#[test]
-fn child_that_fills_the_disk() {
-    let Ok(disk) = std::env::var(CHILD_DISK_VARIABLE) else {
-        return;
-    };
-    let disk = Path::new(&disk);
+fn child_that_fills_the_disk(disk: &Path) {
     let path = disk.join("state");
     let keys = key_file(&StateDir::open(&path).expect("the directory"));
     let mut member = open_member(&path, &keys.data_keys().expect("data keys"));
@@ -120,6 +115,9 @@ fn child_that_fills_the_disk() {
 
 #[test]
 fn crash_on_full_disk_loses_no_acknowledged_write() {
+    if let Some(disk) = std::env::var_os(CHILD_DISK_VARIABLE) {
+        return child_that_fills_the_disk(Path::new(&disk));
+    }
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "96m") else {
         return;
@@ -128,8 +126,7 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
     let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
     open_member(&path, &ring).create_service();
     for round in 0..scaled(200) {
-        let child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "full::child_that_fills_the_disk", "--nocapture"])
+        let child = crate::child::rerun_test()
             .env(CHILD_DISK_VARIABLE, temp.path())
             .output()
             .expect("a child");

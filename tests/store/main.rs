@@ -1,6 +1,8 @@
 //! Storage integration tests: crashes, full disks, key rotation and `swarm-db`.
 
 mod backup;
+#[path = "../../src/testutil/child.rs"]
+mod child;
 mod crash;
 mod docker;
 mod full;
@@ -10,5 +12,8 @@ mod member;
 #[path = "../harness/mounts.rs"]
 mod mounts;
 mod rotation;
+#[allow(dead_code)]
+#[path = "../../src/testutil/scale.rs"]
+mod scale;
 mod tools;
 mod verify;

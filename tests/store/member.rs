@@ -22,15 +22,6 @@ use swarm_manager::storage::{
     CommittedEntry, Membership, Payload, RaftStoreOptions, RaftStores, Store,
 };
 
-/// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to a minimum of 1.
-pub fn scaled(full: u64) -> u64 {
-    let scale = std::env::var("SWARM_TEST_SCALE")
-        .ok()
-        .and_then(|scale| scale.parse::<f64>().ok())
-        .unwrap_or(0.1);
-    ((full as f64 * scale) as u64).max(1)
-}
-
 /// Creates a node's certificates and key file, and returns its data key. With a `kek` (key
 /// encryption key), the key file is locked as under autolock.
 pub fn create_node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {

@@ -4,7 +4,7 @@ use crate::member::{self, Member, create_node_key, files_containing, service};
 use std::io::{BufRead, BufReader, Write};
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use swarm_manager::api::types::Service;
@@ -112,16 +112,12 @@ fn rotate_with_writer(
 
 /// The child process entry point. Prints each acknowledged index and kills itself at the configured
 /// progress callback.
-#[test]
-fn rotating_child() {
-    let Ok(dir) = std::env::var(CHILD_DIR_VARIABLE) else {
-        return;
-    };
+fn rotating_child(dir: &Path) {
     let kill_at: u64 = std::env::var(CHILD_KILL_AT_VARIABLE)
         .expect("the parent passes a callback number")
         .parse()
         .expect("the parent passes a callback number");
-    let manager = open(Path::new(&dir));
+    let manager = open(dir);
     let report = |text: String| {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{text}").expect("write to the parent");
@@ -147,8 +143,7 @@ fn rotating_child() {
 /// Runs a child process. Returns the last entry that it acknowledged, and the phase in which it was
 /// killed, which is `None` if the rotation completed first.
 fn rotate_and_kill(dir: &Path, kill_at: u64) -> (Option<u64>, Option<String>) {
-    let mut child = Command::new(std::env::current_exe().expect("find the test binary"))
-        .args(["--exact", "rotation::rotating_child", "--nocapture"])
+    let mut child = crate::child::rerun_test()
         .env(CHILD_DIR_VARIABLE, dir)
         .env(CHILD_KILL_AT_VARIABLE, kill_at.to_string())
         .stdout(Stdio::piped())
@@ -233,6 +228,9 @@ pub fn assert_rotated(path: &Path, old_key: &DekRing) {
 
 #[test]
 fn rotation_survives_a_crash_at_every_step() {
+    if let Some(dir) = std::env::var_os(CHILD_DIR_VARIABLE) {
+        return rotating_child(Path::new(&dir));
+    }
     let temp = tempfile::tempdir().expect("create a temporary directory");
     create_member(temp.path(), SERVICES);
     let mut phases = Vec::new();

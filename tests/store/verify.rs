@@ -1,6 +1,7 @@
 //! `swarm-db verify` detects corruption in any file, including data that startup never reads.
 
-use crate::member::{Member, create_node_key, read_files, scaled};
+use crate::member::{Member, create_node_key, read_files};
+use crate::scale::scaled;
 use crate::tools::{EXIT_CORRUPT, assert_contains, path_text, stderr, stdout, swarm_db};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -1,8 +1,8 @@
 //! Fuzz tests for the parsers of untrusted input: none may panic or allocate out of proportion to
 //! the input size.
 //!
-//! The parsers run in parallel at low priority, for ten seconds (ten minutes if `SWARM_TEST_SCALE`
-//! is at least 1). Most inputs are mutations of valid seeds, which reach deeper than random bytes.
+//! The parsers run in parallel at low priority, for six seconds (a minute in `make soak`).
+//! Most inputs are mutations of valid seeds, which reach deeper than random bytes.
 //! Past failures in `proptest-regressions` are replayed first.
 
 use std::sync::Arc;
@@ -33,9 +33,7 @@ const ALLOC_LIMIT_PER_BYTE: u64 = 256;
 const ALLOC_LIMIT_BASE: u64 = 1 << 20;
 
 fn time_per_parser() -> Duration {
-    let scale = std::env::var("SWARM_TEST_SCALE").ok();
-    let scale: f64 = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1);
-    Duration::from_secs(if scale >= 1.0 { 600 } else { 10 })
+    Duration::from_secs(crate::scale::scaled(60) as u64)
 }
 
 #[test]

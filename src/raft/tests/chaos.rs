@@ -178,7 +178,7 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
     std::thread::sleep(rng.random_range(5..30) * TICK);
 }
 
-fn run_chaos(members: u64, unscaled_fault_count: u32, seed: u64) {
+fn run_chaos(members: u64, unscaled_fault_count: usize, seed: u64) {
     let mut group = FaultyGroup::new(members, seed);
     let mut rng = StdRng::seed_from_u64(seed);
     group.write("first");

@@ -1,6 +1,6 @@
 //! Full disks, corrupt files and failing threads.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Instant;
 
 use super::*;
@@ -320,12 +320,8 @@ fn inconsistent_state_fails_the_start() {
 /// Set in the child process.
 const CHILD_ENV_VAR: &str = "SWARM_TEST_RAFT_CHILD";
 
-/// The child process of `process_aborts_when_its_member_fails`. Does nothing when run on its own.
-#[test]
+/// The child process of `process_aborts_when_its_member_fails`.
 fn child_with_a_failing_member() {
-    if std::env::var_os(CHILD_ENV_VAR).is_none() {
-        return;
-    }
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let machine = RecordingMachine::default();
     machine
@@ -355,12 +351,10 @@ fn child_with_a_failing_member() {
 
 #[test]
 fn process_aborts_when_its_member_fails() {
-    let program = std::env::current_exe().unwrap();
-    let mut child = Command::new(program)
-        .args([
-            "--exact",
-            "raft::tests::faults::child_with_a_failing_member",
-        ])
+    if std::env::var_os(CHILD_ENV_VAR).is_some() {
+        return child_with_a_failing_member();
+    }
+    let mut child = crate::child::rerun_test()
         .env(CHILD_ENV_VAR, "1")
         .stdout(Stdio::null())
         .stderr(Stdio::null())

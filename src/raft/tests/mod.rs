@@ -23,6 +23,7 @@ use super::storage::DiskError;
 use super::testutil::{Call, MemLog, RecordingMachine, TIMEOUT, Watched};
 use super::transport::{NoPeers, Outbox};
 use crate::api::types::RaftMember;
+use crate::scale::scaled;
 use crate::storage::{Proposal, ProposeError, Proposer};
 
 /// A tick short enough for tests that wait for elections.
@@ -30,13 +31,6 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// An election timeout, in ticks, that does not expire during a test.
 const ENDLESS_ELECTION_TICKS: usize = 3_000;
-
-/// Multiplies a count by `SWARM_TEST_SCALE` (default 0.1; 1 in `make soak`). Returns at least 1.
-fn scaled(full: u32) -> u32 {
-    let scale = std::env::var("SWARM_TEST_SCALE").ok();
-    let scale: f64 = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1);
-    ((f64::from(full) * scale) as u32).max(1)
-}
 
 fn raft_member(raft_id: u64) -> RaftMember {
     RaftMember {

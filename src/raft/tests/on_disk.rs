@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
@@ -198,9 +198,9 @@ fn bytes_on_disk(path: &Path) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_directory_stays_small() {
     const OBJECTS: u32 = 1000;
-    const UPDATES: u32 = 1_000_000;
+    const UPDATES: usize = 1_000_000;
     const ALLOWANCE_BYTES: u64 = 256 << 20;
-    let scale = |full: u64| full * u64::from(scaled(UPDATES)) / u64::from(UPDATES);
+    let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
     let mut options = RaftStoreOptions::default();
     options.log.file_bytes = scale(options.log.file_bytes);
     options.log.purge_bytes = scale(options.log.purge_bytes);
@@ -372,7 +372,7 @@ fn no_tokio_worker_waits_for_the_disk() {
         })
     });
     let writers: Vec<_> = writers.collect();
-    let until = Instant::now() + Duration::from_secs(10) * scaled(10) / 10;
+    let until = Instant::now() + Duration::from_secs(scaled(10) as u64);
     let (mut raft_syncs, mut worker_disk_calls) = (0, Vec::new());
     // On a busy machine, the first sample of a sync may take longer.
     let deadline = until + Duration::from_secs(60);
@@ -404,20 +404,16 @@ const CHILD_DIR: &str = "SWARM_TEST_RAFT_CHILD_DIR";
 /// Entries that a child writes unless it is killed first.
 const CHILD_ENTRIES: u32 = 10_000;
 
-/// The child process of `acknowledged_writes_survive_sigkill`; does nothing when run on its own.
+/// The child process of `acknowledged_writes_survive_sigkill`.
 /// Prints `ok NAME` for each acknowledged write.
-#[test]
-fn child_that_writes_until_it_is_killed() {
-    let Some(dir) = std::env::var_os(CHILD_DIR) else {
-        return;
-    };
+fn child_that_writes_until_it_is_killed(dir: &Path) {
     let round: u32 = std::env::var("SWARM_TEST_RAFT_CHILD_ROUND")
         .unwrap()
         .parse()
         .unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let manager = Manager::start(Path::new(&dir));
+        let manager = Manager::start(dir);
         manager.wait_until_leader().await;
         println!("\nready");
         let names = (0..CHILD_ENTRIES).map(|number| format!("r{round}-{number}"));
@@ -435,10 +431,8 @@ fn child_that_writes_until_it_is_killed() {
     });
 }
 
-fn spawn_child(dir: &Path, round: u32) -> Child {
-    Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "--nocapture"])
-        .arg("raft::tests::on_disk::child_that_writes_until_it_is_killed")
+fn spawn_child(dir: &Path, round: usize) -> Child {
+    crate::child::rerun_test()
         .env(CHILD_DIR, dir)
         .env("SWARM_TEST_RAFT_CHILD_ROUND", round.to_string())
         .stdout(Stdio::piped())
@@ -449,6 +443,9 @@ fn spawn_child(dir: &Path, round: u32) -> Child {
 
 #[test]
 fn acknowledged_writes_survive_sigkill() {
+    if let Some(dir) = std::env::var_os(CHILD_DIR) {
+        return child_that_writes_until_it_is_killed(Path::new(&dir));
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Vec::new();
     for round in 0..scaled(20).max(3) {

@@ -32,6 +32,7 @@ use crate::api::task::{self, ASSIGNED, COMPLETE, FAILED, READY, RUNNING, SHUTDOW
 use crate::api::time;
 use crate::api::types::task_spec::Runtime as TaskRuntime;
 use crate::api::types::{Node, Service, Task, TaskStatus, node_status};
+pub(crate) use crate::scale::scaled;
 use crate::storage::testutil::TestStore;
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
@@ -45,13 +46,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The virtual start time, in Unix seconds.
 pub(crate) const START_UNIX_SECS: i64 = 1_700_000_000;
-
-/// Scales a count by `SWARM_TEST_SCALE`, which defaults to 0.1.
-pub(crate) fn scaled(count: usize) -> usize {
-    let scale = std::env::var("SWARM_TEST_SCALE");
-    let scale: f64 = scale.ok().and_then(|text| text.parse().ok()).unwrap_or(0.1);
-    ((count as f64 * scale) as usize).max(1)
-}
 
 thread_local! {
     pub(crate) static NEXT_TASK_ID: Cell<usize> = const { Cell::new(0) };

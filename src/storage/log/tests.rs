@@ -1,10 +1,10 @@
 //! Tests of the raft log on real files.
 
 use super::*;
+use crate::scale::scaled;
 use crate::storage::db::{Db, meta};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
-use crate::storage::tests::support::scaled;
 use crate::storage::testutil::ring;
 
 /// Returns the log's owner. Its raft ID, 11, is also the vote in most hard states below.
@@ -343,7 +343,7 @@ fn purging_bounds_the_directory() {
         purge_bytes: 4 << 20,
     };
     let mut log = fixture.log_with_entries(1);
-    let total = scaled(1_000_000);
+    let total = scaled(1_000_000) as u64;
     // Twice `purge_bytes`, because the log keeps growing between purges.
     let bound = 8 << 20;
     let mut next = 2;
@@ -405,8 +405,8 @@ fn resident_bytes() -> u64 {
 /// Per-entry overhead must stay small even when entries carry almost no data.
 #[test]
 fn tiny_entries_need_little_memory() {
-    let total = scaled(2_000_000);
-    let allowed_bytes = scaled(300) * (1 << 20);
+    let total = scaled(2_000_000) as u64;
+    let allowed_bytes = scaled(300) as u64 * (1 << 20);
     let fixture = Fixture::new();
     let mut log = fixture.log_with_entries(1);
     let before = resident_bytes();

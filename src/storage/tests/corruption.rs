@@ -98,8 +98,8 @@ async fn any_modified_byte_is_detected() {
         create(&store, service("a", "name-a")).await;
         row(&store, "a").len()
     };
-    // Test about `scaled(100)` evenly spaced offsets.
-    for offset in (0..row_len).step_by((row_len / scaled(100) as usize).max(1)) {
+    // Test about `scaled(100) as u64` evenly spaced offsets.
+    for offset in (0..row_len).step_by((row_len / scaled(100)).max(1)) {
         let store = corrupted_store(|store| {
             let mut sealed = row(store, "a");
             let offset = offset.min(sealed.len() - 1);

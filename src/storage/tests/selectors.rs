@@ -182,7 +182,7 @@ async fn runtime_selector_ignores_case() {
 #[tokio::test]
 async fn selectors_are_correct_with_many_tasks() {
     const PER_NODE: u64 = 100;
-    let total = scaled(50_000).max(1000) / PER_NODE * PER_NODE;
+    let total = scaled(50_000).max(1000) as u64 / PER_NODE * PER_NODE;
     let store = TestStore::new();
     let state = |number: u64| match number % 5 {
         0 => TaskState::Failed,

@@ -7,6 +7,7 @@ use tokio::task::JoinHandle;
 
 use crate::api::types::store_action::Target;
 use crate::api::types::*;
+pub(crate) use crate::scale::scaled;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, CommittedEntry, Payload, Store, StoreError, StoreObject};
 
@@ -108,15 +109,6 @@ pub(crate) async fn start_uncommitted_create(
         tokio::task::yield_now().await;
     }
     creating
-}
-
-/// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to a minimum of 1.
-pub(crate) fn scaled(full: u64) -> u64 {
-    let scale = std::env::var("SWARM_TEST_SCALE")
-        .ok()
-        .and_then(|scale| scale.parse::<f64>().ok())
-        .unwrap_or(0.1);
-    ((full as f64 * scale) as u64).max(1)
 }
 
 /// Returns the IDs that a selector matches, in order.

@@ -35,7 +35,7 @@ async fn create_node_and_service(store: &Store, number: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn view_plus_events_equals_final_state() {
     let store = TestStore::new();
-    let transactions = scaled(10_000);
+    let transactions = scaled(10_000) as u64;
     let writer = tokio::spawn({
         let store = store.store();
         async move {

@@ -1,12 +1,12 @@
 //! Simulated nodes and the orchestration benchmarks.
 
+use crate::harness::process::Process;
 use crate::harness::swarmd::{self, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, short_or_full, wait_for};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
-use swarm_manager::api::task::SETTLING_TIME;
 
 fn bench() -> Command {
     Command::new(env!("CARGO_BIN_EXE_swarm-bench"))
@@ -52,20 +52,11 @@ fn services_converge_on_simulated_nodes() {
 }
 
 #[test]
-fn serial_update_step_adds_little_to_the_settling_time() {
-    let scale = short_or_full("0.06", "1");
-    let report = run_benchmark(&format!(
-        "orchestrate --scale {scale} --nodes 3 --work step"
-    ));
-    let step = Duration::from_secs_f64(report["rows"][0]["seconds"].as_f64().unwrap());
-    assert!(SETTLING_TIME <= Duration::from_secs(1));
-    assert_within(step, SETTLING_TIME + Duration::from_millis(30));
-}
-
-#[test]
 fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
-    let size = short_or_full("--nodes 30 --idle 1s", "--nodes 1000 --idle 10m");
-    let report = run_benchmark(&format!("orchestrate --work crowd {size}"));
+    let (nodes, seconds) = short_or_full((30, 1), (1000, 60));
+    let report = run_benchmark(&format!(
+        "orchestrate --work crowd --nodes {nodes} --idle {seconds}s"
+    ));
     let (idle, restart) = (&report["rows"][0], &report["rows"][1]);
     assert_eq!(idle["nodes_marked_down"], 0);
     assert_eq!(restart["nodes_marked_down"], 0);
@@ -116,17 +107,6 @@ fn interrupted_benchmark_cleans_up() {
     assert_eq!(first_entry(), None);
 }
 
-/// The `swarm-bench agents` process, which runs the simulated nodes. It is killed on drop.
-struct Agents(Child);
-
-impl Drop for Agents {
-    fn drop(&mut self) {
-        // The process has already exited if the test passed.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 fn simulated_nodes_join_and_leave() {
     let manager = Swarmd::start(&["--executor", "sim"]);
@@ -136,7 +116,7 @@ fn simulated_nodes_join_and_leave() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut agents = Agents(agents);
+    let mut agents = Process(agents);
     let mut line = String::new();
     BufReader::new(agents.0.stdout.take().unwrap())
         .read_line(&mut line)

@@ -46,7 +46,6 @@ async fn assert_stable(group: &Group, label: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn clock_jumps_cause_no_disruption() {
     // Create the CA in the past, so that its certificate is still valid after a backward jump.
     let mut group = Group::start_with_clock_offset(3, -2 * HOUR_SECS).await;

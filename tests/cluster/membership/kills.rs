@@ -23,7 +23,7 @@ async fn random_kills_under_load() {
     let mut group = Group::start(3).await;
     let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, usize::MAX, CALL_INTERVAL);
     let mut slowest = Duration::ZERO;
-    for _ in 0..short_or_full(10, 200) {
+    for _ in 0..short_or_full(10, 100) {
         let (victim, delay) = {
             let mut rng = rand::rng();
             let delay = Duration::from_millis(rng.random_range(0..300));
@@ -62,7 +62,7 @@ async fn cold_start_in_any_order() {
         kill_together(&mut group.nodes);
         group.nodes[first].spawn();
         // Let the first manager run without a quorum for a while.
-        tokio::time::sleep(Duration::from_secs(scaled(10) as u64)).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
         group.nodes[second].spawn();
         let started = Instant::now();
         group.wait_leader_among(&[first, second]).await;

@@ -347,9 +347,9 @@ fn down_node_is_flagged_and_pruned() {
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
 
-/// A node is marked down after three heartbeat periods of silence, here 3 x 2 s. `make soak` cuts
-/// the link for 3.2 s, which corresponds to 8 s at the default period of 5 s. Even if the last
-/// heartbeat came a full period before the outage, the silence lasts only 5.2 s.
+/// A node is marked down after three heartbeat periods of silence, here 3 x 2 s. The test cuts
+/// the link for 2.2 s, which corresponds to 5.5 s at the default period of 5 s. Even if the last
+/// heartbeat came a full period before the outage, the silence lasts only 4.2 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_outage_replaces_no_task() {
     let network = Network::new();
@@ -373,7 +373,7 @@ async fn short_outage_replaces_no_task() {
     for _ in 0..short_or_full(1, 20) {
         // Network index 0 is the manager and 1 the worker.
         network.set_both_ways(0, 1, Link::Lost);
-        tokio::time::sleep(Duration::from_millis(short_or_full(2_200, 3_200))).await;
+        tokio::time::sleep(Duration::from_millis(2_200)).await;
         network.heal();
         // With these 4 s, three periods have passed since the outage began. The node must stay up.
         let healed_at = Instant::now();

@@ -2,7 +2,7 @@
 
 use crate::harness::group::Group;
 use crate::harness::network::Link;
-use crate::harness::{TIMEOUT, assert_within, scaled, short_or_full};
+use crate::harness::{TIMEOUT, assert_within, scaled};
 use crate::membership::failover::{config_names, try_create_config};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListConfigsRequest;
@@ -116,10 +116,7 @@ async fn wait_peers_unreachable(group: &Group, index: usize) {
         if reachable.count() == 1 && status.leader_raft_id != 0 {
             return;
         }
-        assert!(
-            started.elapsed() < short_or_full(TIMEOUT, FAILOVER_WITHIN),
-            "{status:?}"
-        );
+        assert!(started.elapsed() < TIMEOUT, "{status:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

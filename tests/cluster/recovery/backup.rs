@@ -138,7 +138,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
-    let load = Load::start(&node, short_or_full(WRITER_PAUSE, Duration::ZERO)).await;
+    let load = Load::start(&node, WRITER_PAUSE).await;
     load.wait_for_writes(200).await;
     let acknowledged_before_backup = load.acknowledged();
     let (socket, dir) = (node.socket(), path_text(&backups).to_owned());

@@ -5,14 +5,10 @@ pub mod corruption;
 pub mod crash;
 pub mod disk_full;
 pub mod doc_recipes;
-#[cfg(feature = "failpoints")]
 pub mod failpoints;
-#[cfg(feature = "failpoints")]
 pub mod fixture;
 pub mod forced;
-#[cfg(feature = "failpoints")]
 pub mod forced_failpoints;
-#[cfg(feature = "failpoints")]
 pub mod interrupted;
 pub mod mistakes;
 pub mod offline;

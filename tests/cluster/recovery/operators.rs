@@ -210,7 +210,6 @@ fn manager_that_restarts_on_a_full_disk_accepts_deletions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "failpoints"), ignore = "needs failpoints")]
 async fn raft_data_beside_a_worker_certificate_is_salvaged() {
     let mut nodes = start_managers(2);
     create_config(&nodes[0], "acknowledged").await;

@@ -6,7 +6,7 @@
 use crate::harness::authority::{Authority, Identity, TlsOptions, handshake};
 use crate::harness::members::config_spec;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{assert_within, eventually, short_or_full, wait_for};
+use crate::harness::{assert_within, eventually, wait_for};
 use rustls::version::{TLS12, TLS13};
 use rustls::{AlertDescription, SupportedProtocolVersion};
 use std::io::{Read, Write};
@@ -446,8 +446,7 @@ async fn idle_connections_time_out_without_delaying_others() {
     let with_idle_clients = fastest_handshake(&manager, &worker).await;
     assert_within(with_idle_clients, baseline + ADDED_LATENCY_MAX);
     for mut stream in idle_streams {
-        let remaining =
-            short_or_full(crate::harness::TIMEOUT, CLOSED_WITHIN).saturating_sub(started.elapsed());
+        let remaining = crate::harness::TIMEOUT.saturating_sub(started.elapsed());
         stream
             .set_read_timeout(Some(remaining.max(Duration::from_millis(1))))
             .expect("set the read timeout");

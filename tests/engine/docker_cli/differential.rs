@@ -21,7 +21,8 @@ use tokio::net::{UnixListener, UnixStream};
 use super::{STACK_IMAGE, STACKS};
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
-use crate::harness::pair::{self, Pair};
+use crate::harness::machine::{Machine, Setup};
+use crate::harness::{engine_available, pair};
 
 /// Lines of `EXIT_CODE SHELL_COMMAND`, or `restart` to restart the server.
 const COMMANDS: &str = include_str!("../../data/docker-api/commands.txt");
@@ -41,18 +42,20 @@ fn content_lines(file: &str) -> impl Iterator<Item = &str> {
 #[test]
 #[ignore = "needs a current Docker CLI; runs in make test-compat"]
 fn cli_sees_the_same_behaviour_as_on_an_engine() {
+    if !engine_available() {
+        return;
+    }
     // Each host has its own LAN, so that both get the same name and address.
     let reference = std::thread::spawn(|| {
         let mut engine = Engine::start_on(&Lan::new().add_host());
         engine.docker(&["tag", IMAGE, STACK_IMAGE]);
         observe(&engine.socket(), || engine.restart())
     });
-    let mut ours = Pair::prepare(&Lan::new().add_host());
+    let mut ours = Machine::start(&Lan::new(), Setup::Pair);
     ours.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
-    pair::spawn(&mut ours.swarmd);
     let actual = observe(&ours.socket(), || {
-        ours.swarmd.stop();
-        pair::spawn(&mut ours.swarmd);
+        ours.swarmd().stop();
+        pair::spawn(ours.swarmd());
     });
     let expected = reference.join().unwrap();
 

@@ -7,7 +7,7 @@ mod grammar;
 use crate::harness::engine::IMAGE;
 use crate::harness::engine_available;
 use crate::harness::lan::Lan;
-use crate::harness::pair::Pair;
+use crate::harness::machine::{Machine, Setup};
 
 const STACKS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/stacks");
 /// The image that the stack files use.
@@ -18,7 +18,8 @@ fn stack_is_deployed_updated_and_removed() {
     if !engine_available() {
         return;
     }
-    let pair = Pair::start(&Lan::new().add_host());
+    let pair = Machine::start(&Lan::new(), Setup::Pair);
+    pair.sh("docker swarm init");
     pair.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
     let deploy = |file: &str, stack: &str| {
         pair.sh(&format!(

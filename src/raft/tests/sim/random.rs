@@ -7,7 +7,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::cluster::{Cluster, HOSTS, Mechanism, Result, SECOND, Violation};
 use super::disk::{Crash, Fault};
-use crate::raft::tests::scaled;
+use crate::scale::short_or_full;
 
 const SEEDS: u64 = 200;
 const SOAK_SEEDS: u64 = 20_000;
@@ -214,9 +214,7 @@ fn run(seed: u64, disabled: Option<Mechanism>) -> (Result, String) {
 fn invariants_hold_under_random_faults() {
     let seeds = match std::env::var("SWARM_SIM_SEED") {
         Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).unwrap(),
-        // True if `SWARM_TEST_SCALE` is at least 1, as in `make soak`.
-        Err(_) if scaled(100) >= 100 => 0..SOAK_SEEDS,
-        Err(_) => 0..SEEDS,
+        Err(_) => 0..short_or_full(SEEDS, SOAK_SEEDS),
     };
     for seed in seeds {
         if let (Err(violation), report) = run(seed, None) {

@@ -265,13 +265,9 @@ fn spread_counts_existing_tasks_per_branch() {
     );
 }
 
-/// Uses 10,000 nodes and 100,000 tasks with `SWARM_TEST_SCALE=1`, and a tenth of that by default.
 #[test]
 fn large_clusters_are_filled_evenly() {
-    let scale = std::env::var("SWARM_TEST_SCALE")
-        .ok()
-        .and_then(|scale| scale.parse().ok());
-    let nodes = (10_000.0 * scale.unwrap_or(0.1f64)) as usize;
+    let nodes = crate::scale::scaled(10_000);
     let tasks = nodes * 10;
     let all_tasks = (0..tasks).map(|number| {
         task(

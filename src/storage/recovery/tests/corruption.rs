@@ -2,7 +2,7 @@
 //! `create_member(dir, n)` writes and applies entries 1 to `n`.
 
 use super::*;
-use crate::storage::tests::support::scaled;
+use crate::scale::scaled;
 
 /// An offset within a raft-engine batch that is past the header, in the entry data.
 const INSIDE_ENTRY: usize = 30;
@@ -172,7 +172,7 @@ fn random_flips_lose_nothing_silently() {
         .partition(|(path, _)| path.starts_with("raft/db/1"));
     let mut random = StdRng::seed_from_u64(20_240_229);
     let (mut opened, mut refused) = (0, 0);
-    for trial in 0..scaled(1000) as usize {
+    for trial in 0..scaled(1000) {
         // Half of the flips hit the database. Within each half, every file is hit equally often.
         let files = [&database, &others][trial % 2];
         let (file, bytes) = &files[trial / 2 % files.len()];
@@ -255,7 +255,7 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
     let mut random = StdRng::seed_from_u64(SEED);
     let (mut opened, mut refused) = (0, 0);
     let mut count = |did_open: bool| if did_open { opened += 1 } else { refused += 1 };
-    let cuts = scaled(50) as usize;
+    let cuts = scaled(50);
     for (path, content) in files_below(&template.path().join("raft")) {
         let file = path.strip_prefix(template.path()).unwrap();
         let name = file.display();

@@ -2,7 +2,7 @@
 //! raft log may be torn.
 
 use super::*;
-use crate::storage::tests::support::scaled;
+use crate::scale::scaled;
 
 fn set_len(path: &Path, bytes: u64) {
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
@@ -30,7 +30,7 @@ fn power_loss_never_requires_repair() {
     let mut last = 20;
     let mut synced_wal = (PathBuf::new(), 0);
     let (mut torn, mut replayed) = (0, 0);
-    for round in 0..scaled(500) {
+    for round in 0..scaled(500) as u64 {
         for _ in 0..random.random_range(1..50) {
             last += 1;
             append(&mut stores, last);
