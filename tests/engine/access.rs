@@ -103,7 +103,6 @@ fn run_pipeline(machine: &Machine, client: &str) {
 }
 
 #[test]
-#[ignore = "slow; run by make test-compat"]
 fn pipeline_deploys_by_socket_and_by_tls() {
     if !engine_available() {
         return;
@@ -115,7 +114,6 @@ fn pipeline_deploys_by_socket_and_by_tls() {
 }
 
 #[test]
-#[ignore = "slow; run by make test-compat"]
 fn view_shows_no_marker_and_tls_needs_a_current_certificate() {
     if !engine_available() {
         return;

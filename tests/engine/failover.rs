@@ -156,71 +156,75 @@ pub fn scale(manager: &Swarmd, replicas: usize) {
     manager.ctl(&["service", "scale", &format!("web={replicas}")]);
 }
 
-#[test]
-fn engine_survives_manager_failover() {
-    if !engine_available() {
-        return;
-    }
-    let mut managers = start_managers(3);
-    let engine = Engine::start();
-    // Use one follower's token to join through the other.
-    let leader = leader_of(&managers);
-    let (token_source, join_target) = ((leader + 1) % 3, (leader + 2) % 3);
-    let token = managers[token_source].token("worker");
-    let id = join(&engine, &token, &managers[join_target]);
-    let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
-    let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
-    managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
-    engine.wait_running(3, TIMEOUT);
-    let before = container_states(&engine);
+mod slow {
+    use super::*;
 
-    let monitor = NodeMonitor::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
-    let mut recovery_times = Vec::new();
-    // Alternate between killing the leader and stopping it gracefully.
-    for (round, is_kill) in [true, false].into_iter().enumerate() {
-        let leader = leader_of(&managers);
-        let other = (leader + 1) % 3;
-        let version = node_version(&managers[other], &id).expect("the node can be inspected");
-        let lost_at = Instant::now();
-        if is_kill {
-            managers[leader].kill()
-        } else {
-            managers[leader].stop();
+    #[test]
+    fn engine_survives_manager_failover() {
+        if !engine_available() {
+            return;
         }
-        wait_reregistered(&managers[other], &id, version);
-        recovery_times.push(lost_at.elapsed());
-        assert_eq!(container_states(&engine), before, "round {round}");
-        managers[leader].start_and_wait_ready();
-        wait_converged(&managers);
-        assert_eq!(container_states(&engine), before, "round {round}");
-    }
-    println!(
-        "READY again after {recovery_times:?}; states seen: {:?}",
-        monitor.states()
-    );
-    for time in &recovery_times {
-        assert_within(*time, READY_AGAIN_WITHIN);
-    }
-    // The Engine receives assignments from the new leader.
-    let old_containers = engine.running_containers();
-    scale(&managers[0], 4);
-    let current = engine.wait_running(4, TIMEOUT);
-    assert!(
-        old_containers.iter().all(|id| current.contains(id)),
-        "{old_containers:?} {current:?}"
-    );
-    let states = monitor.states();
-    let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
-    assert!(states.iter().all(is_up), "{states:?}");
-    drop(monitor);
+        let mut managers = start_managers(3);
+        let engine = Engine::start();
+        // Use one follower's token to join through the other.
+        let leader = leader_of(&managers);
+        let (token_source, join_target) = ((leader + 1) % 3, (leader + 2) % 3);
+        let token = managers[token_source].token("worker");
+        let id = join(&engine, &token, &managers[join_target]);
+        let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
+        let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
+        managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
+        engine.wait_running(3, TIMEOUT);
+        let before = container_states(&engine);
 
-    // Every manager reports the same worker token and accepts it.
-    for manager in &managers {
-        assert_eq!(manager.token("worker"), token);
-    }
-    for manager in &managers {
-        engine.docker(&["swarm", "leave"]);
-        let new_id = join(&engine, &token, manager);
-        assert_ne!(new_id, id, "a node that left gets a new ID");
+        let monitor = NodeMonitor::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
+        let mut recovery_times = Vec::new();
+        // Alternate between killing the leader and stopping it gracefully.
+        for (round, is_kill) in [true, false].into_iter().enumerate() {
+            let leader = leader_of(&managers);
+            let other = (leader + 1) % 3;
+            let version = node_version(&managers[other], &id).expect("the node can be inspected");
+            let lost_at = Instant::now();
+            if is_kill {
+                managers[leader].kill()
+            } else {
+                managers[leader].stop();
+            }
+            wait_reregistered(&managers[other], &id, version);
+            recovery_times.push(lost_at.elapsed());
+            assert_eq!(container_states(&engine), before, "round {round}");
+            managers[leader].start_and_wait_ready();
+            wait_converged(&managers);
+            assert_eq!(container_states(&engine), before, "round {round}");
+        }
+        println!(
+            "READY again after {recovery_times:?}; states seen: {:?}",
+            monitor.states()
+        );
+        for time in &recovery_times {
+            assert_within(*time, READY_AGAIN_WITHIN);
+        }
+        // The Engine receives assignments from the new leader.
+        let old_containers = engine.running_containers();
+        scale(&managers[0], 4);
+        let current = engine.wait_running(4, TIMEOUT);
+        assert!(
+            old_containers.iter().all(|id| current.contains(id)),
+            "{old_containers:?} {current:?}"
+        );
+        let states = monitor.states();
+        let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
+        assert!(states.iter().all(is_up), "{states:?}");
+        drop(monitor);
+
+        // Every manager reports the same worker token and accepts it.
+        for manager in &managers {
+            assert_eq!(manager.token("worker"), token);
+        }
+        for manager in &managers {
+            engine.docker(&["swarm", "leave"]);
+            let new_id = join(&engine, &token, manager);
+            assert_ne!(new_id, id, "a node that left gets a new ID");
+        }
     }
 }

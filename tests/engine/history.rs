@@ -32,7 +32,6 @@ const SPECS: &str = "(docker service inspect shop_web -f '{{json .Spec}}'
 const SECRET: &str = "docker exec $(docker ps -q) cat /run/secrets/key";
 
 #[test]
-#[ignore = "make test-compat"]
 fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     if !engine_available() {
         return;

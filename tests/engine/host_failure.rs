@@ -86,28 +86,6 @@ fn time_to_replace_tasks(setup: Setup, role: Role) -> Duration {
     running
 }
 
-#[test]
-#[ignore = "a benchmark; run by make bench-compare"]
-fn silent_host_with_swarmd() {
-    if !engine_available() {
-        return;
-    }
-    for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
-        time_to_replace_tasks(Setup::Pair, role);
-    }
-}
-
-#[test]
-#[ignore = "a benchmark; run by make bench-compare"]
-fn silent_host_with_engine_managers() {
-    if !engine_available() {
-        return;
-    }
-    for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
-        time_to_replace_tasks(Setup::Engine, role);
-    }
-}
-
 /// A fault of one manager. Except with `Partitioned`, the Engine of its host stays healthy.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
@@ -208,38 +186,69 @@ fn check_healthy_nodes(faults: &[Fault], init_flags: &str) {
 }
 
 #[test]
-#[ignore = "make test-compat; 20 rounds in make soak"]
-fn healthy_nodes_outlast_a_frozen_manager() {
-    check_healthy_nodes(&[Fault::Frozen], "");
-}
-
-#[test]
-#[ignore = "make test-compat; 20 rounds in make soak"]
-fn healthy_nodes_outlast_a_killed_manager() {
-    check_healthy_nodes(&[Fault::Killed], "");
-}
-
-#[test]
-#[ignore = "make test-compat; 20 rounds in make soak"]
-fn healthy_nodes_outlast_a_partitioned_host() {
-    check_healthy_nodes(&[Fault::Partitioned], "");
-}
-
-#[test]
-#[ignore = "make test-compat; 20 rounds in make soak"]
-fn healthy_nodes_outlast_a_filtered_manager() {
-    check_healthy_nodes(&[Fault::Filtered], "");
-}
-
-#[test]
-#[ignore = "make test-compat; 20 rounds in make soak"]
-fn healthy_nodes_outlast_a_failed_manager_with_autolock() {
-    check_healthy_nodes(&[Fault::Killed, Fault::Frozen], "--autolock");
-}
-
-#[test]
 fn tasks_of_a_dead_leader_host_run_elsewhere() {
     if engine_available() {
         time_to_replace_tasks(Setup::Pair, Role::Leader);
+    }
+}
+
+mod bench {
+    use super::*;
+
+    #[test]
+    fn silent_host_with_swarmd() {
+        if !engine_available() {
+            return;
+        }
+        for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
+            time_to_replace_tasks(Setup::Pair, role);
+        }
+    }
+
+    #[test]
+    fn silent_host_with_engine_managers() {
+        if !engine_available() {
+            return;
+        }
+        for role in [Role::Leader, Role::Follower].repeat(scaled(3)) {
+            time_to_replace_tasks(Setup::Engine, role);
+        }
+    }
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn healthy_nodes_outlast_a_frozen_manager() {
+        check_healthy_nodes(&[Fault::Frozen], "");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[test]
+        fn healthy_nodes_outlast_a_killed_manager() {
+            check_healthy_nodes(&[Fault::Killed], "");
+        }
+
+        #[test]
+        fn healthy_nodes_outlast_a_partitioned_host() {
+            check_healthy_nodes(&[Fault::Partitioned], "");
+        }
+
+        #[test]
+        fn healthy_nodes_outlast_a_filtered_manager() {
+            check_healthy_nodes(&[Fault::Filtered], "");
+        }
+
+        #[test]
+        fn healthy_nodes_outlast_a_failed_manager_with_autolock() {
+            check_healthy_nodes(&[Fault::Killed, Fault::Frozen], "--autolock");
+        }
     }
 }

@@ -95,74 +95,6 @@ fn swarm_of_one_survives_a_new_address() {
 }
 
 #[test]
-#[ignore = "make test-compat"]
-fn swarm_of_one_survives_a_stale_advertised_address() {
-    if !engine_available() {
-        return;
-    }
-    for setup in [Setup::Engine, Setup::Pair] {
-        let machine = reboot_at_a_new_address(setup, "--advertise-addr 192.0.2.1");
-        machine.sh("docker swarm init --force-new-cluster --advertise-addr 192.0.2.99");
-        machine.wait_output(REPLICAS, "1/1");
-    }
-}
-
-#[test]
-#[ignore = "make test-compat"]
-fn init_and_join_accept_the_addresses_that_docker_accepts() {
-    if !engine_available() {
-        return;
-    }
-    for setup in [Setup::Engine, Setup::Pair] {
-        let lan = Lan::new();
-        let machines = [1, 2].map(|_| Machine::start(&lan, setup));
-        for (machine, n) in machines.iter().zip(1..) {
-            machine.sh(&format!("ip addr add fd00:12::{n}/64 dev eth0 nodad"));
-        }
-        let [first, second] = &machines;
-        // Docker rejects the name of an interface that has a link-local and a global IPv6 address.
-        first.sh("ip link add other type bridge; ip addr add 10.9.0.1/24 dev other");
-        for flags in [
-            "--advertise-addr other:2400 --listen-addr 0.0.0.0:2400",
-            // The address of a NAT gateway, which this host cannot reach.
-            "--advertise-addr 198.51.100.7",
-            "--advertise-addr 198.51.100.7:12377 --listen-addr 192.0.2.1",
-            "--advertise-addr fd00:12::1 --listen-addr [fd00:12::1]:2377",
-        ] {
-            let _ = first.try_sh("docker swarm leave --force");
-            first.sh(&format!("set -f; docker swarm init {flags}"));
-            first.create_service("web", "--mode global");
-            first.wait_output(REPLICAS, "1/1");
-        }
-        let token = first.sh("docker swarm join-token -q manager");
-        second.sh(&format!(
-            "docker swarm join --token {token} --listen-addr '[fd00:12::2]:2377' '[fd00:12::1]:2377'"
-        ));
-        second.wait_output(REPLICAS, "2/2");
-    }
-}
-
-#[test]
-#[ignore = "make test-compat"]
-fn join_keeps_trying_while_the_manager_is_silent() {
-    if !engine_available() {
-        return;
-    }
-    for setup in [Setup::Engine, Setup::Pair] {
-        let lan = Lan::new();
-        let [first, second] = [1, 2].map(|_| Machine::start(&lan, setup));
-        let rule = "INPUT -s 192.0.2.2 -j DROP";
-        first.sh(&format!("docker swarm init; iptables -A {rule}"));
-        let join = first.sh("docker swarm join-token worker | grep -e --token");
-        second.assert_fails(&join, "Timeout was reached before node joined");
-        assert_eq!(second.sh(NODE_STATE), "pending");
-        first.sh(&format!("iptables -D {rule}"));
-        second.wait_output(NODE_STATE, "active");
-        first.wait_output("docker node ls --format {{.Status}} | xargs", "Ready Ready");
-    }
-}
-
-#[test]
 fn init_that_cannot_pair_leaves_the_host_inactive() {
     if !engine_available() {
         return;
@@ -179,49 +111,6 @@ fn init_that_cannot_pair_leaves_the_host_inactive() {
     machine.wait_output(
         "swarmctl doctor | grep -o '^CRITICAL pairing_failed'",
         "CRITICAL pairing_failed",
-    );
-}
-
-#[test]
-#[ignore = "make test-compat"]
-fn autolock_covers_the_engine() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let [first, second, mut third] = [1, 2, 3].map(|_| Machine::start(&lan, Setup::Pair));
-    first.sh("docker swarm init --autolock; echo hunter2 | docker secret create password -");
-    second.join(&first, "manager");
-    third.join(&first, "manager");
-    let key = first.sh("docker swarm unlock-key -q");
-    let unlock = format!("echo {key} | docker swarm unlock");
-    let status = "docker node inspect host3 -f {{.Status.State}}";
-    first.create_service(
-        "agent",
-        "--mode global --secret password --constraint node.role==manager",
-    );
-    first.wait_output(REPLICAS, "3/3");
-
-    // An upgrade moves nothing, even if the unlock comes after the heartbeat deadline.
-    let container = third.sh("docker ps -q");
-    third.swarmd().stop();
-    pair::spawn(third.swarmd());
-    first.wait_output(status, "disconnected");
-    std::thread::sleep(std::time::Duration::from_secs(40));
-    third.sh(&unlock);
-    first.wait_output(status, "ready");
-    assert_eq!(third.sh("docker ps -q"), container);
-
-    third.reboot_at(third.host.ip);
-    crate::harness::wait_for("host3 is down", 4 * crate::harness::TIMEOUT, || {
-        assert_eq!(third.sh(CONTAINERS), "0");
-        let state = first.try_sh(status)?;
-        (state == "down").then_some(()).ok_or(state)
-    });
-    third.sh(&unlock);
-    third.wait_output(
-        "docker exec $(docker ps -q) cat /run/secrets/password",
-        "hunter2",
     );
 }
 
@@ -267,43 +156,152 @@ fn swarmctl_treats_a_host_as_one_node() {
     );
 }
 
-#[test]
-#[ignore = "make test-compat"]
-fn join_that_cannot_pair_leaves_no_node_behind() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let [first, mut second] = [1, 2].map(|_| Machine::start(&lan, Setup::Pair));
-    first.sh("docker swarm init");
-    second.engine.reconfigure(r#"{"live-restore": true}"#);
-    for role in ["worker", "manager"] {
-        let join = first.sh(&format!("docker swarm join-token {role} | grep -e --token"));
-        assert!(second.try_sh(&join).is_err());
-        second.wait_output(NODE_STATE, "inactive");
-        assert_eq!(first.sh("docker node ls -q | wc -l"), "1", "{role}");
-    }
-}
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "make test-compat"]
-fn doctor_names_a_removal_that_works_for_a_fenced_pair() {
-    if !engine_available() {
-        return;
+    #[test]
+    fn swarm_of_one_survives_a_stale_advertised_address() {
+        if !engine_available() {
+            return;
+        }
+        for setup in [Setup::Engine, Setup::Pair] {
+            let machine = reboot_at_a_new_address(setup, "--advertise-addr 192.0.2.1");
+            machine.sh("docker swarm init --force-new-cluster --advertise-addr 192.0.2.99");
+            machine.wait_output(REPLICAS, "1/1");
+        }
     }
-    let lan = Lan::new();
-    let [first, mut second] = [1, 2].map(|_| Machine::start(&lan, Setup::Pair));
-    first.sh("docker swarm init");
-    second.join(&first, "manager");
-    second.swarmd().kill();
-    first.sh("swarmctl cluster recover");
-    second.reboot_at([192, 0, 2, 2].into());
-    second.wait_output("swarmctl doctor | grep -o -m1 'is fenced'", "is fenced");
-    assert!(second.try_sh("swarmctl doctor | grep 'node rm'").is_err());
-    // Doctor advises a removal only for a host that is down.
-    second.power_off();
-    let advice = "swarmctl doctor | grep -o 'swarmctl node rm [^`]*'";
-    first.wait_output(&format!("{advice} | wc -l"), "1");
-    first.sh(&first.sh(advice));
-    assert_eq!(first.sh("docker node ls -q | wc -l"), "1");
+
+    #[test]
+    fn init_and_join_accept_the_addresses_that_docker_accepts() {
+        if !engine_available() {
+            return;
+        }
+        for setup in [Setup::Engine, Setup::Pair] {
+            let lan = Lan::new();
+            let machines = [1, 2].map(|_| Machine::start(&lan, setup));
+            for (machine, n) in machines.iter().zip(1..) {
+                machine.sh(&format!("ip addr add fd00:12::{n}/64 dev eth0 nodad"));
+            }
+            let [first, second] = &machines;
+            // Docker rejects the name of an interface that has a link-local and a global IPv6 address.
+            first.sh("ip link add other type bridge; ip addr add 10.9.0.1/24 dev other");
+            for flags in [
+                "--advertise-addr other:2400 --listen-addr 0.0.0.0:2400",
+                // The address of a NAT gateway, which this host cannot reach.
+                "--advertise-addr 198.51.100.7",
+                "--advertise-addr 198.51.100.7:12377 --listen-addr 192.0.2.1",
+                "--advertise-addr fd00:12::1 --listen-addr [fd00:12::1]:2377",
+            ] {
+                let _ = first.try_sh("docker swarm leave --force");
+                first.sh(&format!("set -f; docker swarm init {flags}"));
+                first.create_service("web", "--mode global");
+                first.wait_output(REPLICAS, "1/1");
+            }
+            let token = first.sh("docker swarm join-token -q manager");
+            second.sh(&format!(
+                "docker swarm join --token {token} --listen-addr '[fd00:12::2]:2377' '[fd00:12::1]:2377'"
+            ));
+            second.wait_output(REPLICAS, "2/2");
+        }
+    }
+
+    #[test]
+    fn join_keeps_trying_while_the_manager_is_silent() {
+        if !engine_available() {
+            return;
+        }
+        for setup in [Setup::Engine, Setup::Pair] {
+            let lan = Lan::new();
+            let [first, second] = [1, 2].map(|_| Machine::start(&lan, setup));
+            let rule = "INPUT -s 192.0.2.2 -j DROP";
+            first.sh(&format!("docker swarm init; iptables -A {rule}"));
+            let join = first.sh("docker swarm join-token worker | grep -e --token");
+            second.assert_fails(&join, "Timeout was reached before node joined");
+            assert_eq!(second.sh(NODE_STATE), "pending");
+            first.sh(&format!("iptables -D {rule}"));
+            second.wait_output(NODE_STATE, "active");
+            first.wait_output("docker node ls --format {{.Status}} | xargs", "Ready Ready");
+        }
+    }
+
+    #[test]
+    fn autolock_covers_the_engine() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let [first, second, mut third] = [1, 2, 3].map(|_| Machine::start(&lan, Setup::Pair));
+        first.sh("docker swarm init --autolock; echo hunter2 | docker secret create password -");
+        second.join(&first, "manager");
+        third.join(&first, "manager");
+        let key = first.sh("docker swarm unlock-key -q");
+        let unlock = format!("echo {key} | docker swarm unlock");
+        let status = "docker node inspect host3 -f {{.Status.State}}";
+        first.create_service(
+            "agent",
+            "--mode global --secret password --constraint node.role==manager",
+        );
+        first.wait_output(REPLICAS, "3/3");
+
+        // An upgrade moves nothing, even if the unlock comes after the heartbeat deadline.
+        let container = third.sh("docker ps -q");
+        third.swarmd().stop();
+        pair::spawn(third.swarmd());
+        first.wait_output(status, "disconnected");
+        std::thread::sleep(std::time::Duration::from_secs(40));
+        third.sh(&unlock);
+        first.wait_output(status, "ready");
+        assert_eq!(third.sh("docker ps -q"), container);
+
+        third.reboot_at(third.host.ip);
+        crate::harness::wait_for("host3 is down", 4 * crate::harness::TIMEOUT, || {
+            assert_eq!(third.sh(CONTAINERS), "0");
+            let state = first.try_sh(status)?;
+            (state == "down").then_some(()).ok_or(state)
+        });
+        third.sh(&unlock);
+        third.wait_output(
+            "docker exec $(docker ps -q) cat /run/secrets/password",
+            "hunter2",
+        );
+    }
+
+    #[test]
+    fn join_that_cannot_pair_leaves_no_node_behind() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let [first, mut second] = [1, 2].map(|_| Machine::start(&lan, Setup::Pair));
+        first.sh("docker swarm init");
+        second.engine.reconfigure(r#"{"live-restore": true}"#);
+        for role in ["worker", "manager"] {
+            let join = first.sh(&format!("docker swarm join-token {role} | grep -e --token"));
+            assert!(second.try_sh(&join).is_err());
+            second.wait_output(NODE_STATE, "inactive");
+            assert_eq!(first.sh("docker node ls -q | wc -l"), "1", "{role}");
+        }
+    }
+
+    #[test]
+    fn doctor_names_a_removal_that_works_for_a_fenced_pair() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let [first, mut second] = [1, 2].map(|_| Machine::start(&lan, Setup::Pair));
+        first.sh("docker swarm init");
+        second.join(&first, "manager");
+        second.swarmd().kill();
+        first.sh("swarmctl cluster recover");
+        second.reboot_at([192, 0, 2, 2].into());
+        second.wait_output("swarmctl doctor | grep -o -m1 'is fenced'", "is fenced");
+        assert!(second.try_sh("swarmctl doctor | grep 'node rm'").is_err());
+        // Doctor advises a removal only for a host that is down.
+        second.power_off();
+        let advice = "swarmctl doctor | grep -o 'swarmctl node rm [^`]*'";
+        first.wait_output(&format!("{advice} | wc -l"), "1");
+        first.sh(&first.sh(advice));
+        assert_eq!(first.sh("docker node ls -q | wc -l"), "1");
+    }
 }

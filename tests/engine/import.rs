@@ -122,73 +122,75 @@ fn takeover_keeps_the_cluster_and_the_containers_of_workers() {
     }
 }
 
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn takeover_recovers_from_quorum_loss() {
-    if engine_available() {
-        take_over("manager");
-    }
-}
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn in_place_import_replaces_one_of_three_managers() {
-    if !engine_available() {
-        return;
+    #[test]
+    fn takeover_recovers_from_quorum_loss() {
+        if engine_available() {
+            take_over("manager");
+        }
     }
-    let lan = Lan::new();
-    let mut first = init(&lan);
-    let mut second = join(&lan, &first, "manager");
-    let third = join(&lan, &first, "manager");
-    let count_reachable = "docker node ls | grep -c -e Leader -e Reachable";
-    wait_output(&third, count_reachable, "3");
-    first
-        .engine
-        .docker(&["swarm", "update", "--snapshot-interval=5"]);
-    first
-        .engine
-        .docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
 
-    let mut pair = import(third, "--in-place", &["--allow-engine-managers"]);
-    wait_output(&first, count_reachable, "3");
-    // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the Engine's
-    // node. The node of `swarmd` is therefore drained unless it leads. The query counts the two
-    // nodes if both are in the expected state.
-    let node_query = "docker node ls -f node.label=disk=ssd \
-        --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
-        grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
-    wait_output(&first, node_query, "2");
-    // If the Engine's node is removed and joins again, it must not copy the drain from `swarmd`.
-    let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
-    pair.swarmd().stop();
-    pair.engine.docker(&["swarm", "leave"]);
-    let remove = format!("docker node rm -f {id} >&2 || true; docker node ls -q -f id={id}");
-    wait_output(&first, &remove, "");
-    pair.swarmd().start_and_wait_ready();
-    wait_output(&first, node_query, "2");
-    wait_output(&first, count_reachable, "3");
-    // With `second` down, this write needs the imported member's acknowledgment. Once `first` is
-    // down instead, only the imported member has the write and can be elected.
-    second.engine.stop();
-    let list = "docker config ls --format '{{.Name}}'";
-    wait_output(
-        &first,
-        &format!("echo | docker config create after - >&2 || true; {list}"),
-        "after",
-    );
-    first.engine.stop();
-    second.engine.restart();
-    wait_output(&second, list, "after");
-    wait_for("the imported member leads", TIMEOUT, || {
-        let status = status(pair.swarmd());
-        (status["isLeader"] == true)
-            .then_some(())
-            .ok_or(status.to_string())
-    });
-    first.engine.restart();
-    wait_output(&first, count_reachable, "3");
-    pair.wait_output(
-        "docker node inspect -f '{{.Spec.Role}} {{.Spec.Availability}}' host3",
-        "manager active",
-    );
+    #[test]
+    fn in_place_import_replaces_one_of_three_managers() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut first = init(&lan);
+        let mut second = join(&lan, &first, "manager");
+        let third = join(&lan, &first, "manager");
+        let count_reachable = "docker node ls | grep -c -e Leader -e Reachable";
+        wait_output(&third, count_reachable, "3");
+        first
+            .engine
+            .docker(&["swarm", "update", "--snapshot-interval=5"]);
+        first
+            .engine
+            .docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
+
+        let mut pair = import(third, "--in-place", &["--allow-engine-managers"]);
+        wait_output(&first, count_reachable, "3");
+        // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the Engine's
+        // node. The node of `swarmd` is therefore drained unless it leads. The query counts the two
+        // nodes if both are in the expected state.
+        let node_query = "docker node ls -f node.label=disk=ssd \
+            --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
+            grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
+        wait_output(&first, node_query, "2");
+        // If the Engine's node is removed and joins again, it must not copy the drain from `swarmd`.
+        let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
+        pair.swarmd().stop();
+        pair.engine.docker(&["swarm", "leave"]);
+        let remove = format!("docker node rm -f {id} >&2 || true; docker node ls -q -f id={id}");
+        wait_output(&first, &remove, "");
+        pair.swarmd().start_and_wait_ready();
+        wait_output(&first, node_query, "2");
+        wait_output(&first, count_reachable, "3");
+        // With `second` down, this write needs the imported member's acknowledgment. Once `first` is
+        // down instead, only the imported member has the write and can be elected.
+        second.engine.stop();
+        let list = "docker config ls --format '{{.Name}}'";
+        wait_output(
+            &first,
+            &format!("echo | docker config create after - >&2 || true; {list}"),
+            "after",
+        );
+        first.engine.stop();
+        second.engine.restart();
+        wait_output(&second, list, "after");
+        wait_for("the imported member leads", TIMEOUT, || {
+            let status = status(pair.swarmd());
+            (status["isLeader"] == true)
+                .then_some(())
+                .ok_or(status.to_string())
+        });
+        first.engine.restart();
+        wait_output(&first, count_reachable, "3");
+        pair.wait_output(
+            "docker node inspect -f '{{.Spec.Role}} {{.Spec.Availability}}' host3",
+            "manager active",
+        );
+    }
 }

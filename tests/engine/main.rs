@@ -6,6 +6,7 @@ mod harness;
 
 mod access;
 mod attachments;
+mod bench;
 mod compare;
 mod docker_cli;
 mod everyday;
@@ -14,7 +15,6 @@ mod history;
 mod host_failure;
 mod hosts;
 mod import;
-mod latency;
 mod lifecycle;
 mod logs;
 mod migration;

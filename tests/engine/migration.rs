@@ -74,45 +74,48 @@ fn migration_and_revert_restart_no_container() {
     assert_eq!(containers(), before);
 }
 
-#[test]
-#[ignore = "make test-compat"]
-fn backup_brings_back_a_migrated_cluster_that_lost_all_managers() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let mut managers = [1, 2, 3].map(|_| Machine::start(&lan, Setup::Pair));
-    let worker = Machine::start(&lan, Setup::Engine);
-    migrate(&mut managers, &worker);
-    let container = worker.sh("docker ps -q");
-    let key =
-        managers[0].sh("docker swarm update --autolock >/dev/null; docker swarm unlock-key -q");
-    managers[0].wait_output(
-        "grep -c ENCRYPTED $STATE/certificates/swarm-node.key | sed 's/[1-9]/y/'",
-        "y",
-    );
-    let backup =
-        managers[0].sh("swarmctl backup create --dir $STATE-last >/dev/null; ls -d $STATE-last/*");
-    managers.iter_mut().for_each(Machine::power_off);
+mod slow {
+    use super::*;
 
-    // The new host has the address of another manager than the one that took the backup.
-    let mut spare = Machine::start(&lan, Setup::Pair);
-    spare.reboot_at(managers[1].host.ip);
-    spare.swarmd().kill();
-    spare.sh(&format!(
-        "rm -r $STATE; swarm-db restore --unlock-key {key} {backup} $STATE"
-    ));
-    // A restored manager waits for its recovery only under systemd.
-    let env = &mut spare.swarmd().env;
-    env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
-    pair::spawn(spare.swarmd());
-    spare.sh(&format!(
-        "echo {key} | docker swarm unlock; docker swarm init --force-new-cluster"
-    ));
-    spare.wait_output(
-        "docker node inspect host4 host5 -f {{.Status.State}} | xargs",
-        "ready ready",
-    );
-    spare.wait_output("docker ps -q | wc -l", "1");
-    assert_eq!(worker.sh("docker ps -q"), container);
+    #[test]
+    fn backup_brings_back_a_migrated_cluster_that_lost_all_managers() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut managers = [1, 2, 3].map(|_| Machine::start(&lan, Setup::Pair));
+        let worker = Machine::start(&lan, Setup::Engine);
+        migrate(&mut managers, &worker);
+        let container = worker.sh("docker ps -q");
+        let key =
+            managers[0].sh("docker swarm update --autolock >/dev/null; docker swarm unlock-key -q");
+        managers[0].wait_output(
+            "grep -c ENCRYPTED $STATE/certificates/swarm-node.key | sed 's/[1-9]/y/'",
+            "y",
+        );
+        let backup = managers[0]
+            .sh("swarmctl backup create --dir $STATE-last >/dev/null; ls -d $STATE-last/*");
+        managers.iter_mut().for_each(Machine::power_off);
+
+        // The new host has the address of another manager than the one that took the backup.
+        let mut spare = Machine::start(&lan, Setup::Pair);
+        spare.reboot_at(managers[1].host.ip);
+        spare.swarmd().kill();
+        spare.sh(&format!(
+            "rm -r $STATE; swarm-db restore --unlock-key {key} {backup} $STATE"
+        ));
+        // A restored manager waits for its recovery only under systemd.
+        let env = &mut spare.swarmd().env;
+        env.push(("NOTIFY_SOCKET".into(), "@unused".into()));
+        pair::spawn(spare.swarmd());
+        spare.sh(&format!(
+            "echo {key} | docker swarm unlock; docker swarm init --force-new-cluster"
+        ));
+        spare.wait_output(
+            "docker node inspect host4 host5 -f {{.Status.State}} | xargs",
+            "ready ready",
+        );
+        spare.wait_output("docker ps -q | wc -l", "1");
+        assert_eq!(worker.sh("docker ps -q"), container);
+    }
 }

@@ -130,92 +130,94 @@ fn rendezvous_connects_engines() {
     );
 }
 
-/// The manager's rendezvous and an Engine both use port 7946. The manager must give it up.
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn engine_on_the_managers_host_gets_the_gossip_port() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let manager_host = lan.add_host();
-    let mut manager = Swarmd::start_on(&manager_host, &[]);
-    let [remote_engine, local_engine] = [&lan.add_host(), &manager_host].map(Engine::start_on);
-    remote_engine.join(&manager);
-    manager.wait_line("gossip rendezvous started");
-    local_engine.join(&manager);
-    wait_for("the Engine listens for gossip", TIMEOUT, || {
-        let owner = stdout(
-            manager_host
-                .command("ss")
-                .args(["-Hlnpu", "sport = 7946"])
-                .output()
-                .unwrap(),
-        )?;
-        owner.contains("dockerd").then_some(()).ok_or(owner)
-    });
-}
+mod slow {
+    use super::*;
 
-#[cfg(feature = "failpoints")]
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn traffic_survives_leader_kill_and_key_rotations() {
-    use crate::harness::members::wait_converged;
-
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let mut managers: Vec<Swarmd> = Vec::new();
-    for _ in 0..3 {
-        let mut node = Swarmd::prepare_on(&lan.add_host(), &[]);
-        node.enable_test_clock();
-        if let Some(first) = managers.first() {
-            node.flags.push(format!("--join-addr={}", first.remote()));
-            node.flags
-                .push(format!("--join-token={}", first.token("manager")));
+    /// The manager's rendezvous and an Engine both use port 7946. The manager must give it up.
+    #[test]
+    fn engine_on_the_managers_host_gets_the_gossip_port() {
+        if !engine_available() {
+            return;
         }
-        node.start_and_wait_ready();
-        managers.push(node);
+        let lan = Lan::new();
+        let manager_host = lan.add_host();
+        let mut manager = Swarmd::start_on(&manager_host, &[]);
+        let [remote_engine, local_engine] = [&lan.add_host(), &manager_host].map(Engine::start_on);
+        remote_engine.join(&manager);
+        manager.wait_line("gossip rendezvous started");
+        local_engine.join(&manager);
+        wait_for("the Engine listens for gossip", TIMEOUT, || {
+            let owner = stdout(
+                manager_host
+                    .command("ss")
+                    .args(["-Hlnpu", "sport = 7946"])
+                    .output()
+                    .unwrap(),
+            )?;
+            owner.contains("dockerd").then_some(()).ok_or(owner)
+        });
     }
-    wait_converged(&managers);
-    let hosts = [lan.add_host(), lan.add_host()];
-    let [client_engine, server_engine] = start_engines(&managers[0], &hosts);
-    start_client(&client_engine);
-    create_web_service(&managers[0], "web", &hosts[1], "vip");
-    assert_serves(&client_engine, "tasks.web", "web");
-    // The task's address and the service's VIP.
-    let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
-    let (before, containers) = (addresses(), server_engine.running_containers());
 
-    // Sets the managers' clocks `hours` ahead and sends HTTP requests until the network keys
-    // rotate. Returns the leader's index in `managers`.
-    let rotate = |managers: &mut [Swarmd], hours: i64| {
-        managers
-            .iter()
-            .for_each(|node| node.set_clock(hours * 3600));
-        wait_for("a key rotation", TIMEOUT, || {
-            assert_eq!(http_get(&client_engine, &before[0]).unwrap(), "web");
-            let has_rotated = |node: &mut Swarmd| {
-                node.read_log()
-                    .iter()
-                    .any(|line| line.contains("rotated network keys"))
-            };
+    #[cfg(feature = "failpoints")]
+    #[test]
+    fn traffic_survives_leader_kill_and_key_rotations() {
+        use crate::harness::members::wait_converged;
+
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut managers: Vec<Swarmd> = Vec::new();
+        for _ in 0..3 {
+            let mut node = Swarmd::prepare_on(&lan.add_host(), &[]);
+            node.enable_test_clock();
+            if let Some(first) = managers.first() {
+                node.flags.push(format!("--join-addr={}", first.remote()));
+                node.flags
+                    .push(format!("--join-token={}", first.token("manager")));
+            }
+            node.start_and_wait_ready();
+            managers.push(node);
+        }
+        wait_converged(&managers);
+        let hosts = [lan.add_host(), lan.add_host()];
+        let [client_engine, server_engine] = start_engines(&managers[0], &hosts);
+        start_client(&client_engine);
+        create_web_service(&managers[0], "web", &hosts[1], "vip");
+        assert_serves(&client_engine, "tasks.web", "web");
+        // The task's address and the service's VIP.
+        let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
+        let (before, containers) = (addresses(), server_engine.running_containers());
+
+        // Sets the managers' clocks `hours` ahead and sends HTTP requests until the network keys
+        // rotate. Returns the leader's index in `managers`.
+        let rotate = |managers: &mut [Swarmd], hours: i64| {
             managers
-                .iter_mut()
-                .position(has_rotated)
-                .ok_or_else(String::new)
-        })
-    };
-    // The keys rotate every 12 hours.
-    let leader = rotate(&mut managers, 13);
-    create_web_service(&managers[0], "first", &hosts[1], "dnsrr");
-    assert_serves(&client_engine, "first", "first");
-    managers.remove(leader).kill();
-    // After the second rotation, gossip is encrypted with a key that did not exist at the start.
-    rotate(&mut managers, 26);
-    create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
-    assert_serves(&client_engine, "second", "second");
-    assert_eq!(addresses(), before);
-    assert!(server_engine.running_containers().contains(&containers[0]));
+                .iter()
+                .for_each(|node| node.set_clock(hours * 3600));
+            wait_for("a key rotation", TIMEOUT, || {
+                assert_eq!(http_get(&client_engine, &before[0]).unwrap(), "web");
+                let has_rotated = |node: &mut Swarmd| {
+                    node.read_log()
+                        .iter()
+                        .any(|line| line.contains("rotated network keys"))
+                };
+                managers
+                    .iter_mut()
+                    .position(has_rotated)
+                    .ok_or_else(String::new)
+            })
+        };
+        // The keys rotate every 12 hours.
+        let leader = rotate(&mut managers, 13);
+        create_web_service(&managers[0], "first", &hosts[1], "dnsrr");
+        assert_serves(&client_engine, "first", "first");
+        managers.remove(leader).kill();
+        // After the second rotation, gossip is encrypted with a key that did not exist at the start.
+        rotate(&mut managers, 26);
+        create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
+        assert_serves(&client_engine, "second", "second");
+        assert_eq!(addresses(), before);
+        assert!(server_engine.running_containers().contains(&containers[0]));
+    }
 }

@@ -31,155 +31,155 @@ fn engine_cannot_be_promoted() {
     );
 }
 
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn swarmd_joins_engine_managers_only_if_allowed() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let (engine, ip, token) = start_engine_manager(&lan);
-    let manager_count = || engine.docker(&["info", "--format", "{{.Swarm.Managers}}"]);
-    let mut node = Swarmd::prepare_on(
-        &lan.add_host(),
-        &["--join-addr", &ip, "--join-token", &token, "--raft-tick=1s"],
-    );
-    node.spawn();
-    node.wait_line("--allow-engine-managers");
-    assert!(!node.wait_exit().success());
-    assert_eq!(manager_count(), "1");
-
-    node.flags.push("--allow-engine-managers".into());
-    node.start_and_wait_ready();
-    assert_eq!(manager_count(), "2");
-}
-
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let (engine, ip, token) = start_engine_manager(&lan);
-    let flags = [
-        "--allow-engine-managers",
-        "--join-addr",
-        &ip,
-        "--join-token",
-        &token,
-    ];
-    let spawn_held_at = |failpoint| {
-        let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
-        node.hold_at(failpoint);
-        node.spawn();
-        node
-    };
-    let restart = |node: &mut Swarmd| {
-        node.kill();
-        node.release();
-        node.start_and_wait_ready();
-    };
-    let list_nodes = || stdout(engine.docker_output(&["node", "ls"]));
-
-    // Two `swarmd` managers join. Each is killed after the Engine leader has assigned it a raft ID,
-    // but before it has stored that ID, and must complete the join when restarted.
-    let [mut second, mut third] = [1, 2].map(|follower_count| {
-        let mut node = spawn_held_at("join::responded");
-        wait_for("the Engine adds a voter", TIMEOUT, || {
-            let text = list_nodes()?.to_lowercase();
-            // Count the followers: each is "reachable" or "unreachable", and the leader is neither.
-            (text.matches("reachable").count() == follower_count)
-                .then_some(())
-                .ok_or(text)
-        });
-        restart(&mut node);
-        node
-    });
-
-    // An Engine leader gives a returning node its old raft ID. A rejoin discards the log, which
-    // is unsafe under that ID, so it must fail, both through the Engine and through a `swarmd`.
-    third.kill();
-    let saved = clone_node(&third);
-    rejoin(&third, None);
-    let join_flags = third.flags.clone();
-    let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];
-    for flags in [join_flags.clone(), through_swarmd] {
-        third.flags = flags;
-        third.spawn();
-        third.wait_line("old raft ID");
-        assert!(!third.wait_exit().success());
-    }
-    std::fs::remove_dir_all(third.state_dir()).unwrap();
-    std::fs::rename(saved.state_dir(), third.state_dir()).unwrap();
-    third.flags = join_flags;
-    third.start_and_wait_ready();
-
-    // A manager dies while a fourth voter joins. The quorum of three now depends on the joiner,
-    // so the Engine steps down, and the joiner must finish its join without a leader.
-    let mut fourth = spawn_held_at("join::Snapshot");
-    fourth.wait_line("joined the raft group");
-    second.kill();
-    wait_for("the Engine steps down", TIMEOUT, || {
-        list_nodes().err().ok_or_else(String::new)
-    });
-    restart(&mut fourth);
-    wait_writable(&engine, &id_of(&fourth));
-}
-
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let (engine, ip, token) = start_engine_manager(&lan);
-    let flags = [
-        "--allow-engine-managers",
-        "--join-addr",
-        &ip,
-        "--join-token",
-        &token,
-    ];
-    let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
-    node.hold_at("join::responded");
-    node.spawn();
-    // The Engine has added the blocked joiner as a voter, and so loses its quorum.
-    wait_for("the Engine steps down", 3 * TIMEOUT, || {
-        stdout(engine.docker_output(&["node", "ls"]))
-            .err()
-            .ok_or_else(String::new)
-    });
-    node.kill();
-    node.release();
-    node.spawn();
-    wait_writable(&engine, &id_of(&node));
-}
-
-#[test]
-#[ignore = "slow; run by make test-compat"]
-fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
-    if !engine_available() {
-        return;
-    }
-    let lan = Lan::new();
-    let mut manager = Swarmd::prepare_on(&lan.add_host(), &["--allow-engine-managers"]);
-    manager.hold_at("join::engine_admitted");
-    manager.start_and_wait_ready();
-    let engine = Engine::start_on(&lan.add_host());
-    let id = engine.join(&manager);
-    manager.ctl_output(&["node", "promote", &id]);
-    manager.wait_line("admitted Docker Engine manager");
-    manager.kill();
-    manager.release();
-    manager.spawn();
-    wait_writable(&engine, &id);
-}
-
 /// Waits until a node can be updated through `engine`. The timeout allows for a few elections.
 fn wait_writable(engine: &Engine, node_id: &str) {
     wait_for("a write commits", 3 * TIMEOUT, || {
         stdout(engine.docker_output(&["node", "update", "--label-add", "written=yes", node_id]))
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn swarmd_joins_engine_managers_only_if_allowed() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let (engine, ip, token) = start_engine_manager(&lan);
+        let manager_count = || engine.docker(&["info", "--format", "{{.Swarm.Managers}}"]);
+        let mut node = Swarmd::prepare_on(
+            &lan.add_host(),
+            &["--join-addr", &ip, "--join-token", &token, "--raft-tick=1s"],
+        );
+        node.spawn();
+        node.wait_line("--allow-engine-managers");
+        assert!(!node.wait_exit().success());
+        assert_eq!(manager_count(), "1");
+
+        node.flags.push("--allow-engine-managers".into());
+        node.start_and_wait_ready();
+        assert_eq!(manager_count(), "2");
+    }
+
+    #[test]
+    fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let (engine, ip, token) = start_engine_manager(&lan);
+        let flags = [
+            "--allow-engine-managers",
+            "--join-addr",
+            &ip,
+            "--join-token",
+            &token,
+        ];
+        let spawn_held_at = |failpoint| {
+            let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
+            node.hold_at(failpoint);
+            node.spawn();
+            node
+        };
+        let restart = |node: &mut Swarmd| {
+            node.kill();
+            node.release();
+            node.start_and_wait_ready();
+        };
+        let list_nodes = || stdout(engine.docker_output(&["node", "ls"]));
+
+        // Two `swarmd` managers join. Each is killed after the Engine leader has assigned it a raft ID,
+        // but before it has stored that ID, and must complete the join when restarted.
+        let [mut second, mut third] = [1, 2].map(|follower_count| {
+            let mut node = spawn_held_at("join::responded");
+            wait_for("the Engine adds a voter", TIMEOUT, || {
+                let text = list_nodes()?.to_lowercase();
+                // Count the followers: each is "reachable" or "unreachable", and the leader is neither.
+                (text.matches("reachable").count() == follower_count)
+                    .then_some(())
+                    .ok_or(text)
+            });
+            restart(&mut node);
+            node
+        });
+
+        // An Engine leader gives a returning node its old raft ID. A rejoin discards the log, which
+        // is unsafe under that ID, so it must fail, both through the Engine and through a `swarmd`.
+        third.kill();
+        let saved = clone_node(&third);
+        rejoin(&third, None);
+        let join_flags = third.flags.clone();
+        let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];
+        for flags in [join_flags.clone(), through_swarmd] {
+            third.flags = flags;
+            third.spawn();
+            third.wait_line("old raft ID");
+            assert!(!third.wait_exit().success());
+        }
+        std::fs::remove_dir_all(third.state_dir()).unwrap();
+        std::fs::rename(saved.state_dir(), third.state_dir()).unwrap();
+        third.flags = join_flags;
+        third.start_and_wait_ready();
+
+        // A manager dies while a fourth voter joins. The quorum of three now depends on the joiner,
+        // so the Engine steps down, and the joiner must finish its join without a leader.
+        let mut fourth = spawn_held_at("join::Snapshot");
+        fourth.wait_line("joined the raft group");
+        second.kill();
+        wait_for("the Engine steps down", TIMEOUT, || {
+            list_nodes().err().ok_or_else(String::new)
+        });
+        restart(&mut fourth);
+        wait_writable(&engine, &id_of(&fourth));
+    }
+
+    #[test]
+    fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let (engine, ip, token) = start_engine_manager(&lan);
+        let flags = [
+            "--allow-engine-managers",
+            "--join-addr",
+            &ip,
+            "--join-token",
+            &token,
+        ];
+        let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
+        node.hold_at("join::responded");
+        node.spawn();
+        // The Engine has added the blocked joiner as a voter, and so loses its quorum.
+        wait_for("the Engine steps down", 3 * TIMEOUT, || {
+            stdout(engine.docker_output(&["node", "ls"]))
+                .err()
+                .ok_or_else(String::new)
+        });
+        node.kill();
+        node.release();
+        node.spawn();
+        wait_writable(&engine, &id_of(&node));
+    }
+
+    #[test]
+    fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut manager = Swarmd::prepare_on(&lan.add_host(), &["--allow-engine-managers"]);
+        manager.hold_at("join::engine_admitted");
+        manager.start_and_wait_ready();
+        let engine = Engine::start_on(&lan.add_host());
+        let id = engine.join(&manager);
+        manager.ctl_output(&["node", "promote", &id]);
+        manager.wait_line("admitted Docker Engine manager");
+        manager.kill();
+        manager.release();
+        manager.spawn();
+        wait_writable(&engine, &id);
+    }
 }

@@ -171,11 +171,14 @@ fn pending_task_is_explained_and_starts_after_the_fix() {
     machine.wait_output(REPLICAS, "1/1");
 }
 
-/// SwarmKit would start the replacement after a minute.
-#[test]
-#[ignore]
-fn stop_first_waits_longer_than_a_minute() {
-    if engine_available() {
-        check_stop_first(Duration::from_secs(70));
+mod slow {
+    use super::*;
+
+    /// SwarmKit would start the replacement after a minute.
+    #[test]
+    fn stop_first_waits_longer_than_a_minute() {
+        if engine_available() {
+            check_stop_first(Duration::from_secs(70));
+        }
     }
 }

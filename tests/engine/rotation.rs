@@ -224,29 +224,32 @@ fn engines_stay_up_through_every_rotation() {
     }
 }
 
-/// An Engine renews a one-hour certificate at most 36 minutes after it was issued. The manager's
-/// clock is behind while the Engines join, so that most of this time has already passed.
-#[cfg(feature = "failpoints")]
-#[test]
-#[ignore]
-fn an_engine_renews_by_itself() {
-    if !engine_available() {
-        return;
+mod slow {
+    use super::*;
+
+    /// An Engine renews a one-hour certificate at most 36 minutes after it was issued. The manager's
+    /// clock is behind while the Engines join, so that most of this time has already passed.
+    #[cfg(feature = "failpoints")]
+    #[test]
+    fn an_engine_renews_by_itself() {
+        if !engine_available() {
+            return;
+        }
+        let mut manager = Swarmd::prepare(&[]);
+        manager.enable_test_clock();
+        manager.set_clock(-35 * 60);
+        manager.start_and_wait_ready();
+        manager.ctl(&["ca", "set", "--cert-expiry", "1h"]);
+        let (engines, ids) = two_engines(&manager);
+        let before = engines.each_ref().map(container_states);
+        let monitor = NodeMonitor::start(std::slice::from_ref(&manager), &ids, POLL_INTERVAL);
+        let aged: Vec<_> = ids.iter().map(|id| certificate(&manager, id)).collect();
+        manager.set_clock(0);
+        wait_renewed(&manager, &ids, &aged, 3 * TIMEOUT);
+        for id in &ids {
+            wait_ready(&manager, id);
+        }
+        assert_eq!(engines.each_ref().map(container_states), before);
+        assert_never_down(&monitor, "renewal");
     }
-    let mut manager = Swarmd::prepare(&[]);
-    manager.enable_test_clock();
-    manager.set_clock(-35 * 60);
-    manager.start_and_wait_ready();
-    manager.ctl(&["ca", "set", "--cert-expiry", "1h"]);
-    let (engines, ids) = two_engines(&manager);
-    let before = engines.each_ref().map(container_states);
-    let monitor = NodeMonitor::start(std::slice::from_ref(&manager), &ids, POLL_INTERVAL);
-    let aged: Vec<_> = ids.iter().map(|id| certificate(&manager, id)).collect();
-    manager.set_clock(0);
-    wait_renewed(&manager, &ids, &aged, 3 * TIMEOUT);
-    for id in &ids {
-        wait_ready(&manager, id);
-    }
-    assert_eq!(engines.each_ref().map(container_states), before);
-    assert_never_down(&monitor, "renewal");
 }

@@ -149,63 +149,66 @@ fn containers_survive_a_manager_crash() {
     });
 }
 
-#[test]
-#[ignore = "assigns 1,000 tasks to one Engine"]
-fn large_engine_stays_within_the_limits() {
-    if !engine_available() {
-        return;
-    }
-    let mut manager = Swarmd::start(&[]);
-    let mut engine = Engine::start();
-    let labels = (0..500).map(|number| format!("com.example.{number}={}", "v".repeat(80)));
-    let gpus = (0..256).map(|number| format!("NVIDIA-GPU=GPU-{number:036}"));
-    let config = serde_json::json!({
-        "labels": Vec::from_iter(labels),
-        "node-generic-resources": Vec::from_iter(gpus),
-    });
-    engine.reconfigure(&config.to_string());
-    let capabilities = r#"{"Implements":["VolumeDriver"]}"#;
-    let plugins = Vec::from_iter((0..50).map(|_| serve_plugin(capabilities)));
-    // An Engine reports a legacy volume plugin once it has used it.
-    engine.docker(&["volume", "ls"]);
-    engine.join(&manager);
-    wait_status(&manager, "READY");
-    let node = engine_node(&manager).unwrap();
-    let node = manager.ctl(&["node", "inspect", node["id"].as_str().unwrap()]);
-    for (name, _) in &plugins {
-        assert!(node.contains(name), "{name} is not in {node}");
-    }
-    // The Engine reports several states for each task and then rejects it, without the cost of
-    // a container.
-    manager.ctl(&[
-        "service",
-        "create",
-        "--detach",
-        "--name=many",
-        "--replicas=1000",
-        "--restart-condition=none",
-        &format!(
-            "--constraint=engine.labels.com.example.99=={}",
-            "v".repeat(80)
-        ),
-        "--mount=type=bind,source=/nonexistent,target=/data",
-        IMAGE,
-        "true",
-    ]);
-    wait_for("all tasks are rejected", 10 * TIMEOUT, || {
-        let tasks = manager.ctl_json(&["service", "ps", "many"]);
-        let tasks = tasks.as_array().into_iter().flatten();
-        match tasks
-            .filter(|task| task.to_string().contains("does not exist"))
-            .count()
-        {
-            1000 => Ok(()),
-            count => Err(format!("{count} are")),
+mod slow {
+    use super::*;
+
+    #[test]
+    fn large_engine_stays_within_the_limits() {
+        if !engine_available() {
+            return;
         }
-    });
-    wait_status(&manager, "READY");
-    let log = manager.read_log().join("\n");
-    for text in ["truncated", "rate limit", "node is down"] {
-        assert!(!log.contains(text), "{log}");
+        let mut manager = Swarmd::start(&[]);
+        let mut engine = Engine::start();
+        let labels = (0..500).map(|number| format!("com.example.{number}={}", "v".repeat(80)));
+        let gpus = (0..256).map(|number| format!("NVIDIA-GPU=GPU-{number:036}"));
+        let config = serde_json::json!({
+            "labels": Vec::from_iter(labels),
+            "node-generic-resources": Vec::from_iter(gpus),
+        });
+        engine.reconfigure(&config.to_string());
+        let capabilities = r#"{"Implements":["VolumeDriver"]}"#;
+        let plugins = Vec::from_iter((0..50).map(|_| serve_plugin(capabilities)));
+        // An Engine reports a legacy volume plugin once it has used it.
+        engine.docker(&["volume", "ls"]);
+        engine.join(&manager);
+        wait_status(&manager, "READY");
+        let node = engine_node(&manager).unwrap();
+        let node = manager.ctl(&["node", "inspect", node["id"].as_str().unwrap()]);
+        for (name, _) in &plugins {
+            assert!(node.contains(name), "{name} is not in {node}");
+        }
+        // The Engine reports several states for each task and then rejects it, without the cost of
+        // a container.
+        manager.ctl(&[
+            "service",
+            "create",
+            "--detach",
+            "--name=many",
+            "--replicas=1000",
+            "--restart-condition=none",
+            &format!(
+                "--constraint=engine.labels.com.example.99=={}",
+                "v".repeat(80)
+            ),
+            "--mount=type=bind,source=/nonexistent,target=/data",
+            IMAGE,
+            "true",
+        ]);
+        wait_for("all tasks are rejected", 10 * TIMEOUT, || {
+            let tasks = manager.ctl_json(&["service", "ps", "many"]);
+            let tasks = tasks.as_array().into_iter().flatten();
+            match tasks
+                .filter(|task| task.to_string().contains("does not exist"))
+                .count()
+            {
+                1000 => Ok(()),
+                count => Err(format!("{count} are")),
+            }
+        });
+        wait_status(&manager, "READY");
+        let log = manager.read_log().join("\n");
+        for text in ["truncated", "rate limit", "node is down"] {
+            assert!(!log.contains(text), "{log}");
+        }
     }
 }

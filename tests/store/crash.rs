@@ -82,39 +82,6 @@ fn write_and_kill(dir: &Path) -> u64 {
 }
 
 #[test]
-fn every_acknowledged_entry_survives_a_kill() {
-    if let Some(dir) = std::env::var_os(CHILD_DIR_VARIABLE) {
-        return writing_child(Path::new(&dir));
-    }
-    let temp = tempfile::tempdir().expect("create a directory");
-    let mut acknowledged = 0;
-    for round in 0..scaled(20).max(3) {
-        let last_acknowledged = write_and_kill(temp.path());
-        assert!(
-            last_acknowledged > acknowledged,
-            "round {round}: {last_acknowledged} after {acknowledged}"
-        );
-        acknowledged = last_acknowledged;
-        let dir = StateDir::open(temp.path()).expect("open the directory");
-        let member = Member::open_with(dir, &ring(), &options());
-        assert!(member.stores.log.first_index() <= member.stores.applied.index + 1);
-        assert!(member.stores.applied.index <= member.stores.log.last_index());
-        assert!(member.store.applied() >= acknowledged, "round {round}");
-        let report = check_store(&member.store).expect("check the store");
-        assert!(report.is_clean(), "round {round}: {report:?}");
-        member.store.view(|view| {
-            // Every entry but the first creates a service.
-            for index in 2..=acknowledged {
-                let expected = service(index);
-                let stored = view.get::<Service>(&expected.id).expect("read the service");
-                assert_eq!(stored.as_deref(), Some(&expected), "round {round}");
-            }
-        });
-        assert_eq!(member.store.len(Table::Service), member.store.applied() - 1);
-    }
-}
-
-#[test]
 fn second_process_on_a_directory_is_rejected_at_once() {
     let temp = tempfile::tempdir().expect("create a directory");
     let dir = StateDir::open(temp.path()).expect("open the directory");
@@ -137,4 +104,41 @@ fn second_process_on_a_directory_is_rejected_at_once() {
     // Take the best of several runs, since the machine may be loaded.
     let fastest = (0..5).map(measure_rejection).min().expect("five timings");
     assert!(fastest < std::time::Duration::from_secs(1), "{fastest:?}");
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn every_acknowledged_entry_survives_a_kill() {
+        if let Some(dir) = std::env::var_os(CHILD_DIR_VARIABLE) {
+            return writing_child(Path::new(&dir));
+        }
+        let temp = tempfile::tempdir().expect("create a directory");
+        let mut acknowledged = 0;
+        for round in 0..scaled(20).max(3) {
+            let last_acknowledged = write_and_kill(temp.path());
+            assert!(
+                last_acknowledged > acknowledged,
+                "round {round}: {last_acknowledged} after {acknowledged}"
+            );
+            acknowledged = last_acknowledged;
+            let dir = StateDir::open(temp.path()).expect("open the directory");
+            let member = Member::open_with(dir, &ring(), &options());
+            assert!(member.stores.log.first_index() <= member.stores.applied.index + 1);
+            assert!(member.stores.applied.index <= member.stores.log.last_index());
+            assert!(member.store.applied() >= acknowledged, "round {round}");
+            let report = check_store(&member.store).expect("check the store");
+            assert!(report.is_clean(), "round {round}: {report:?}");
+            member.store.view(|view| {
+                // Every entry but the first creates a service.
+                for index in 2..=acknowledged {
+                    let expected = service(index);
+                    let stored = view.get::<Service>(&expected.id).expect("read the service");
+                    assert_eq!(stored.as_deref(), Some(&expected), "round {round}");
+                }
+            });
+            assert_eq!(member.store.len(Table::Service), member.store.applied() - 1);
+        }
+    }
 }

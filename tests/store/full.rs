@@ -113,43 +113,6 @@ fn child_that_fills_the_disk(disk: &Path) {
     std::process::abort();
 }
 
-#[test]
-fn crash_on_full_disk_loses_no_acknowledged_write() {
-    if let Some(disk) = std::env::var_os(CHILD_DISK_VARIABLE) {
-        return child_that_fills_the_disk(Path::new(&disk));
-    }
-    let temp = tempfile::tempdir().expect("a directory");
-    let Some(disk) = SmallDisk::mount(temp.path(), "96m") else {
-        return;
-    };
-    let path = temp.path().join("state");
-    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
-    open_member(&path, &ring).create_service();
-    for round in 0..scaled(200) {
-        let child = crate::child::rerun_test()
-            .env(CHILD_DISK_VARIABLE, temp.path())
-            .output()
-            .expect("a child");
-        let stdout = String::from_utf8_lossy(&child.stdout);
-        let indexes = stdout.lines().filter_map(|line| {
-            let (_, index) = line.split_once("acknowledged ")?;
-            index.trim().parse::<u64>().ok()
-        });
-        let acknowledged = indexes.max().expect("the child acknowledged no write");
-        disk.remove_filler();
-        let member = open_member(&path, &ring);
-        assert!(member.store.applied() >= acknowledged, "round {round}");
-        let report = check_store(&member.store).expect("check the store");
-        assert!(report.is_clean(), "round {round}: {report:?}");
-        // Every entry but the first creates a config.
-        assert_eq!(member.store.len(Table::Config), member.store.applied() - 1);
-        // Stop before the data itself fills the disk.
-        if member.store.len(Table::Config) > 1500 {
-            break;
-        }
-    }
-}
-
 /// Fills the disk in each phase of a data key rotation. The data must stay readable and a retry
 /// must finish.
 #[test]
@@ -338,4 +301,45 @@ fn log_accepts_appends_after_space_is_freed() {
     assert_eq!(next, last + 1);
     let entries = member.stores.log.entries(1, next + 1, u64::MAX);
     assert_eq!(entries.expect("entries").len() as u64, next);
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn crash_on_full_disk_loses_no_acknowledged_write() {
+        if let Some(disk) = std::env::var_os(CHILD_DISK_VARIABLE) {
+            return child_that_fills_the_disk(Path::new(&disk));
+        }
+        let temp = tempfile::tempdir().expect("a directory");
+        let Some(disk) = SmallDisk::mount(temp.path(), "96m") else {
+            return;
+        };
+        let path = temp.path().join("state");
+        let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
+        open_member(&path, &ring).create_service();
+        for round in 0..scaled(200) {
+            let child = crate::child::rerun_test()
+                .env(CHILD_DISK_VARIABLE, temp.path())
+                .output()
+                .expect("a child");
+            let stdout = String::from_utf8_lossy(&child.stdout);
+            let indexes = stdout.lines().filter_map(|line| {
+                let (_, index) = line.split_once("acknowledged ")?;
+                index.trim().parse::<u64>().ok()
+            });
+            let acknowledged = indexes.max().expect("the child acknowledged no write");
+            disk.remove_filler();
+            let member = open_member(&path, &ring);
+            assert!(member.store.applied() >= acknowledged, "round {round}");
+            let report = check_store(&member.store).expect("check the store");
+            assert!(report.is_clean(), "round {round}: {report:?}");
+            // Every entry but the first creates a config.
+            assert_eq!(member.store.len(Table::Config), member.store.applied() - 1);
+            // Stop before the data itself fills the disk.
+            if member.store.len(Table::Config) > 1500 {
+                break;
+            }
+        }
+    }
 }

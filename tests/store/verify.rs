@@ -101,47 +101,6 @@ fn intact_directory_verifies_every_part() {
     assert_eq!(read_files(temp.path()), before);
 }
 
-#[test]
-fn flipped_bit_in_any_file_is_found() {
-    let temp = tempfile::tempdir().expect("create temp dir");
-    let ring = create_member(temp.path());
-    let files = checksummed_files(temp.path());
-    let has_file = |extension: &str| {
-        files
-            .keys()
-            .any(|file| path_text(file).ends_with(extension))
-    };
-    assert!(has_file(".sst") && has_file(".log") && has_file(".raftlog"));
-    let mut rng = StdRng::seed_from_u64(7);
-    let mut flips_taken_for_torn_writes = 0;
-    let rounds = scaled(50);
-    for (file, used_bytes) in &files {
-        let content = fs::read(file).expect("read file");
-        for _ in 0..rounds {
-            let offset = rng.random_range(0..*used_bytes);
-            let mut corrupt = content.clone();
-            corrupt[offset] ^= 1 << rng.random_range(0..8);
-            fs::write(file, corrupt).expect("write file");
-            let location = format!("{}, offset {offset} of {used_bytes}", file.display());
-            match verify(temp.path(), &ring) {
-                Ok(report) if !report.is_clean() => {}
-                // A flip in a file's last write is indistinguishable from a torn write.
-                Ok(report) if !report.notes.is_empty() => flips_taken_for_torn_writes += 1,
-                Ok(report) => panic!("{location}: not found: {report:?}"),
-                Err(error) => assert!(error.contains("raft"), "{location}: {error}"),
-            }
-        }
-        fs::write(file, content).expect("write file");
-    }
-    let flips = files.len() as u64 * rounds;
-    // At most one flip in ten may pass as a torn write.
-    assert!(
-        flips_taken_for_torn_writes * 10 <= flips,
-        "{flips_taken_for_torn_writes} of {flips} flips were taken for torn writes"
-    );
-    assert!(verify(temp.path(), &ring).expect("verify").is_clean());
-}
-
 /// Unpatched, RocksDB 11.8 loops forever on this fault.
 #[test]
 fn manifest_record_with_the_type_of_a_recycled_log_is_found() {
@@ -266,4 +225,49 @@ fn row_stored_under_another_key_is_reported() {
         report.faults[0].reason.contains("the row of service"),
         "{report:?}"
     );
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn flipped_bit_in_any_file_is_found() {
+        let temp = tempfile::tempdir().expect("create temp dir");
+        let ring = create_member(temp.path());
+        let files = checksummed_files(temp.path());
+        let has_file = |extension: &str| {
+            files
+                .keys()
+                .any(|file| path_text(file).ends_with(extension))
+        };
+        assert!(has_file(".sst") && has_file(".log") && has_file(".raftlog"));
+        let mut rng = StdRng::seed_from_u64(7);
+        let mut flips_taken_for_torn_writes = 0;
+        let rounds = scaled(50);
+        for (file, used_bytes) in &files {
+            let content = fs::read(file).expect("read file");
+            for _ in 0..rounds {
+                let offset = rng.random_range(0..*used_bytes);
+                let mut corrupt = content.clone();
+                corrupt[offset] ^= 1 << rng.random_range(0..8);
+                fs::write(file, corrupt).expect("write file");
+                let location = format!("{}, offset {offset} of {used_bytes}", file.display());
+                match verify(temp.path(), &ring) {
+                    Ok(report) if !report.is_clean() => {}
+                    // A flip in a file's last write is indistinguishable from a torn write.
+                    Ok(report) if !report.notes.is_empty() => flips_taken_for_torn_writes += 1,
+                    Ok(report) => panic!("{location}: not found: {report:?}"),
+                    Err(error) => assert!(error.contains("raft"), "{location}: {error}"),
+                }
+            }
+            fs::write(file, content).expect("write file");
+        }
+        let flips = files.len() as u64 * rounds;
+        // At most one flip in ten may pass as a torn write.
+        assert!(
+            flips_taken_for_torn_writes * 10 <= flips,
+            "{flips_taken_for_torn_writes} of {flips} flips were taken for torn writes"
+        );
+        assert!(verify(temp.path(), &ring).expect("verify").is_clean());
+    }
 }

@@ -36,26 +36,6 @@ fn time_per_parser() -> Duration {
     Duration::from_secs(crate::scale::scaled(60) as u64)
 }
 
-#[test]
-fn parsers_survive_arbitrary_input() {
-    let parsers: [fn(); 5] = [
-        certificates_in_pem,
-        certificate_requests,
-        join_tokens,
-        node_key_files,
-        metadata_of_forwarded_calls,
-    ];
-    std::thread::scope(|scope| {
-        for parser in parsers {
-            scope.spawn(move || {
-                // On Linux this affects only the calling thread.
-                let _ = rustix::process::nice(19);
-                parser();
-            });
-        }
-    });
-}
-
 /// A mutation of a seed.
 #[derive(Clone, Debug)]
 enum Edit {
@@ -308,4 +288,28 @@ fn metadata_of_forwarded_calls() {
         forwarded::strip_metadata(&mut headers);
         assert_eq!(forwarded::read(&headers), None);
     });
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn parsers_survive_arbitrary_input() {
+        let parsers: [fn(); 5] = [
+            certificates_in_pem,
+            certificate_requests,
+            join_tokens,
+            node_key_files,
+            metadata_of_forwarded_calls,
+        ];
+        std::thread::scope(|scope| {
+            for parser in parsers {
+                scope.spawn(move || {
+                    // On Linux this affects only the calling thread.
+                    let _ = rustix::process::nice(19);
+                    parser();
+                });
+            }
+        });
+    }
 }

@@ -196,14 +196,18 @@ fn run_chaos(members: u64, unscaled_fault_count: usize, seed: u64) {
     group.stop();
 }
 
-#[test]
-fn three_members_under_random_faults() {
-    let (fault_count, seed) = (160, 1);
-    run_chaos(3, fault_count, seed);
-}
+mod counted {
+    use super::*;
 
-#[test]
-fn five_members_under_random_faults() {
-    let (fault_count, seed) = (120, 2);
-    run_chaos(5, fault_count, seed);
+    #[test]
+    fn three_members_under_random_faults() {
+        let (fault_count, seed) = (160, 1);
+        run_chaos(3, fault_count, seed);
+    }
+
+    #[test]
+    fn five_members_under_random_faults() {
+        let (fault_count, seed) = (120, 2);
+        run_chaos(5, fault_count, seed);
+    }
 }

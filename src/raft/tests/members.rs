@@ -160,28 +160,6 @@ fn learner_is_promoted_after_catching_up() {
     group.stop();
 }
 
-#[test]
-fn repeated_transfers_lose_no_write() {
-    let group = FaultyGroup::new(3, /* seed */ 6);
-    let mut acknowledged = Vec::new();
-    let leader_changes = || LEADER_CHANGES.as_ref().unwrap().get();
-    let (before, rounds) = (leader_changes(), scaled(500));
-    for round in 0..rounds {
-        let (leader, term, _) = group.wait_for_leader(|_| true);
-        let old_leader_id = leader.raft_id();
-        let started = std::time::Instant::now();
-        acknowledged.push(group.write(&format!("{round}")).0);
-        assert!(started.elapsed() < Duration::from_secs(3), "round {round}");
-        block_on(leader.transfer_leadership()).unwrap();
-        let (_, next_term, _) = group.wait_for_leader(|id| id != old_leader_id);
-        assert!(next_term > term);
-    }
-    // Only a lower bound, because other tests in this process also increment the counter.
-    assert!(leader_changes() - before >= u64::from(rounds));
-    group.check_history(&acknowledged);
-    group.stop();
-}
-
 /// A leader that is demoted during its shutdown gets two transfer requests.
 #[test]
 fn concurrent_transfer_requests_all_succeed() {
@@ -250,4 +228,30 @@ fn new_learner_has_acknowledged_nothing() {
     };
     assert_eq!((learner.match_index, learner.max_acked_index), (0, 0));
     node.stop();
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn repeated_transfers_lose_no_write() {
+        let group = FaultyGroup::new(3, /* seed */ 6);
+        let mut acknowledged = Vec::new();
+        let leader_changes = || LEADER_CHANGES.as_ref().unwrap().get();
+        let (before, rounds) = (leader_changes(), scaled(500));
+        for round in 0..rounds {
+            let (leader, term, _) = group.wait_for_leader(|_| true);
+            let old_leader_id = leader.raft_id();
+            let started = std::time::Instant::now();
+            acknowledged.push(group.write(&format!("{round}")).0);
+            assert!(started.elapsed() < Duration::from_secs(3), "round {round}");
+            block_on(leader.transfer_leadership()).unwrap();
+            let (_, next_term, _) = group.wait_for_leader(|id| id != old_leader_id);
+            assert!(next_term > term);
+        }
+        // Only a lower bound, because other tests in this process also increment the counter.
+        assert!(leader_changes() - before >= u64::from(rounds));
+        group.check_history(&acknowledged);
+        group.stop();
+    }
 }

@@ -192,141 +192,6 @@ fn bytes_on_disk(path: &Path) -> u64 {
     sizes.sum()
 }
 
-/// A thousand objects updated a million times use at most three times their size plus 256 MiB. A
-/// scaled-down run shrinks the raft log's and RocksDB's size limits, and the 256 MiB, in
-/// proportion.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_state_directory_stays_small() {
-    const OBJECTS: u32 = 1000;
-    const UPDATES: usize = 1_000_000;
-    const ALLOWANCE_BYTES: u64 = 256 << 20;
-    let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
-    let mut options = RaftStoreOptions::default();
-    options.log.file_bytes = scale(options.log.file_bytes);
-    options.log.purge_bytes = scale(options.log.purge_bytes);
-    options.db.write_buffer_bytes = scale(options.db.write_buffer_bytes as u64) as usize;
-    options.db.wal_bytes = scale(options.db.wal_bytes);
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::start_with(dir.path(), &options, |config| {
-        config.log_bytes_max = scale(config.log_bytes_max);
-    });
-    manager.wait_until_leader().await;
-    let mut batch = manager.store.batch();
-    // Incompressible data.
-    let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
-    let object = |number: u32| ConfigObject {
-        id: format!("{number:025}"),
-        spec: Some(ConfigSpec {
-            annotations: Some(Annotations {
-                name: format!("config-{number}"),
-                ..Default::default()
-            }),
-            data: noise[rand::random_range(0..noise.len() - 600)..][..600].to_vec(),
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
-    for number in 0..OBJECTS {
-        let new = object(number);
-        let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
-        created.await.unwrap();
-    }
-    let started = Instant::now();
-    for number in 0..scaled(UPDATES) {
-        let mut changed = object(number % OBJECTS);
-        let updated = batch.update::<_, StoreError>(|tx| {
-            let stored = tx.get::<ConfigObject>(&changed.id)?;
-            changed.meta = stored.and_then(|stored| stored.meta);
-            tx.update(changed).map(drop)
-        });
-        updated.await.unwrap();
-    }
-    batch.commit().await.unwrap();
-    let elapsed = started.elapsed();
-    manager.stop().await;
-    let live_bytes = u64::from(OBJECTS) * object(0).encoded_len() as u64;
-    let (used_bytes, allowed_bytes) = (
-        bytes_on_disk(dir.path()),
-        3 * live_bytes + scale(ALLOWANCE_BYTES),
-    );
-    let log_and_db_bytes =
-        ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
-    println!(
-        "{used_bytes} bytes of {allowed_bytes} allowed, {live_bytes} live; updates took {elapsed:?}"
-    );
-    assert!(
-        used_bytes <= allowed_bytes,
-        "{used_bytes} bytes, {allowed_bytes} allowed: {log_and_db_bytes:?}"
-    );
-}
-
-/// History reads that race with compaction and purging return correct entries or `Compacted`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn history_reads_race_safely_with_purges() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut options = RaftStoreOptions::default();
-    (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
-    let manager = Arc::new(Manager::start_with(dir.path(), &options, |_| {}));
-    manager.wait_until_leader().await;
-    let cluster = Cluster {
-        id: "cluster".into(),
-        spec: Some(ClusterSpec {
-            annotations: Some(Annotations {
-                name: "default".into(),
-                ..Default::default()
-            }),
-            raft: Some(RaftConfig {
-                snapshot_interval: 50,
-                log_entries_for_slow_followers: 100,
-                ..Default::default()
-            }),
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
-    let created = manager
-        .store
-        .update::<_, StoreError>(|tx| tx.create(cluster));
-    created.await.unwrap();
-    let should_stop = Arc::new(AtomicBool::new(false));
-    let reader = {
-        let (manager, should_stop) = (manager.clone(), should_stop.clone());
-        std::thread::spawn(move || {
-            let (mut successful_reads, mut compacted_reads) = (0, 0);
-            while !should_stop.load(Ordering::Relaxed) {
-                let to = manager.store.applied();
-                // The log holds 100 to 150 entries, so some reads reach those being compacted.
-                let from = to.saturating_sub(rand::rng().random_range(1..160));
-                match manager.member.changes_between(from, to) {
-                    Ok(changes) => {
-                        successful_reads += 1;
-                        let indexes = changes.iter().map(|(index, _)| *index);
-                        // The first two entries, written at bootstrap and election, change no
-                        // objects.
-                        assert!(indexes.eq(from.max(2) + 1..=to), "{from} to {to}");
-                    }
-                    Err(HistoryError::Compacted) => compacted_reads += 1,
-                    Err(error) => panic!("{error}"),
-                }
-            }
-            (successful_reads, compacted_reads)
-        })
-    };
-    let names = (0..scaled(30_000)).map(|number| format!("c{number}"));
-    futures::stream::iter(names)
-        .for_each_concurrent(4, |name| {
-            let manager = &manager;
-            async move { manager.create(&name).await.unwrap() }
-        })
-        .await;
-    should_stop.store(true, Ordering::Relaxed);
-    let (successful_reads, compacted_reads) = reader.join().unwrap();
-    println!("{successful_reads} times read, {compacted_reads} times already compacted");
-    assert!(successful_reads > 0);
-    assert!(manager.member.status().first > 1, "nothing was compacted");
-    manager.member.stop().await.unwrap();
-}
-
 /// Returns each thread's name, current system call and its first argument.
 fn sample_threads() -> Vec<(String, u64, u64)> {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
@@ -340,63 +205,6 @@ fn sample_threads() -> Vec<(String, u64, u64)> {
         Some((name.trim().to_owned(), number, argument))
     });
     samples.collect()
-}
-
-#[cfg(all(target_arch = "x86_64", target_os = "linux"))]
-#[test]
-fn no_tokio_worker_waits_for_the_disk() {
-    const WRITES: [u64; 4] = [1, 18, 20, 296]; // write, pwrite64, writev, pwritev
-    const SYNCS: [u64; 3] = [74, 75, 277]; // fsync, fdatasync, sync_file_range
-    let dir = tempfile::tempdir().unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .thread_name("worker")
-        .enable_all()
-        .build()
-        .unwrap();
-    let manager = Arc::new(Manager::start(dir.path()));
-    runtime.block_on(manager.wait_until_leader());
-    let should_stop = Arc::new(AtomicBool::new(false));
-    let writers = (0..16).map(|writer| {
-        let (manager, should_stop) = (manager.clone(), should_stop.clone());
-        runtime.spawn(async move {
-            for number in 0.. {
-                if should_stop.load(Ordering::Relaxed) {
-                    break;
-                }
-                manager
-                    .create(&format!("w{writer}-{number}"))
-                    .await
-                    .unwrap();
-            }
-        })
-    });
-    let writers: Vec<_> = writers.collect();
-    let until = Instant::now() + Duration::from_secs(scaled(10) as u64);
-    let (mut raft_syncs, mut worker_disk_calls) = (0, Vec::new());
-    // On a busy machine, the first sample of a sync may take longer.
-    let deadline = until + Duration::from_secs(60);
-    while Instant::now() < if raft_syncs > 0 { until } else { deadline } {
-        for (name, call, argument) in sample_threads() {
-            raft_syncs += u32::from(name == "raft" && SYNCS.contains(&call));
-            let target = || std::fs::read_link(format!("/proc/self/fd/{argument}"));
-            let is_disk_call = SYNCS.contains(&call)
-                || (WRITES.contains(&call)
-                    && target().is_ok_and(|target| target.starts_with(dir.path())));
-            if name == "worker" && is_disk_call {
-                worker_disk_calls.push((name, call));
-            }
-        }
-    }
-    should_stop.store(true, Ordering::Relaxed);
-    runtime.block_on(async {
-        for writer in writers {
-            writer.await.unwrap();
-        }
-    });
-    assert!(raft_syncs > 0, "no raft sync was sampled");
-    assert_eq!(worker_disk_calls, []);
-    block_on(manager.member.stop()).unwrap();
 }
 
 /// The environment variable that holds the child process's state directory.
@@ -441,43 +249,6 @@ fn spawn_child(dir: &Path, round: usize) -> Child {
         .unwrap()
 }
 
-#[test]
-fn acknowledged_writes_survive_sigkill() {
-    if let Some(dir) = std::env::var_os(CHILD_DIR) {
-        return child_that_writes_until_it_is_killed(Path::new(&dir));
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let mut acknowledged = Vec::new();
-    for round in 0..scaled(20).max(3) {
-        let mut child = spawn_child(dir.path(), round);
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        // One round in three kills the child as soon as it reports that it is ready.
-        let kill_after = match round % 3 {
-            0 => 0,
-            _ => rand::rng().random_range(1..CHILD_ENTRIES / 4),
-        };
-        let mut acknowledged_count = 0;
-        for line in lines.by_ref() {
-            let Ok(line) = line else { break };
-            if let Some(name) = line.strip_prefix("ok ") {
-                acknowledged.push(name.to_owned());
-                acknowledged_count += 1;
-            }
-            if (line == "ready" || acknowledged_count > 0) && acknowledged_count >= kill_after {
-                break;
-            }
-        }
-        child.kill().unwrap();
-        // Include the output written just before the kill.
-        let rest = lines.map_while(Result::ok);
-        let names = rest.filter_map(|line| line.strip_prefix("ok ").map(str::to_owned));
-        acknowledged.extend(names);
-        child.wait().unwrap();
-        check_after_kill(dir.path(), &acknowledged);
-    }
-    println!("{} acknowledged writes, all present", acknowledged.len());
-}
-
 fn check_after_kill(dir: &Path, acknowledged: &[String]) {
     block_on(async {
         let manager = Manager::start(dir);
@@ -516,4 +287,237 @@ fn writes_resume_after_a_full_disk() {
         manager.stop().await;
     });
     scenario.teardown();
+}
+
+mod counted {
+    use super::*;
+
+    /// A thousand objects updated a million times use at most three times their size plus 256 MiB. A
+    /// scaled-down run shrinks the raft log's and RocksDB's size limits, and the 256 MiB, in
+    /// proportion.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_state_directory_stays_small() {
+        const OBJECTS: u32 = 1000;
+        const UPDATES: usize = 1_000_000;
+        const ALLOWANCE_BYTES: u64 = 256 << 20;
+        let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
+        let mut options = RaftStoreOptions::default();
+        options.log.file_bytes = scale(options.log.file_bytes);
+        options.log.purge_bytes = scale(options.log.purge_bytes);
+        options.db.write_buffer_bytes = scale(options.db.write_buffer_bytes as u64) as usize;
+        options.db.wal_bytes = scale(options.db.wal_bytes);
+        let dir = tempfile::tempdir().unwrap();
+        let manager = Manager::start_with(dir.path(), &options, |config| {
+            config.log_bytes_max = scale(config.log_bytes_max);
+        });
+        manager.wait_until_leader().await;
+        let mut batch = manager.store.batch();
+        // Incompressible data.
+        let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
+        let object = |number: u32| ConfigObject {
+            id: format!("{number:025}"),
+            spec: Some(ConfigSpec {
+                annotations: Some(Annotations {
+                    name: format!("config-{number}"),
+                    ..Default::default()
+                }),
+                data: noise[rand::random_range(0..noise.len() - 600)..][..600].to_vec(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        for number in 0..OBJECTS {
+            let new = object(number);
+            let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
+            created.await.unwrap();
+        }
+        let started = Instant::now();
+        for number in 0..scaled(UPDATES) {
+            let mut changed = object(number % OBJECTS);
+            let updated = batch.update::<_, StoreError>(|tx| {
+                let stored = tx.get::<ConfigObject>(&changed.id)?;
+                changed.meta = stored.and_then(|stored| stored.meta);
+                tx.update(changed).map(drop)
+            });
+            updated.await.unwrap();
+        }
+        batch.commit().await.unwrap();
+        let elapsed = started.elapsed();
+        manager.stop().await;
+        let live_bytes = u64::from(OBJECTS) * object(0).encoded_len() as u64;
+        let (used_bytes, allowed_bytes) = (
+            bytes_on_disk(dir.path()),
+            3 * live_bytes + scale(ALLOWANCE_BYTES),
+        );
+        let log_and_db_bytes =
+            ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
+        println!(
+            "{used_bytes} bytes of {allowed_bytes} allowed, {live_bytes} live; updates took {elapsed:?}"
+        );
+        assert!(
+            used_bytes <= allowed_bytes,
+            "{used_bytes} bytes, {allowed_bytes} allowed: {log_and_db_bytes:?}"
+        );
+    }
+
+    /// History reads that race with compaction and purging return correct entries or `Compacted`.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn history_reads_race_safely_with_purges() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = RaftStoreOptions::default();
+        (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
+        let manager = Arc::new(Manager::start_with(dir.path(), &options, |_| {}));
+        manager.wait_until_leader().await;
+        let cluster = Cluster {
+            id: "cluster".into(),
+            spec: Some(ClusterSpec {
+                annotations: Some(Annotations {
+                    name: "default".into(),
+                    ..Default::default()
+                }),
+                raft: Some(RaftConfig {
+                    snapshot_interval: 50,
+                    log_entries_for_slow_followers: 100,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let created = manager
+            .store
+            .update::<_, StoreError>(|tx| tx.create(cluster));
+        created.await.unwrap();
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let reader = {
+            let (manager, should_stop) = (manager.clone(), should_stop.clone());
+            std::thread::spawn(move || {
+                let (mut successful_reads, mut compacted_reads) = (0, 0);
+                while !should_stop.load(Ordering::Relaxed) {
+                    let to = manager.store.applied();
+                    // The log holds 100 to 150 entries, so some reads reach those being compacted.
+                    let from = to.saturating_sub(rand::rng().random_range(1..160));
+                    match manager.member.changes_between(from, to) {
+                        Ok(changes) => {
+                            successful_reads += 1;
+                            let indexes = changes.iter().map(|(index, _)| *index);
+                            // The first two entries, written at bootstrap and election, change no
+                            // objects.
+                            assert!(indexes.eq(from.max(2) + 1..=to), "{from} to {to}");
+                        }
+                        Err(HistoryError::Compacted) => compacted_reads += 1,
+                        Err(error) => panic!("{error}"),
+                    }
+                }
+                (successful_reads, compacted_reads)
+            })
+        };
+        let names = (0..scaled(30_000)).map(|number| format!("c{number}"));
+        futures::stream::iter(names)
+            .for_each_concurrent(4, |name| {
+                let manager = &manager;
+                async move { manager.create(&name).await.unwrap() }
+            })
+            .await;
+        should_stop.store(true, Ordering::Relaxed);
+        let (successful_reads, compacted_reads) = reader.join().unwrap();
+        println!("{successful_reads} times read, {compacted_reads} times already compacted");
+        assert!(successful_reads > 0);
+        assert!(manager.member.status().first > 1, "nothing was compacted");
+        manager.member.stop().await.unwrap();
+    }
+
+    #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
+    #[test]
+    fn no_tokio_worker_waits_for_the_disk() {
+        const WRITES: [u64; 4] = [1, 18, 20, 296]; // write, pwrite64, writev, pwritev
+        const SYNCS: [u64; 3] = [74, 75, 277]; // fsync, fdatasync, sync_file_range
+        let dir = tempfile::tempdir().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .thread_name("worker")
+            .enable_all()
+            .build()
+            .unwrap();
+        let manager = Arc::new(Manager::start(dir.path()));
+        runtime.block_on(manager.wait_until_leader());
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let writers = (0..16).map(|writer| {
+            let (manager, should_stop) = (manager.clone(), should_stop.clone());
+            runtime.spawn(async move {
+                for number in 0.. {
+                    if should_stop.load(Ordering::Relaxed) {
+                        break;
+                    }
+                    manager
+                        .create(&format!("w{writer}-{number}"))
+                        .await
+                        .unwrap();
+                }
+            })
+        });
+        let writers: Vec<_> = writers.collect();
+        let until = Instant::now() + Duration::from_secs(scaled(10) as u64);
+        let (mut raft_syncs, mut worker_disk_calls) = (0, Vec::new());
+        // On a busy machine, the first sample of a sync may take longer.
+        let deadline = until + Duration::from_secs(60);
+        while Instant::now() < if raft_syncs > 0 { until } else { deadline } {
+            for (name, call, argument) in sample_threads() {
+                raft_syncs += u32::from(name == "raft" && SYNCS.contains(&call));
+                let target = || std::fs::read_link(format!("/proc/self/fd/{argument}"));
+                let is_disk_call = SYNCS.contains(&call)
+                    || (WRITES.contains(&call)
+                        && target().is_ok_and(|target| target.starts_with(dir.path())));
+                if name == "worker" && is_disk_call {
+                    worker_disk_calls.push((name, call));
+                }
+            }
+        }
+        should_stop.store(true, Ordering::Relaxed);
+        runtime.block_on(async {
+            for writer in writers {
+                writer.await.unwrap();
+            }
+        });
+        assert!(raft_syncs > 0, "no raft sync was sampled");
+        assert_eq!(worker_disk_calls, []);
+        block_on(manager.member.stop()).unwrap();
+    }
+
+    #[test]
+    fn acknowledged_writes_survive_sigkill() {
+        if let Some(dir) = std::env::var_os(CHILD_DIR) {
+            return child_that_writes_until_it_is_killed(Path::new(&dir));
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let mut acknowledged = Vec::new();
+        for round in 0..scaled(20).max(3) {
+            let mut child = spawn_child(dir.path(), round);
+            let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+            // One round in three kills the child as soon as it reports that it is ready.
+            let kill_after = match round % 3 {
+                0 => 0,
+                _ => rand::rng().random_range(1..CHILD_ENTRIES / 4),
+            };
+            let mut acknowledged_count = 0;
+            for line in lines.by_ref() {
+                let Ok(line) = line else { break };
+                if let Some(name) = line.strip_prefix("ok ") {
+                    acknowledged.push(name.to_owned());
+                    acknowledged_count += 1;
+                }
+                if (line == "ready" || acknowledged_count > 0) && acknowledged_count >= kill_after {
+                    break;
+                }
+            }
+            child.kill().unwrap();
+            // Include the output written just before the kill.
+            let rest = lines.map_while(Result::ok);
+            let names = rest.filter_map(|line| line.strip_prefix("ok ").map(str::to_owned));
+            acknowledged.extend(names);
+            child.wait().unwrap();
+            check_after_kill(dir.path(), &acknowledged);
+        }
+        println!("{} acknowledged writes, all present", acknowledged.len());
+    }
 }

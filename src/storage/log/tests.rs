@@ -335,42 +335,6 @@ fn read_limit_uses_uncompressed_size() {
 }
 
 #[test]
-fn purging_bounds_the_directory() {
-    let mut fixture = Fixture::new();
-    // Smaller than the defaults, because these entries are far smaller than real ones.
-    fixture.options.log = LogOptions {
-        file_bytes: 1 << 20,
-        purge_bytes: 4 << 20,
-    };
-    let mut log = fixture.log_with_entries(1);
-    let total = scaled(1_000_000) as u64;
-    // Twice `purge_bytes`, because the log keeps growing between purges.
-    let bound = 8 << 20;
-    let mut next = 2;
-    while next < total {
-        log.append(&entries(next..next + 500, 1), None).unwrap();
-        next += 500;
-        // Every 10,000 entries; `next` starts at 2.
-        if next % 10_000 == 2 {
-            log.compact(next - 500).unwrap();
-            log.purge().unwrap();
-        }
-        assert!(
-            log.size_bytes() < bound,
-            "{} bytes at entry {next}",
-            log.size_bytes()
-        );
-    }
-    let compacted = log.last_compacted();
-    drop(log);
-    fixture.set_applied(compacted.index, compacted.term);
-    let log = fixture.open();
-    assert_eq!(log.last_compacted(), compacted);
-    assert_eq!(log.last_index(), next - 1);
-    assert_eq!(log.identity(), Some(&identity()));
-}
-
-#[test]
 fn purge_without_compaction_does_not_rewrite() {
     let mut fixture = Fixture::new();
     fixture.options.log = LogOptions {
@@ -400,39 +364,6 @@ fn resident_bytes() -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));
     kib.unwrap().parse::<u64>().unwrap() << 10
-}
-
-/// Per-entry overhead must stay small even when entries carry almost no data.
-#[test]
-fn tiny_entries_need_little_memory() {
-    let total = scaled(2_000_000) as u64;
-    let allowed_bytes = scaled(300) as u64 * (1 << 20);
-    let fixture = Fixture::new();
-    let mut log = fixture.log_with_entries(1);
-    let before = resident_bytes();
-    let tiny = |index| Entry {
-        index,
-        term: 1,
-        data: vec![1].into(),
-        ..Entry::default()
-    };
-    for first in (2..total).step_by(1000) {
-        let run: Vec<Entry> = (first..first + 1000).map(tiny).collect();
-        log.append(&run, None).unwrap();
-    }
-    let growth = resident_bytes().saturating_sub(before);
-    println!("{total} entries take {} KiB of memory", growth >> 10);
-    assert!(
-        growth < allowed_bytes,
-        "{growth} bytes, {allowed_bytes} allowed"
-    );
-    // The entries that a compaction keeps are still readable.
-    let last = log.last_index();
-    log.compact(last - 500).unwrap();
-    assert_eq!(
-        log.entries(last - 499, last + 1, u64::MAX).unwrap().len(),
-        500
-    );
 }
 
 #[cfg(feature = "failpoints")]
@@ -492,5 +423,78 @@ fn logs_with_the_same_layout_return_their_own_entries() {
             .unwrap();
         assert_eq!(log.term(1).unwrap(), term);
         assert_eq!(log.entries(1, 3, u64::MAX).unwrap(), entries(1..=2, term));
+    }
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn purging_bounds_the_directory() {
+        let mut fixture = Fixture::new();
+        // Smaller than the defaults, because these entries are far smaller than real ones.
+        fixture.options.log = LogOptions {
+            file_bytes: 1 << 20,
+            purge_bytes: 4 << 20,
+        };
+        let mut log = fixture.log_with_entries(1);
+        let total = scaled(1_000_000) as u64;
+        // Twice `purge_bytes`, because the log keeps growing between purges.
+        let bound = 8 << 20;
+        let mut next = 2;
+        while next < total {
+            log.append(&entries(next..next + 500, 1), None).unwrap();
+            next += 500;
+            // Every 10,000 entries; `next` starts at 2.
+            if next % 10_000 == 2 {
+                log.compact(next - 500).unwrap();
+                log.purge().unwrap();
+            }
+            assert!(
+                log.size_bytes() < bound,
+                "{} bytes at entry {next}",
+                log.size_bytes()
+            );
+        }
+        let compacted = log.last_compacted();
+        drop(log);
+        fixture.set_applied(compacted.index, compacted.term);
+        let log = fixture.open();
+        assert_eq!(log.last_compacted(), compacted);
+        assert_eq!(log.last_index(), next - 1);
+        assert_eq!(log.identity(), Some(&identity()));
+    }
+
+    /// Per-entry overhead must stay small even when entries carry almost no data.
+    #[test]
+    fn tiny_entries_need_little_memory() {
+        let total = scaled(2_000_000) as u64;
+        let allowed_bytes = scaled(300) as u64 * (1 << 20);
+        let fixture = Fixture::new();
+        let mut log = fixture.log_with_entries(1);
+        let before = resident_bytes();
+        let tiny = |index| Entry {
+            index,
+            term: 1,
+            data: vec![1].into(),
+            ..Entry::default()
+        };
+        for first in (2..total).step_by(1000) {
+            let run: Vec<Entry> = (first..first + 1000).map(tiny).collect();
+            log.append(&run, None).unwrap();
+        }
+        let growth = resident_bytes().saturating_sub(before);
+        println!("{total} entries take {} KiB of memory", growth >> 10);
+        assert!(
+            growth < allowed_bytes,
+            "{growth} bytes, {allowed_bytes} allowed"
+        );
+        // The entries that a compaction keeps are still readable.
+        let last = log.last_index();
+        log.compact(last - 500).unwrap();
+        assert_eq!(
+            log.entries(last - 499, last + 1, u64::MAX).unwrap().len(),
+            500
+        );
     }
 }

@@ -91,26 +91,6 @@ async fn swapped_rows_are_reported() {
     assert!(events.try_recv().unwrap().is_none());
 }
 
-#[tokio::test]
-async fn any_modified_byte_is_detected() {
-    let row_len = {
-        let store = TestStore::new();
-        create(&store, service("a", "name-a")).await;
-        row(&store, "a").len()
-    };
-    // Test about `scaled(100) as u64` evenly spaced offsets.
-    for offset in (0..row_len).step_by((row_len / scaled(100)).max(1)) {
-        let store = corrupted_store(|store| {
-            let mut sealed = row(store, "a");
-            let offset = offset.min(sealed.len() - 1);
-            sealed[offset] ^= 0x10;
-            put_row(store, "a", &sealed);
-        })
-        .await;
-        assert_unreadable(&store, "a");
-    }
-}
-
 /// A key file in memory.
 struct MemoryKeys(DekRing);
 
@@ -171,4 +151,28 @@ async fn view_that_outlives_its_data_key_is_not_corruption() {
     }
     assert!(old_view.get::<Service>("a").is_err());
     assert_eq!(store.db().corruption(), None);
+}
+
+mod counted {
+    use super::*;
+
+    #[tokio::test]
+    async fn any_modified_byte_is_detected() {
+        let row_len = {
+            let store = TestStore::new();
+            create(&store, service("a", "name-a")).await;
+            row(&store, "a").len()
+        };
+        // Test about `scaled(100) as u64` evenly spaced offsets.
+        for offset in (0..row_len).step_by((row_len / scaled(100)).max(1)) {
+            let store = corrupted_store(|store| {
+                let mut sealed = row(store, "a");
+                let offset = offset.min(sealed.len() - 1);
+                sealed[offset] ^= 0x10;
+                put_row(store, "a", &sealed);
+            })
+            .await;
+            assert_unreadable(&store, "a");
+        }
+    }
 }

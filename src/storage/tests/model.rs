@@ -282,9 +282,13 @@ async fn run_seed(seed: u64, transactions: u64) {
     }
 }
 
-#[tokio::test]
-async fn random_transactions_agree_with_a_plain_map() {
-    for seed in 0..scaled(200) as u64 {
-        run_seed(seed, /* transactions per writer */ 40).await;
+mod counted {
+    use super::*;
+
+    #[tokio::test]
+    async fn random_transactions_agree_with_a_plain_map() {
+        for seed in 0..scaled(200) as u64 {
+            run_seed(seed, /* transactions per writer */ 40).await;
+        }
     }
 }

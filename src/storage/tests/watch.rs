@@ -32,75 +32,6 @@ async fn create_node_and_service(store: &Store, number: usize) {
     created.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn view_plus_events_equals_final_state() {
-    let store = TestStore::new();
-    let transactions = scaled(10_000) as u64;
-    let writer = tokio::spawn({
-        let store = store.store();
-        async move {
-            for number in 0..transactions {
-                // Cycle through 97 tasks, so that each is created, updated and deleted repeatedly.
-                let id = format!("{:03}", number % 97);
-                let changed =
-                    store.update::<_, StoreError>(|tx| match (tx.get::<Task>(&id)?, number % 5) {
-                        (None, _) => tx.create(task(&id, "s", number)).map(drop),
-                        (Some(_), 0) => tx.delete::<Task>(&id),
-                        (Some(old), _) => {
-                            let slot = number;
-                            tx.update(Task {
-                                slot,
-                                ..(*old).clone()
-                            })
-                            .map(drop)
-                        }
-                    });
-                changed.await.unwrap();
-            }
-        }
-    });
-    // Subscribe at various points while the writer runs.
-    let mut subscribers = Vec::new();
-    while !writer.is_finished() && subscribers.len() < 50 {
-        let (state, events) = store.view_and_watch(&[Interest::Table(Table::Task)], |tx| {
-            let tasks = tx.find::<Task>(By::All).unwrap().into_iter();
-            let tasks: BTreeMap<_, _> = tasks.map(|task| (task.id.clone(), task)).collect();
-            (tx.applied(), tasks)
-        });
-        subscribers.push((state, events));
-        for _ in 0..20 {
-            tokio::task::yield_now().await;
-        }
-    }
-    writer.await.unwrap();
-    let tasks = store.view(|tx| tx.find::<Task>(By::All)).unwrap();
-    let expected: BTreeMap<_, _> = tasks
-        .into_iter()
-        .map(|task| (task.id.clone(), task))
-        .collect();
-    for ((view_index, mut state), mut events) in subscribers {
-        let mut last = view_index;
-        while let Some(batch) = events.try_recv().unwrap() {
-            assert!(batch.index > last, "{} after {last}", batch.index);
-            last = batch.index;
-            for change in &batch.changes {
-                let AnyObject::Task(task) = &change.object else {
-                    panic!("expected a task change");
-                };
-                let before = match change.action {
-                    Action::Remove => state.remove(&task.id),
-                    _ => state.insert(task.id.clone(), task.clone()),
-                };
-                assert_eq!(before.is_some(), change.action != Action::Create);
-                if change.action == Action::Update {
-                    assert_eq!(change.old::<Task>(), before.as_ref());
-                }
-            }
-        }
-        assert_eq!(state, expected);
-    }
-}
-
 #[tokio::test]
 async fn resumed_watch_replays_then_goes_live() {
     let store = TestStore::new();
@@ -248,4 +179,78 @@ async fn only_the_slow_subscriber_lags() {
     let new_node = create(&store, node("n", "host")).await;
     let batch = node_events.recv().await.unwrap();
     assert_eq!(batch.changes[0].get::<Node>(), Some(&Arc::clone(&new_node)));
+}
+
+mod counted {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn view_plus_events_equals_final_state() {
+        let store = TestStore::new();
+        let transactions = scaled(10_000) as u64;
+        let writer = tokio::spawn({
+            let store = store.store();
+            async move {
+                for number in 0..transactions {
+                    // Cycle through 97 tasks, so that each is created, updated and deleted repeatedly.
+                    let id = format!("{:03}", number % 97);
+                    let changed = store.update::<_, StoreError>(|tx| {
+                        match (tx.get::<Task>(&id)?, number % 5) {
+                            (None, _) => tx.create(task(&id, "s", number)).map(drop),
+                            (Some(_), 0) => tx.delete::<Task>(&id),
+                            (Some(old), _) => {
+                                let slot = number;
+                                tx.update(Task {
+                                    slot,
+                                    ..(*old).clone()
+                                })
+                                .map(drop)
+                            }
+                        }
+                    });
+                    changed.await.unwrap();
+                }
+            }
+        });
+        // Subscribe at various points while the writer runs.
+        let mut subscribers = Vec::new();
+        while !writer.is_finished() && subscribers.len() < 50 {
+            let (state, events) = store.view_and_watch(&[Interest::Table(Table::Task)], |tx| {
+                let tasks = tx.find::<Task>(By::All).unwrap().into_iter();
+                let tasks: BTreeMap<_, _> = tasks.map(|task| (task.id.clone(), task)).collect();
+                (tx.applied(), tasks)
+            });
+            subscribers.push((state, events));
+            for _ in 0..20 {
+                tokio::task::yield_now().await;
+            }
+        }
+        writer.await.unwrap();
+        let tasks = store.view(|tx| tx.find::<Task>(By::All)).unwrap();
+        let expected: BTreeMap<_, _> = tasks
+            .into_iter()
+            .map(|task| (task.id.clone(), task))
+            .collect();
+        for ((view_index, mut state), mut events) in subscribers {
+            let mut last = view_index;
+            while let Some(batch) = events.try_recv().unwrap() {
+                assert!(batch.index > last, "{} after {last}", batch.index);
+                last = batch.index;
+                for change in &batch.changes {
+                    let AnyObject::Task(task) = &change.object else {
+                        panic!("expected a task change");
+                    };
+                    let before = match change.action {
+                        Action::Remove => state.remove(&task.id),
+                        _ => state.insert(task.id.clone(), task.clone()),
+                    };
+                    assert_eq!(before.is_some(), change.action != Action::Create);
+                    if change.action == Action::Update {
+                        assert_eq!(change.old::<Task>(), before.as_ref());
+                    }
+                }
+            }
+            assert_eq!(state, expected);
+        }
+    }
 }

@@ -95,34 +95,6 @@ fn task_explain_reports_exhausted_network() {
 }
 
 #[tokio::test]
-async fn attachment_churn_leaks_nothing() {
-    let manager = Swarmd::start(&words("--executor sim"));
-    manager.ctl(&words("network create --attachable app"));
-    let client = ResourceAllocatorClient::new(manager.channel().await);
-    let client = &client;
-    let attach_and_detach = |_| async move {
-        let (mut client, mut request) = (client.clone(), AttachNetworkRequest::default());
-        request.config.get_or_insert_default().target = "app".into();
-        let attachment_id = client
-            .attach_network(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .attachment_id;
-        client
-            .detach_network(DetachNetworkRequest { attachment_id })
-            .await
-            .unwrap();
-    };
-    stream::iter(0..short_or_full(600, 20_000))
-        .for_each_concurrent(200, attach_and_detach)
-        .await;
-    wait_json(&manager, "task ls --all", "", json!([]));
-    // Only the network, broadcast and gateway addresses remain.
-    wait_addresses_used(&manager, "app", 3);
-}
-
-#[tokio::test]
 async fn ipam_status_is_reported_in_engine_format() {
     let manager = Swarmd::start(&[]);
     // Network, broadcast, gateway and node addresses.
@@ -156,4 +128,40 @@ async fn ipam_status_is_reported_in_engine_format() {
         status.value,
         [10, 12, 10, 5, 10, 0, 0, 0, 24, 16, 4, 24, 252, 1]
     );
+}
+
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[tokio::test]
+        async fn attachment_churn_leaks_nothing() {
+            let manager = Swarmd::start(&words("--executor sim"));
+            manager.ctl(&words("network create --attachable app"));
+            let client = ResourceAllocatorClient::new(manager.channel().await);
+            let client = &client;
+            let attach_and_detach = |_| async move {
+                let (mut client, mut request) = (client.clone(), AttachNetworkRequest::default());
+                request.config.get_or_insert_default().target = "app".into();
+                let attachment_id = client
+                    .attach_network(request)
+                    .await
+                    .unwrap()
+                    .into_inner()
+                    .attachment_id;
+                client
+                    .detach_network(DetachNetworkRequest { attachment_id })
+                    .await
+                    .unwrap();
+            };
+            stream::iter(0..short_or_full(600, 20_000))
+                .for_each_concurrent(200, attach_and_detach)
+                .await;
+            wait_json(&manager, "task ls --all", "", json!([]));
+            // Only the network, broadcast and gateway addresses remain.
+            wait_addresses_used(&manager, "app", 3);
+        }
+    }
 }

@@ -52,62 +52,6 @@ fn services_converge_on_simulated_nodes() {
 }
 
 #[test]
-fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
-    let (nodes, seconds) = short_or_full((30, 1), (1000, 60));
-    let report = run_benchmark(&format!(
-        "orchestrate --work crowd --nodes {nodes} --idle {seconds}s"
-    ));
-    let (idle, restart) = (&report["rows"][0], &report["rows"][1]);
-    assert_eq!(idle["nodes_marked_down"], 0);
-    assert_eq!(restart["nodes_marked_down"], 0);
-    let reconnect_time = Duration::from_secs_f64(restart["seconds"].as_f64().unwrap());
-    assert_within(reconnect_time, Duration::from_secs(30));
-}
-
-/// Checks only that the churn benchmark runs. Detecting growth in memory or disk usage needs a
-/// longer run; see `make churn`.
-#[test]
-fn churn_cycles_complete() {
-    // The growth limit, in percent, is too high to fail. The report has one row per resource.
-    let trends =
-        run_benchmark("churn --duration 0s --interval 0s --stacks 1 --nodes 2 --max-growth 100000");
-    assert_eq!(trends[0]["resource"], "memory (MB)");
-    // `peaks` holds the highest value of each third of the run.
-    assert!(trends[0]["peaks"][2].as_u64().unwrap() > 0);
-}
-
-#[test]
-fn interrupted_benchmark_cleans_up() {
-    let dir = tempfile::tempdir().unwrap();
-    let child = bench()
-        .args(["churn", "--stacks", "1", "--nodes", "1", "--dir"])
-        .arg(dir.path())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let first_entry = || {
-        let entries = std::fs::read_dir(dir.path()).unwrap().flatten();
-        let mut paths = entries.map(|entry| entry.path());
-        paths.next()
-    };
-    let socket = wait_for("the manager listens", TIMEOUT, || {
-        let socket = first_entry().map(|cluster_dir| cluster_dir.join("0.sock"));
-        let socket = socket.filter(|socket| UnixStream::connect(socket).is_ok());
-        socket.ok_or("no socket accepts connections".to_owned())
-    });
-    let id = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
-    let output = child.wait_with_output().unwrap();
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        !output.status.success() && text.contains("stopped by a signal"),
-        "{text}"
-    );
-    assert!(UnixStream::connect(socket).is_err());
-    assert_eq!(first_entry(), None);
-}
-
-#[test]
 fn simulated_nodes_join_and_leave() {
     let manager = Swarmd::start(&["--executor", "sim"]);
     let agents = bench()
@@ -159,4 +103,69 @@ fn simulated_nodes_join_and_leave() {
     rustix::process::kill_process(agents_pid, rustix::process::Signal::INT).unwrap();
     assert!(agents.0.wait().unwrap().success());
     assert_eq!(node_count(), 1, "the simulated nodes were not removed");
+}
+
+mod slow {
+    use super::*;
+
+    /// Checks only that the churn benchmark runs. Detecting growth in memory or disk usage needs a
+    /// longer run; see `make churn`.
+    #[test]
+    fn churn_cycles_complete() {
+        // The growth limit, in percent, is too high to fail. The report has one row per resource.
+        let trends = run_benchmark(
+            "churn --duration 0s --interval 0s --stacks 1 --nodes 2 --max-growth 100000",
+        );
+        assert_eq!(trends[0]["resource"], "memory (MB)");
+        // `peaks` holds the highest value of each third of the run.
+        assert!(trends[0]["peaks"][2].as_u64().unwrap() > 0);
+    }
+
+    #[test]
+    fn interrupted_benchmark_cleans_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let child = bench()
+            .args(["churn", "--stacks", "1", "--nodes", "1", "--dir"])
+            .arg(dir.path())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let first_entry = || {
+            let entries = std::fs::read_dir(dir.path()).unwrap().flatten();
+            let mut paths = entries.map(|entry| entry.path());
+            paths.next()
+        };
+        let socket = wait_for("the manager listens", TIMEOUT, || {
+            let socket = first_entry().map(|cluster_dir| cluster_dir.join("0.sock"));
+            let socket = socket.filter(|socket| UnixStream::connect(socket).is_ok());
+            socket.ok_or("no socket accepts connections".to_owned())
+        });
+        let id = rustix::process::Pid::from_child(&child);
+        rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
+        let output = child.wait_with_output().unwrap();
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && text.contains("stopped by a signal"),
+            "{text}"
+        );
+        assert!(UnixStream::connect(socket).is_err());
+        assert_eq!(first_entry(), None);
+    }
+
+    mod counted {
+        use super::*;
+
+        #[test]
+        fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
+            let (nodes, seconds) = short_or_full((30, 1), (1000, 60));
+            let report = run_benchmark(&format!(
+                "orchestrate --work crowd --nodes {nodes} --idle {seconds}s"
+            ));
+            let (idle, restart) = (&report["rows"][0], &report["rows"][1]);
+            assert_eq!(idle["nodes_marked_down"], 0);
+            assert_eq!(restart["nodes_marked_down"], 0);
+            let reconnect_time = Duration::from_secs_f64(restart["seconds"].as_f64().unwrap());
+            assert_within(reconnect_time, Duration::from_secs(30));
+        }
+    }
 }

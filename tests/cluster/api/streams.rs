@@ -62,84 +62,6 @@ fn logs_are_filtered_and_warn_when_a_node_is_down() {
 }
 
 #[test]
-fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
-    let mut managers = start_cluster(&["manager", "manager"]);
-    create_global_service(
-        &managers[0],
-        "i=0; while true; do i=$((i+1)); echo $i; sleep 0.2; done",
-    );
-    for _ in 0..scaled(10) {
-        wait_converged(&managers);
-        let leader = leader_of(&managers);
-        let lines = managers[(leader + 1) % 3].ctl_lines(&[
-            "--format=json",
-            "service",
-            "logs",
-            "-f",
-            "web",
-        ]);
-        // Each task prints 1, 2, 3 and so on. This holds the last number read from each.
-        let mut counters: BTreeMap<String, u64> = BTreeMap::new();
-        let mut read_until_all_nodes_log_again = || {
-            let (now, mut nodes) = (std::time::SystemTime::now(), BTreeSet::new());
-            while nodes.len() < 3 {
-                assert!(
-                    now.elapsed().unwrap() < crate::harness::TIMEOUT,
-                    "only {nodes:?} have logged again"
-                );
-                let line: Value = serde_json::from_str(&lines.next()).unwrap();
-                let counter = counters.entry(line["task_id"].to_string()).or_default();
-                *counter += 1;
-                assert_eq!(line["data"], format!("{counter}\n"));
-                if humantime::parse_rfc3339(line["time"].as_str().unwrap()).unwrap() > now {
-                    nodes.insert(line["node_id"].to_string());
-                }
-            }
-        };
-        read_until_all_nodes_log_again();
-        managers[leader].kill();
-        managers[leader].start_and_wait_ready();
-        read_until_all_nodes_log_again();
-    }
-}
-
-#[test]
-fn events_survive_leader_changes_and_resume_on_any_manager() {
-    let mut managers = start_cluster(&["manager", "manager"]);
-    let file = managers[0].dir.path().join("secret");
-    std::fs::write(&file, "value").unwrap();
-    let mut version = "0".to_owned();
-    for round in 0..1 + scaled(5) {
-        wait_converged(&managers);
-        let leader = leader_of(&managers);
-        let create = |manager: &Swarmd, name: &str| {
-            manager.ctl(&["secret", "create", name, file.to_str().unwrap()]);
-        };
-        // The first secret is created before the event stream opens, the second while it is open.
-        let names = ["replayed", "live"].map(|name| format!("{name}-{round}"));
-        create(&managers[leader], &names[0]);
-        let events = managers[(leader + 1) % 3].ctl_lines(&[
-            "--format=json",
-            "events",
-            "-f",
-            "type=secret",
-            "--resume-from",
-            &version,
-        ]);
-        let mut expect_create_event = |name: &str| {
-            let event: Value = serde_json::from_str(&events.next()).unwrap();
-            assert_eq!([&event["action"], &event["name"]], ["create", name]);
-            version = event["version"].to_string();
-        };
-        expect_create_event(&names[0]);
-        managers[leader].kill();
-        managers[leader].start_and_wait_ready();
-        create(&managers[leader], &names[1]);
-        expect_create_event(&names[1]);
-    }
-}
-
-#[test]
 fn logs_skip_unscheduled_tasks_with_a_note() {
     let manager = Swarmd::start(PROCESS_EXECUTOR);
     manager.ctl(&[
@@ -163,4 +85,86 @@ fn logs_skip_unscheduled_tasks_with_a_note() {
             Err(format!("{output:?}"))
         }
     });
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
+        let mut managers = start_cluster(&["manager", "manager"]);
+        create_global_service(
+            &managers[0],
+            "i=0; while true; do i=$((i+1)); echo $i; sleep 0.2; done",
+        );
+        for _ in 0..scaled(10) {
+            wait_converged(&managers);
+            let leader = leader_of(&managers);
+            let lines = managers[(leader + 1) % 3].ctl_lines(&[
+                "--format=json",
+                "service",
+                "logs",
+                "-f",
+                "web",
+            ]);
+            // Each task prints 1, 2, 3 and so on. This holds the last number read from each.
+            let mut counters: BTreeMap<String, u64> = BTreeMap::new();
+            let mut read_until_all_nodes_log_again = || {
+                let (now, mut nodes) = (std::time::SystemTime::now(), BTreeSet::new());
+                while nodes.len() < 3 {
+                    assert!(
+                        now.elapsed().unwrap() < crate::harness::TIMEOUT,
+                        "only {nodes:?} have logged again"
+                    );
+                    let line: Value = serde_json::from_str(&lines.next()).unwrap();
+                    let counter = counters.entry(line["task_id"].to_string()).or_default();
+                    *counter += 1;
+                    assert_eq!(line["data"], format!("{counter}\n"));
+                    if humantime::parse_rfc3339(line["time"].as_str().unwrap()).unwrap() > now {
+                        nodes.insert(line["node_id"].to_string());
+                    }
+                }
+            };
+            read_until_all_nodes_log_again();
+            managers[leader].kill();
+            managers[leader].start_and_wait_ready();
+            read_until_all_nodes_log_again();
+        }
+    }
+
+    #[test]
+    fn events_survive_leader_changes_and_resume_on_any_manager() {
+        let mut managers = start_cluster(&["manager", "manager"]);
+        let file = managers[0].dir.path().join("secret");
+        std::fs::write(&file, "value").unwrap();
+        let mut version = "0".to_owned();
+        for round in 0..1 + scaled(5) {
+            wait_converged(&managers);
+            let leader = leader_of(&managers);
+            let create = |manager: &Swarmd, name: &str| {
+                manager.ctl(&["secret", "create", name, file.to_str().unwrap()]);
+            };
+            // The first secret is created before the event stream opens, the second while it is open.
+            let names = ["replayed", "live"].map(|name| format!("{name}-{round}"));
+            create(&managers[leader], &names[0]);
+            let events = managers[(leader + 1) % 3].ctl_lines(&[
+                "--format=json",
+                "events",
+                "-f",
+                "type=secret",
+                "--resume-from",
+                &version,
+            ]);
+            let mut expect_create_event = |name: &str| {
+                let event: Value = serde_json::from_str(&events.next()).unwrap();
+                assert_eq!([&event["action"], &event["name"]], ["create", name]);
+                version = event["version"].to_string();
+            };
+            expect_create_event(&names[0]);
+            managers[leader].kill();
+            managers[leader].start_and_wait_ready();
+            create(&managers[leader], &names[1]);
+            expect_create_event(&names[1]);
+        }
+    }
 }

@@ -130,49 +130,53 @@ fn secret(name: String) -> CreateSecretRequest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_async_worker_waits_for_the_disk() {
-    let mut node = Swarmd::prepare(&[]);
-    node.dir = crate::harness::cleanup::directory_on_disk();
-    node.start_and_wait_ready();
-    let control = node.control().await;
-    let should_stop = Arc::new(AtomicBool::new(false));
-    let writers = (0..WRITERS).map(|writer| {
-        let (mut control, should_stop) = (control.clone(), should_stop.clone());
-        tokio::spawn(async move {
-            let mut count = 0;
-            while !should_stop.load(Ordering::Relaxed) {
-                let created = control.create_secret(secret(format!("s-{writer}-{count}")));
-                created.await.expect("create a secret");
-                count += 1;
-            }
-            count
-        })
-    });
-    let writers: Vec<_> = writers.collect();
-    let (pid, dir) = (node.pid(), node.state_dir());
-    let duration = Duration::from_secs(scaled(LOAD_SECONDS).max(2) as u64);
-    let sampling = tokio::task::spawn_blocking(move || disk_calls(pid, &dir, duration));
-    let call_counts = sampling.await.expect("the sampler panicked");
-    should_stop.store(true, Ordering::Relaxed);
-    let mut count = 0;
-    for writer in writers {
-        count += writer.await.expect("a writer panicked");
+mod counted {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_async_worker_waits_for_the_disk() {
+        let mut node = Swarmd::prepare(&[]);
+        node.dir = crate::harness::cleanup::directory_on_disk();
+        node.start_and_wait_ready();
+        let control = node.control().await;
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let writers = (0..WRITERS).map(|writer| {
+            let (mut control, should_stop) = (control.clone(), should_stop.clone());
+            tokio::spawn(async move {
+                let mut count = 0;
+                while !should_stop.load(Ordering::Relaxed) {
+                    let created = control.create_secret(secret(format!("s-{writer}-{count}")));
+                    created.await.expect("create a secret");
+                    count += 1;
+                }
+                count
+            })
+        });
+        let writers: Vec<_> = writers.collect();
+        let (pid, dir) = (node.pid(), node.state_dir());
+        let duration = Duration::from_secs(scaled(LOAD_SECONDS).max(2) as u64);
+        let sampling = tokio::task::spawn_blocking(move || disk_calls(pid, &dir, duration));
+        let call_counts = sampling.await.expect("the sampler panicked");
+        should_stop.store(true, Ordering::Relaxed);
+        let mut count = 0;
+        for writer in writers {
+            count += writer.await.expect("a writer panicked");
+        }
+        assert!(count > WRITERS, "only {count} writes");
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("list the threads");
+        let has_workers = threads.flatten().any(|thread| {
+            let name = std::fs::read_to_string(thread.path().join("comm"));
+            name.is_ok_and(|name| name.trim() == WORKER_THREAD)
+        });
+        assert!(has_workers, "no thread is named {WORKER_THREAD}");
+        let did_disk_io = |thread: &str| call_counts.keys().any(|(name, _)| name == thread);
+        assert!(
+            did_disk_io(RAFT_THREAD),
+            "no raft disk I/O was sampled: {call_counts:?} in {count} writes"
+        );
+        assert!(
+            !did_disk_io(WORKER_THREAD),
+            "{call_counts:?} in {count} writes"
+        );
     }
-    assert!(count > WRITERS, "only {count} writes");
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("list the threads");
-    let has_workers = threads.flatten().any(|thread| {
-        let name = std::fs::read_to_string(thread.path().join("comm"));
-        name.is_ok_and(|name| name.trim() == WORKER_THREAD)
-    });
-    assert!(has_workers, "no thread is named {WORKER_THREAD}");
-    let did_disk_io = |thread: &str| call_counts.keys().any(|(name, _)| name == thread);
-    assert!(
-        did_disk_io(RAFT_THREAD),
-        "no raft disk I/O was sampled: {call_counts:?} in {count} writes"
-    );
-    assert!(
-        !did_disk_io(WORKER_THREAD),
-        "{call_counts:?} in {count} writes"
-    );
 }

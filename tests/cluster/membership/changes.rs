@@ -67,56 +67,6 @@ fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
     });
 }
 
-#[test]
-fn node_objects_converge_with_raft_membership() {
-    let mut nodes = start_managers(3);
-    for _ in 0..2 {
-        let worker = join(&nodes[0], "worker");
-        nodes.push(worker);
-    }
-    let ids: Vec<String> = nodes.iter().map(id_of).collect();
-    let mut members: BTreeSet<String> = ids[..3].iter().cloned().collect();
-    for _ in 0..scaled(60) {
-        let (index, action_choice) = {
-            let mut rng = rand::rng();
-            (rng.random_range(0..nodes.len()), rng.random_range(0..4))
-        };
-        // Send commands through another manager, because a demoted one cannot respond.
-        let mut others = ids.iter().enumerate();
-        let (client_index, _) = others
-            .rfind(|(other, id)| *other != index && members.contains(*id))
-            .expect("at least two managers remain");
-        let is_member = members.contains(&ids[index]);
-        let action = match (action_choice, is_member) {
-            (0, _) => {
-                nodes[index].kill();
-                nodes[index].start_and_wait_ready();
-                "killed"
-            }
-            // With two members, discarding the raft data of one would lose quorum.
-            (1, true) if members.len() > 2 => {
-                nodes[index].stop();
-                rejoin(&nodes[index], None);
-                nodes[index].start_and_wait_for_socket();
-                "rejoined"
-            }
-            (_, true) if members.len() > 2 => {
-                nodes[client_index].ctl(&["node", "demote", "--wait", &ids[index]]);
-                members.remove(&ids[index]);
-                "demoted"
-            }
-            (_, false) => {
-                nodes[client_index].ctl(&["node", "promote", "--wait", &ids[index]]);
-                members.insert(ids[index].clone());
-                "promoted"
-            }
-            _ => continue,
-        };
-        println!("{index} was {action}");
-        wait_members(&nodes[client_index], &members);
-    }
-}
-
 /// Creates enough data that a new member has to catch up.
 async fn create_large_configs(node: &Swarmd, count: usize) {
     let mut control = node.control().await;
@@ -128,58 +78,6 @@ async fn create_large_configs(node: &Swarmd, count: usize) {
             .await
             .expect("create a config");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn four_workers_are_promoted_at_once() {
-    let first = Swarmd::start(&[]);
-    create_large_configs(&first, scaled(100)).await;
-    let mut nodes = vec![first];
-    for _ in 0..4 {
-        let worker = join(&nodes[0], "worker");
-        nodes.push(worker);
-    }
-    let ids: Vec<String> = nodes.iter().map(id_of).collect();
-    let mut command = vec!["node", "promote", "--wait"];
-    command.extend(ids[1..].iter().map(String::as_str));
-    for round in 0..scaled(20) {
-        let started = Instant::now();
-        command[1] = "promote";
-        nodes[0].ctl(&command);
-        wait_converged(&nodes);
-        println!("promoted after {:?}", started.elapsed());
-        assert_within(started.elapsed(), JOIN_FOUR_WITHIN);
-        create_config(&nodes[4], &format!("through-the-last-{round}")).await;
-        command[1] = "demote";
-        nodes[0].ctl(&command);
-        wait_members(&nodes[0], &ids[..1].iter().cloned().collect());
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn managers_are_replaced_under_load() {
-    let mut nodes = start_managers(3);
-    let started = Instant::now();
-    let writer = Writer::start(&nodes[0], "w", started);
-    let mut slowest = Duration::ZERO;
-    for _ in 0..short_or_full(2, 50) {
-        let leaving = nodes.pop().expect("three managers are running");
-        let id = id_of(&leaving);
-        nodes[0].ctl(&["node", "demote", "--wait", &id]);
-        nodes[0].ctl(&["node", "rm", "--force", &id]);
-        drop(leaving);
-        let started = Instant::now();
-        let new_manager = join(&nodes[1], "manager");
-        nodes.push(new_manager);
-        wait_converged(&nodes);
-        slowest = slowest.max(started.elapsed());
-    }
-    let (written, failures) = writer.finish().await;
-    println!("{} writes; slowest join {slowest:?}", written.len());
-    assert!(failures.is_empty(), "{failures:?}");
-    assert_within(slowest, JOIN_ONE_WITHIN);
-    wait_applied(&nodes);
-    assert_eq!(config_count(&nodes[2]).await, written.len());
 }
 
 /// The disk is rolled back to before a demotion and promotion. The manager learns that its Raft ID
@@ -256,5 +154,119 @@ fn failed_join_and_recovery_never_bootstrap_a_cluster() {
             "{output}"
         );
         assert!(!node.state_dir().join("raft/MARK").exists(), "{flags:?}");
+    }
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn node_objects_converge_with_raft_membership() {
+        let mut nodes = start_managers(3);
+        for _ in 0..2 {
+            let worker = join(&nodes[0], "worker");
+            nodes.push(worker);
+        }
+        let ids: Vec<String> = nodes.iter().map(id_of).collect();
+        let mut members: BTreeSet<String> = ids[..3].iter().cloned().collect();
+        for _ in 0..scaled(60) {
+            let (index, action_choice) = {
+                let mut rng = rand::rng();
+                (rng.random_range(0..nodes.len()), rng.random_range(0..4))
+            };
+            // Send commands through another manager, because a demoted one cannot respond.
+            let mut others = ids.iter().enumerate();
+            let (client_index, _) = others
+                .rfind(|(other, id)| *other != index && members.contains(*id))
+                .expect("at least two managers remain");
+            let is_member = members.contains(&ids[index]);
+            let action = match (action_choice, is_member) {
+                (0, _) => {
+                    nodes[index].kill();
+                    nodes[index].start_and_wait_ready();
+                    "killed"
+                }
+                // With two members, discarding the raft data of one would lose quorum.
+                (1, true) if members.len() > 2 => {
+                    nodes[index].stop();
+                    rejoin(&nodes[index], None);
+                    nodes[index].start_and_wait_for_socket();
+                    "rejoined"
+                }
+                (_, true) if members.len() > 2 => {
+                    nodes[client_index].ctl(&["node", "demote", "--wait", &ids[index]]);
+                    members.remove(&ids[index]);
+                    "demoted"
+                }
+                (_, false) => {
+                    nodes[client_index].ctl(&["node", "promote", "--wait", &ids[index]]);
+                    members.insert(ids[index].clone());
+                    "promoted"
+                }
+                _ => continue,
+            };
+            println!("{index} was {action}");
+            wait_members(&nodes[client_index], &members);
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn four_workers_are_promoted_at_once() {
+            let first = Swarmd::start(&[]);
+            create_large_configs(&first, scaled(100)).await;
+            let mut nodes = vec![first];
+            for _ in 0..4 {
+                let worker = join(&nodes[0], "worker");
+                nodes.push(worker);
+            }
+            let ids: Vec<String> = nodes.iter().map(id_of).collect();
+            let mut command = vec!["node", "promote", "--wait"];
+            command.extend(ids[1..].iter().map(String::as_str));
+            for round in 0..scaled(20) {
+                let started = Instant::now();
+                command[1] = "promote";
+                nodes[0].ctl(&command);
+                wait_converged(&nodes);
+                println!("promoted after {:?}", started.elapsed());
+                assert_within(started.elapsed(), JOIN_FOUR_WITHIN);
+                create_config(&nodes[4], &format!("through-the-last-{round}")).await;
+                command[1] = "demote";
+                nodes[0].ctl(&command);
+                wait_members(&nodes[0], &ids[..1].iter().cloned().collect());
+            }
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn managers_are_replaced_under_load() {
+            let mut nodes = start_managers(3);
+            let started = Instant::now();
+            let writer = Writer::start(&nodes[0], "w", started);
+            let mut slowest = Duration::ZERO;
+            for _ in 0..short_or_full(2, 50) {
+                let leaving = nodes.pop().expect("three managers are running");
+                let id = id_of(&leaving);
+                nodes[0].ctl(&["node", "demote", "--wait", &id]);
+                nodes[0].ctl(&["node", "rm", "--force", &id]);
+                drop(leaving);
+                let started = Instant::now();
+                let new_manager = join(&nodes[1], "manager");
+                nodes.push(new_manager);
+                wait_converged(&nodes);
+                slowest = slowest.max(started.elapsed());
+            }
+            let (written, failures) = writer.finish().await;
+            println!("{} writes; slowest join {slowest:?}", written.len());
+            assert!(failures.is_empty(), "{failures:?}");
+            assert_within(slowest, JOIN_ONE_WITHIN);
+            wait_applied(&nodes);
+            assert_eq!(config_count(&nodes[2]).await, written.len());
+        }
     }
 }

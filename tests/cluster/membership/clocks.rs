@@ -45,50 +45,54 @@ async fn assert_stable(group: &Group, label: &str) {
     assert_eq!(term_after, term, "{label}: unexpected election");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn clock_jumps_cause_no_disruption() {
-    // Create the CA in the past, so that its certificate is still valid after a backward jump.
-    let mut group = Group::start_with_clock_offset(3, -2 * HOUR_SECS).await;
-    for node in &group.nodes {
-        node.set_clock(0);
-    }
-    let leader = group.wait_leader().await;
-    group.nodes[leader].ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
-    let follower = (leader + 1) % 3;
-    let mut workers = Vec::new();
-    for (skewed, offset_secs) in [
-        (follower, HOUR_SECS),
-        (follower, -HOUR_SECS),
-        (leader, HOUR_SECS),
-        (leader, -HOUR_SECS),
-    ] {
-        group.nodes[skewed].set_clock(offset_secs);
-        // A certificate issued now is immediately valid on nodes with a correct clock.
-        workers.push(tokio::task::block_in_place(|| {
-            join_worker(&group.nodes[skewed], &[])
-        }));
-        wait_for("all nodes are ready", TIMEOUT, || {
-            match node_states(&group.nodes[follower]) {
-                states if states.iter().all(|state| state == "READY") => Ok(()),
-                states => Err(format!("{states:?}")),
-            }
-        });
-        assert_stable(&group, &format!("{skewed}-{offset_secs}")).await;
-        // Reset the clock after each node's last jump, which is the backward one.
-        if offset_secs < 0 {
-            group.nodes[skewed].set_clock(0);
-            assert_stable(&group, &format!("{skewed}-back")).await;
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn clock_jumps_cause_no_disruption() {
+        // Create the CA in the past, so that its certificate is still valid after a backward jump.
+        let mut group = Group::start_with_clock_offset(3, -2 * HOUR_SECS).await;
+        for node in &group.nodes {
+            node.set_clock(0);
         }
-    }
-    // Restarts force new TLS handshakes, which must accept the certificates despite the skew.
-    group.nodes[follower].set_clock(HOUR_SECS);
-    group.kill_and_restart(follower).await;
-    group.nodes[leader].set_clock(-HOUR_SECS);
-    group.kill_and_restart(leader).await;
-    group.wait_converged().await;
-    let expected = config_names(&group.nodes[leader]).await;
-    assert!(!expected.is_empty());
-    for node in &group.nodes {
-        assert_eq!(config_names(node).await, expected);
+        let leader = group.wait_leader().await;
+        group.nodes[leader].ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
+        let follower = (leader + 1) % 3;
+        let mut workers = Vec::new();
+        for (skewed, offset_secs) in [
+            (follower, HOUR_SECS),
+            (follower, -HOUR_SECS),
+            (leader, HOUR_SECS),
+            (leader, -HOUR_SECS),
+        ] {
+            group.nodes[skewed].set_clock(offset_secs);
+            // A certificate issued now is immediately valid on nodes with a correct clock.
+            workers.push(tokio::task::block_in_place(|| {
+                join_worker(&group.nodes[skewed], &[])
+            }));
+            wait_for("all nodes are ready", TIMEOUT, || {
+                match node_states(&group.nodes[follower]) {
+                    states if states.iter().all(|state| state == "READY") => Ok(()),
+                    states => Err(format!("{states:?}")),
+                }
+            });
+            assert_stable(&group, &format!("{skewed}-{offset_secs}")).await;
+            // Reset the clock after each node's last jump, which is the backward one.
+            if offset_secs < 0 {
+                group.nodes[skewed].set_clock(0);
+                assert_stable(&group, &format!("{skewed}-back")).await;
+            }
+        }
+        // Restarts force new TLS handshakes, which must accept the certificates despite the skew.
+        group.nodes[follower].set_clock(HOUR_SECS);
+        group.kill_and_restart(follower).await;
+        group.nodes[leader].set_clock(-HOUR_SECS);
+        group.kill_and_restart(leader).await;
+        group.wait_converged().await;
+        let expected = config_names(&group.nodes[leader]).await;
+        assert!(!expected.is_empty());
+        for node in &group.nodes {
+            assert_eq!(config_names(node).await, expected);
+        }
     }
 }

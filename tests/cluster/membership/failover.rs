@@ -144,60 +144,6 @@ pub async fn wait_next_write(writer: &Writer, started: Instant, since: Instant) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_members_lose_nothing() {
-    let mut nodes = three_managers();
-    let started = Instant::now();
-    let mut writers = Vec::new();
-    for (index, node) in nodes.iter().enumerate() {
-        writers.push(Writer::start(node, &format!("w{index}"), started));
-    }
-    let mut write_gaps = Vec::new();
-    for round in 0..scaled(40) {
-        let leader = leader_of(&nodes);
-        // Kill the leader in two rounds out of three.
-        let victim = match round % 3 {
-            2 => (leader + 1) % 3,
-            _ => leader,
-        };
-        let survivor = (victim + 1) % 3;
-        let killed_at = Instant::now();
-        nodes[victim].kill();
-        write_gaps.push(wait_next_write(&writers[survivor], started, killed_at).await);
-        nodes[victim].start_and_wait_for_socket();
-        wait_for(
-            "the restarted manager is reachable",
-            TIMEOUT,
-            || match nodes
-                .iter()
-                .map(|node| reachable_voters(&status(node)))
-                .collect::<Vec<_>>()
-            {
-                counts if counts == [3, 3, 3] => Ok(()),
-                counts => Err(format!("{counts:?}")),
-            },
-        );
-    }
-    let mut acknowledged = Vec::new();
-    for writer in writers {
-        acknowledged.extend(writer.finish().await.0);
-    }
-    println!(
-        "{} writes; next write after each kill: {write_gaps:?}",
-        acknowledged.len()
-    );
-    for node in &nodes {
-        let names = config_names(node).await;
-        let lost: Vec<&String> = acknowledged
-            .iter()
-            .filter(|name| !names.contains(*name))
-            .collect();
-        assert!(lost.is_empty(), "lost: {lost:?}");
-    }
-    let slowest = write_gaps.iter().max().expect("at least one round");
-    assert_within(*slowest, Duration::from_secs(6));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn graceful_leader_shutdown_fails_no_write() {
     let mut nodes = three_managers();
     let leader = leader_of(&nodes);
@@ -325,4 +271,62 @@ async fn last_survivor_forces_new_cluster() {
     nodes[0].start_and_wait_for_socket();
     wait_reachable_voters("three managers", &survivor, 3);
     assert_eq!(config_names(&nodes[0]).await.len(), 21);
+}
+
+mod counted {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn killed_members_lose_nothing() {
+        let mut nodes = three_managers();
+        let started = Instant::now();
+        let mut writers = Vec::new();
+        for (index, node) in nodes.iter().enumerate() {
+            writers.push(Writer::start(node, &format!("w{index}"), started));
+        }
+        let mut write_gaps = Vec::new();
+        for round in 0..scaled(40) {
+            let leader = leader_of(&nodes);
+            // Kill the leader in two rounds out of three.
+            let victim = match round % 3 {
+                2 => (leader + 1) % 3,
+                _ => leader,
+            };
+            let survivor = (victim + 1) % 3;
+            let killed_at = Instant::now();
+            nodes[victim].kill();
+            write_gaps.push(wait_next_write(&writers[survivor], started, killed_at).await);
+            nodes[victim].start_and_wait_for_socket();
+            wait_for(
+                "the restarted manager is reachable",
+                TIMEOUT,
+                || match nodes
+                    .iter()
+                    .map(|node| reachable_voters(&status(node)))
+                    .collect::<Vec<_>>()
+                {
+                    counts if counts == [3, 3, 3] => Ok(()),
+                    counts => Err(format!("{counts:?}")),
+                },
+            );
+        }
+        let mut acknowledged = Vec::new();
+        for writer in writers {
+            acknowledged.extend(writer.finish().await.0);
+        }
+        println!(
+            "{} writes; next write after each kill: {write_gaps:?}",
+            acknowledged.len()
+        );
+        for node in &nodes {
+            let names = config_names(node).await;
+            let lost: Vec<&String> = acknowledged
+                .iter()
+                .filter(|name| !names.contains(*name))
+                .collect();
+            assert!(lost.is_empty(), "lost: {lost:?}");
+        }
+        let slowest = write_gaps.iter().max().expect("at least one round");
+        assert_within(*slowest, Duration::from_secs(6));
+    }
 }

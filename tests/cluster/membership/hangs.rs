@@ -137,7 +137,11 @@ async fn leader_stalled_in_apply_is_replaced() {
     check_stalled_leader("db::before_write", "apply").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn leader_stalled_on_writer_lock_is_replaced() {
-    check_stalled_leader("store::writing", "store").await;
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn leader_stalled_on_writer_lock_is_replaced() {
+        check_stalled_leader("store::writing", "store").await;
+    }
 }

@@ -58,22 +58,6 @@ async fn failed_join_names_its_stage_and_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stalled_join_names_its_stage_and_resumes() {
-    for (point, stage) in [("join::Snapshot", "snapshot"), ("node::agent", "promotion")] {
-        let mut group = Group::start_with_proxies(1).await;
-        let mut node = spawn_joiner(&group, point);
-        node.wait_line(&format!("joining, stage {stage}: waiting for"));
-        group.network().set_both_ways(0, 1, Link::Cut);
-        node.release();
-        node.wait_line(&format!("joining hangs at stage {stage}: "));
-        group.network().heal();
-        node.wait_line("join completed");
-        group.nodes.push(node);
-        group.wait_converged().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn killed_learner_does_not_block_writes() {
     let mut group = Group::start_with_proxies(1).await;
     let mut node = spawn_joiner(&group, "join::Snapshot");
@@ -228,4 +212,24 @@ fn interrupted_rejoin_never_returns_to_the_old_group() {
     recovered.start_and_wait_for_socket();
     node.start_and_wait_for_socket();
     wait_converged(&[recovered, node]);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stalled_join_names_its_stage_and_resumes() {
+        for (point, stage) in [("join::Snapshot", "snapshot"), ("node::agent", "promotion")] {
+            let mut group = Group::start_with_proxies(1).await;
+            let mut node = spawn_joiner(&group, point);
+            node.wait_line(&format!("joining, stage {stage}: waiting for"));
+            group.network().set_both_ways(0, 1, Link::Cut);
+            node.release();
+            node.wait_line(&format!("joining hangs at stage {stage}: "));
+            group.network().heal();
+            node.wait_line("join completed");
+            group.nodes.push(node);
+            group.wait_converged().await;
+        }
+    }
 }

@@ -148,27 +148,31 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn stalled_snapshot_transfers_do_not_delay_another() {
-    let mut leader = Swarmd::prepare(&[]);
-    // Keep the leader from removing the stalled learners during the test.
-    leader
-        .env
-        .push(("SWARM_TEST_LEARNER_TIMEOUT_MS".into(), "600000".into()));
-    leader.spawn();
-    leader.wait_ready();
-    leader.compact_often().await;
-    create_large_configs(&leader, 25);
-    let mut joiners = [(); 3].map(|()| prepare_joiner(&leader));
-    for joiner in &mut joiners {
-        joiner.hold_at("snapshot::later_chunk");
-        joiner.spawn();
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stalled_snapshot_transfers_do_not_delay_another() {
+        let mut leader = Swarmd::prepare(&[]);
+        // Keep the leader from removing the stalled learners during the test.
+        leader
+            .env
+            .push(("SWARM_TEST_LEARNER_TIMEOUT_MS".into(), "600000".into()));
+        leader.spawn();
+        leader.wait_ready();
+        leader.compact_often().await;
+        create_large_configs(&leader, 25);
+        let mut joiners = [(); 3].map(|()| prepare_joiner(&leader));
+        for joiner in &mut joiners {
+            joiner.hold_at("snapshot::later_chunk");
+            joiner.spawn();
+        }
+        wait_for("three transfers are in flight", TIMEOUT, || {
+            let status = stdout(leader.ctl_output(&["cluster", "status"]))?;
+            let transfers = status.matches("received 1 MiB of a snapshot").count();
+            (transfers == 3).then_some(()).ok_or(status)
+        });
+        joiners[2].release();
+        joiners[2].wait_line("join completed");
     }
-    wait_for("three transfers are in flight", TIMEOUT, || {
-        let status = stdout(leader.ctl_output(&["cluster", "status"]))?;
-        let transfers = status.matches("received 1 MiB of a snapshot").count();
-        (transfers == 3).then_some(()).ok_or(status)
-    });
-    joiners[2].release();
-    joiners[2].wait_line("join completed");
 }

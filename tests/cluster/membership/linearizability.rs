@@ -99,13 +99,25 @@ async fn assert_linearizable_under_faults(manager_count: usize, call_limit: usiz
     assert_linearizable(load.finish().await);
 }
 
-/// No acknowledged write is lost, and no stale read is served as current.
-#[tokio::test(flavor = "multi_thread")]
-async fn three_managers_are_linearizable() {
-    assert_linearizable_under_faults(3, short_or_full(1_500, 30_000)).await;
+mod counted {
+    use super::*;
+
+    /// No acknowledged write is lost, and no stale read is served as current.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn three_managers_are_linearizable() {
+        assert_linearizable_under_faults(3, short_or_full(1_500, 30_000)).await;
+    }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn five_managers_are_linearizable() {
-    assert_linearizable_under_faults(5, short_or_full(1_000, 20_000)).await;
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn five_managers_are_linearizable() {
+            assert_linearizable_under_faults(5, short_or_full(1_000, 20_000)).await;
+        }
+    }
 }

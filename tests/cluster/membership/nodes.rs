@@ -107,66 +107,6 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
     workers
 }
 
-/// No worker is marked DOWN. Each is UNKNOWN, with the leadership change as the reason, until it
-/// registers again. All are READY within ten seconds of the election.
-#[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_are_ready_soon_after_a_failover() {
-    let mut managers = start_managers(3);
-    let dir = cleanup::directory();
-    let count = scaled(100).max(10);
-    let workers = start_workers(&managers[0], count, dir.path()).await;
-    let ids: Vec<String> = workers
-        .iter()
-        .map(|worker| worker.security().current().node_id().to_owned())
-        .collect();
-    let leader = leader_of(&managers);
-    let other = (leader + 1) % 3;
-    tokio::task::block_in_place(|| {
-        managers[leader].kill();
-        let mut elected_at = None;
-        let mut saw_unknown = false;
-        wait_for("all are ready", TIMEOUT, || {
-            let nodes = nodes(&managers[other])?;
-            elected_at.get_or_insert_with(Instant::now);
-            let mut not_ready_count = 0;
-            for node in nodes
-                .iter()
-                .filter(|node| ids.iter().any(|id| node["id"] == *id.as_str()))
-            {
-                assert_ne!(node["status"], "DOWN", "{node}");
-                if node["status"] != "READY" {
-                    not_ready_count += 1;
-                    let message = node["message"].as_str().unwrap_or_default();
-                    assert!(message.contains("leadership change"), "{node}");
-                    saw_unknown = true;
-                }
-            }
-            match not_ready_count {
-                0 if saw_unknown => Ok(()),
-                0 => {
-                    // No node was seen as unknown: either all re-registered quickly or the new
-                    // leader has not started its dispatcher yet. Wait 5 s to rule out the latter.
-                    let term = status(&managers[other])["term"].clone();
-                    let has_settled = elected_at
-                        .is_some_and(|elected_at| elected_at.elapsed() > Duration::from_secs(5));
-                    if has_settled {
-                        Ok(())
-                    } else {
-                        Err(format!("nothing seen in term {term}"))
-                    }
-                }
-                count => Err(format!("{count} are not ready")),
-            }
-        });
-        let elapsed = elected_at.expect("a new leader has responded").elapsed();
-        println!("{count} workers ready {elapsed:?} after the new leader answered");
-        assert_within(elapsed, READY_AGAIN_WITHIN);
-    });
-    for worker in workers {
-        worker.stop().await.expect("the worker stops cleanly");
-    }
-}
-
 /// Join flags in a unit file often outlive the manager that they name.
 #[test]
 fn a_worker_outlives_the_manager_it_joined_through() {
@@ -184,71 +124,6 @@ fn a_worker_outlives_the_manager_it_joined_through() {
     worker.kill();
     managers[2].kill();
     worker.start_and_wait_ready();
-}
-
-/// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on the
-/// heartbeats it missed, so no task is replaced.
-#[test]
-fn frozen_leader_marks_no_node_down() {
-    let mut managers = start_managers(3);
-    let set_heartbeat = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
-    managers[0].ctl(&set_heartbeat);
-    let workers = [
-        join_worker(&managers[1], PROCESS_EXECUTOR),
-        join_worker(&managers[2], &[]),
-    ];
-    create_sleep_service(&managers[0], "5");
-    let list_tasks = ["service", "ps", "web", "--quiet"];
-    let tasks_before = managers[0].ctl(&list_tasks);
-    let ids: Vec<String> = workers.iter().map(id_of).collect();
-    let assert_up = |manager: &Swarmd| {
-        for id in &ids {
-            if let Ok(state) = state_of(manager, id) {
-                assert_ne!(state, "DOWN");
-            }
-        }
-    };
-    for _ in 0..scaled(10) {
-        let old_leader = leader_of(&managers);
-        managers[old_leader].freeze();
-        let frozen_at = Instant::now();
-        let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
-        // Outlast the heartbeat timeout: three periods of 1 s, plus jitter.
-        while frozen_at.elapsed() < Duration::from_secs(6) {
-            assert_up(&managers[others[0]]);
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        managers[old_leader].thaw();
-        wait_converged(&managers);
-        // Stop other leaders until the old one is re-elected.
-        for _ in 0..50 {
-            let leader = leader_of(&managers);
-            if leader == old_leader {
-                break;
-            }
-            // With the third manager down, only the old leader can take over.
-            let third = 3 - old_leader - leader; // The three indexes add up to 3.
-            managers[third].stop();
-            managers[leader].stop();
-            managers[third].start_and_wait_for_socket();
-            managers[leader].start_and_wait_for_socket();
-            wait_converged(&managers);
-        }
-        assert_eq!(leader_of(&managers), old_leader);
-        let reelected_at = Instant::now();
-        while reelected_at.elapsed() < Duration::from_secs(4) {
-            assert_up(&managers[old_leader]);
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        for id in &ids {
-            wait_state(&managers[old_leader], id, "READY");
-        }
-        assert_eq!(
-            managers[old_leader].ctl(&list_tasks),
-            tasks_before,
-            "a task was replaced"
-        );
-    }
 }
 
 /// A down node's tasks are replaced, shown as stale and not counted as running. `node ls` warns
@@ -347,41 +222,175 @@ fn down_node_is_flagged_and_pruned() {
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
 
-/// A node is marked down after three heartbeat periods of silence, here 3 x 2 s. The test cuts
-/// the link for 2.2 s, which corresponds to 5.5 s at the default period of 5 s. Even if the last
-/// heartbeat came a full period before the outage, the silence lasts only 4.2 s.
-#[tokio::test(flavor = "multi_thread")]
-async fn short_outage_replaces_no_task() {
-    let network = Network::new();
-    let mut manager = Swarmd::prepare(PROCESS_EXECUTOR);
-    let target = manager.remote().parse().expect("the address is valid");
-    let proxy_addr = network.add(&manager.state_dir(), target).to_string();
-    manager
-        .flags
-        .extend(["--advertise-remote-api".to_owned(), proxy_addr.clone()]);
-    tokio::task::block_in_place(|| manager.start_and_wait_ready());
-    manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
-    let token = manager.token("worker");
-    let join = ["--join-addr", &proxy_addr, "--join-token", &token];
-    let mut worker = Swarmd::prepare(&[&join[..], PROCESS_EXECUTOR].concat());
-    let worker_addr = worker.remote().parse().expect("the address is valid");
-    network.add(&worker.state_dir(), worker_addr);
-    tokio::task::block_in_place(|| worker.start_and_wait_ready());
-    create_sleep_service(&manager, "3");
-    let tasks_before = manager.ctl(&["service", "ps", "web", "--quiet"]);
-    let id = id_of(&worker);
-    for _ in 0..short_or_full(1, 20) {
-        // Network index 0 is the manager and 1 the worker.
-        network.set_both_ways(0, 1, Link::Lost);
-        tokio::time::sleep(Duration::from_millis(2_200)).await;
-        network.heal();
-        // With these 4 s, three periods have passed since the outage began. The node must stay up.
-        let healed_at = Instant::now();
-        while healed_at.elapsed() < Duration::from_secs(4) {
-            assert_ne!(state_of(&manager, &id).as_deref(), Ok("DOWN"));
-            tokio::time::sleep(Duration::from_millis(100)).await;
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        /// No worker is marked DOWN. Each is UNKNOWN, with the leadership change as the reason, until it
+        /// registers again. All are READY within ten seconds of the election.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn all_nodes_are_ready_soon_after_a_failover() {
+            let mut managers = start_managers(3);
+            let dir = cleanup::directory();
+            let count = scaled(100).max(10);
+            let workers = start_workers(&managers[0], count, dir.path()).await;
+            let ids: Vec<String> = workers
+                .iter()
+                .map(|worker| worker.security().current().node_id().to_owned())
+                .collect();
+            let leader = leader_of(&managers);
+            let other = (leader + 1) % 3;
+            tokio::task::block_in_place(|| {
+                managers[leader].kill();
+                let mut elected_at = None;
+                let mut saw_unknown = false;
+                wait_for("all are ready", TIMEOUT, || {
+                    let nodes = nodes(&managers[other])?;
+                    elected_at.get_or_insert_with(Instant::now);
+                    let mut not_ready_count = 0;
+                    for node in nodes
+                        .iter()
+                        .filter(|node| ids.iter().any(|id| node["id"] == *id.as_str()))
+                    {
+                        assert_ne!(node["status"], "DOWN", "{node}");
+                        if node["status"] != "READY" {
+                            not_ready_count += 1;
+                            let message = node["message"].as_str().unwrap_or_default();
+                            assert!(message.contains("leadership change"), "{node}");
+                            saw_unknown = true;
+                        }
+                    }
+                    match not_ready_count {
+                        0 if saw_unknown => Ok(()),
+                        0 => {
+                            // No node was seen as unknown: either all re-registered quickly or the new
+                            // leader has not started its dispatcher yet. Wait 5 s to rule out the latter.
+                            let term = status(&managers[other])["term"].clone();
+                            let has_settled = elected_at.is_some_and(|elected_at| {
+                                elected_at.elapsed() > Duration::from_secs(5)
+                            });
+                            if has_settled {
+                                Ok(())
+                            } else {
+                                Err(format!("nothing seen in term {term}"))
+                            }
+                        }
+                        count => Err(format!("{count} are not ready")),
+                    }
+                });
+                let elapsed = elected_at.expect("a new leader has responded").elapsed();
+                println!("{count} workers ready {elapsed:?} after the new leader answered");
+                assert_within(elapsed, READY_AGAIN_WITHIN);
+            });
+            for worker in workers {
+                worker.stop().await.expect("the worker stops cleanly");
+            }
         }
-        let tasks_after = manager.ctl(&["service", "ps", "web", "--quiet"]);
-        assert_eq!(tasks_after, tasks_before, "a task was replaced");
+
+        /// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on the
+        /// heartbeats it missed, so no task is replaced.
+        #[test]
+        fn frozen_leader_marks_no_node_down() {
+            let mut managers = start_managers(3);
+            let set_heartbeat = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
+            managers[0].ctl(&set_heartbeat);
+            let workers = [
+                join_worker(&managers[1], PROCESS_EXECUTOR),
+                join_worker(&managers[2], &[]),
+            ];
+            create_sleep_service(&managers[0], "5");
+            let list_tasks = ["service", "ps", "web", "--quiet"];
+            let tasks_before = managers[0].ctl(&list_tasks);
+            let ids: Vec<String> = workers.iter().map(id_of).collect();
+            let assert_up = |manager: &Swarmd| {
+                for id in &ids {
+                    if let Ok(state) = state_of(manager, id) {
+                        assert_ne!(state, "DOWN");
+                    }
+                }
+            };
+            for _ in 0..scaled(10) {
+                let old_leader = leader_of(&managers);
+                managers[old_leader].freeze();
+                let frozen_at = Instant::now();
+                let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
+                // Outlast the heartbeat timeout: three periods of 1 s, plus jitter.
+                while frozen_at.elapsed() < Duration::from_secs(6) {
+                    assert_up(&managers[others[0]]);
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+                managers[old_leader].thaw();
+                wait_converged(&managers);
+                // Stop other leaders until the old one is re-elected.
+                for _ in 0..50 {
+                    let leader = leader_of(&managers);
+                    if leader == old_leader {
+                        break;
+                    }
+                    // With the third manager down, only the old leader can take over.
+                    let third = 3 - old_leader - leader; // The three indexes add up to 3.
+                    managers[third].stop();
+                    managers[leader].stop();
+                    managers[third].start_and_wait_for_socket();
+                    managers[leader].start_and_wait_for_socket();
+                    wait_converged(&managers);
+                }
+                assert_eq!(leader_of(&managers), old_leader);
+                let reelected_at = Instant::now();
+                while reelected_at.elapsed() < Duration::from_secs(4) {
+                    assert_up(&managers[old_leader]);
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+                for id in &ids {
+                    wait_state(&managers[old_leader], id, "READY");
+                }
+                assert_eq!(
+                    managers[old_leader].ctl(&list_tasks),
+                    tasks_before,
+                    "a task was replaced"
+                );
+            }
+        }
+
+        /// A node is marked down after three heartbeat periods of silence, here 3 x 2 s. The test cuts
+        /// the link for 2.2 s, which corresponds to 5.5 s at the default period of 5 s. Even if the last
+        /// heartbeat came a full period before the outage, the silence lasts only 4.2 s.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn short_outage_replaces_no_task() {
+            let network = Network::new();
+            let mut manager = Swarmd::prepare(PROCESS_EXECUTOR);
+            let target = manager.remote().parse().expect("the address is valid");
+            let proxy_addr = network.add(&manager.state_dir(), target).to_string();
+            manager
+                .flags
+                .extend(["--advertise-remote-api".to_owned(), proxy_addr.clone()]);
+            tokio::task::block_in_place(|| manager.start_and_wait_ready());
+            manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
+            let token = manager.token("worker");
+            let join = ["--join-addr", &proxy_addr, "--join-token", &token];
+            let mut worker = Swarmd::prepare(&[&join[..], PROCESS_EXECUTOR].concat());
+            let worker_addr = worker.remote().parse().expect("the address is valid");
+            network.add(&worker.state_dir(), worker_addr);
+            tokio::task::block_in_place(|| worker.start_and_wait_ready());
+            create_sleep_service(&manager, "3");
+            let tasks_before = manager.ctl(&["service", "ps", "web", "--quiet"]);
+            let id = id_of(&worker);
+            for _ in 0..short_or_full(1, 20) {
+                // Network index 0 is the manager and 1 the worker.
+                network.set_both_ways(0, 1, Link::Lost);
+                tokio::time::sleep(Duration::from_millis(2_200)).await;
+                network.heal();
+                // With these 4 s, three periods have passed since the outage began. The node must stay up.
+                let healed_at = Instant::now();
+                while healed_at.elapsed() < Duration::from_secs(4) {
+                    assert_ne!(state_of(&manager, &id).as_deref(), Ok("DOWN"));
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                let tasks_after = manager.ctl(&["service", "ps", "web", "--quiet"]);
+                assert_eq!(tasks_after, tasks_before, "a task was replaced");
+            }
+        }
     }
 }

@@ -121,62 +121,6 @@ async fn wait_peers_unreachable(group: &Group, index: usize) {
     }
 }
 
-/// The leader can only send or only receive. The others elect a new leader, and the old one steps
-/// down.
-#[tokio::test(flavor = "multi_thread")]
-async fn leader_with_one_way_links_steps_down() {
-    let group = Group::start_with_proxies(3).await;
-    for drops_inbound in [true, false] {
-        let old_leader = group.wait_leader().await;
-        for other in others(old_leader) {
-            if drops_inbound {
-                group.network().set(other, old_leader, Link::Lost)
-            } else {
-                group.network().set(old_leader, other, Link::Lost)
-            }
-        }
-        let cut_at = Instant::now();
-        let new_leader = group.wait_leader_among(&others(old_leader)).await;
-        write(&group, new_leader, &format!("after-{drops_inbound}")).await;
-        assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
-        wait_deposed(&group, old_leader).await;
-        if !drops_inbound {
-            wait_peers_unreachable(&group, old_leader).await;
-        }
-        group.network().heal();
-        group.wait_converged().await;
-        write(&group, old_leader, &format!("healed-{drops_inbound}")).await;
-    }
-}
-
-/// Docker Engine's ten-second election timeout tolerates repeated two-second network stalls.
-#[tokio::test(flavor = "multi_thread")]
-async fn network_stalls_cause_no_election() {
-    let group = Group::start_with_slow_elections(3).await;
-    let leader = group.wait_leader().await;
-    let term_before = raft_term(&group, leader).await;
-    for round in 0..scaled(10) {
-        for member in 0..3 {
-            group.network().set_links_of(member, Link::Lost);
-        }
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        group.network().heal();
-        write(&group, leader, &format!("thawed-{round}")).await;
-        group.wait_converged().await;
-    }
-    assert_eq!(group.leader().await, Some(leader));
-    assert_eq!(raft_term(&group, leader).await, term_before);
-}
-
-/// Covers a link between leader and follower that is cut in either direction, and slow links.
-#[tokio::test(flavor = "multi_thread")]
-async fn degraded_links_cause_no_election() {
-    let group = Group::start_with_proxies(3).await;
-    let leader = group.wait_leader().await;
-    check_one_way_links(&group, leader).await;
-    check_slow_links(&group, leader).await;
-}
-
 async fn check_one_way_links(group: &Group, leader: usize) {
     let [follower, _] = others(leader);
     let term_before = raft_term(group, leader).await;
@@ -224,31 +168,95 @@ async fn check_slow_links(group: &Group, leader: usize) {
     group.wait_converged().await;
 }
 
-/// A follower that is repeatedly isolated neither deposes the leader nor misses a write.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_flapping_follower_causes_no_election() {
-    let group = Group::start_with_proxies(3).await;
-    let leader = group.wait_leader().await;
-    let [flapping_follower, _] = others(leader);
-    let term_before = raft_term(&group, leader).await;
-    let rounds = scaled(30);
-    for round in 0..rounds {
-        group.network().set_links_of(flapping_follower, Link::Lost);
-        // Outlast the shortest randomized election timeout (1 s), so the follower can campaign.
-        let until = Instant::now() + Duration::from_millis(1_500);
-        write(&group, leader, &format!("cut-{round}")).await;
-        tokio::time::sleep_until(until.into()).await;
-        group.network().heal();
-        write(&group, leader, &format!("open-{round}")).await;
-        tokio::time::sleep(Duration::from_millis(300)).await;
+mod slow {
+    use super::*;
+
+    /// The leader can only send or only receive. The others elect a new leader, and the old one steps
+    /// down.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn leader_with_one_way_links_steps_down() {
+        let group = Group::start_with_proxies(3).await;
+        for drops_inbound in [true, false] {
+            let old_leader = group.wait_leader().await;
+            for other in others(old_leader) {
+                if drops_inbound {
+                    group.network().set(other, old_leader, Link::Lost)
+                } else {
+                    group.network().set(old_leader, other, Link::Lost)
+                }
+            }
+            let cut_at = Instant::now();
+            let new_leader = group.wait_leader_among(&others(old_leader)).await;
+            write(&group, new_leader, &format!("after-{drops_inbound}")).await;
+            assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
+            wait_deposed(&group, old_leader).await;
+            if !drops_inbound {
+                wait_peers_unreachable(&group, old_leader).await;
+            }
+            group.network().heal();
+            group.wait_converged().await;
+            write(&group, old_leader, &format!("healed-{drops_inbound}")).await;
+        }
     }
-    group.wait_converged().await;
-    assert_eq!(
-        raft_term(&group, leader).await,
-        term_before,
-        "the term changed"
-    );
-    for node in &group.nodes {
-        assert_eq!(config_names(node).await.len(), rounds * 2);
+
+    /// Covers a link between leader and follower that is cut in either direction, and slow links.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn degraded_links_cause_no_election() {
+        let group = Group::start_with_proxies(3).await;
+        let leader = group.wait_leader().await;
+        check_one_way_links(&group, leader).await;
+        check_slow_links(&group, leader).await;
+    }
+
+    mod counted {
+        use super::*;
+
+        /// Docker Engine's ten-second election timeout tolerates repeated two-second network stalls.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn network_stalls_cause_no_election() {
+            let group = Group::start_with_slow_elections(3).await;
+            let leader = group.wait_leader().await;
+            let term_before = raft_term(&group, leader).await;
+            for round in 0..scaled(10) {
+                for member in 0..3 {
+                    group.network().set_links_of(member, Link::Lost);
+                }
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                group.network().heal();
+                write(&group, leader, &format!("thawed-{round}")).await;
+                group.wait_converged().await;
+            }
+            assert_eq!(group.leader().await, Some(leader));
+            assert_eq!(raft_term(&group, leader).await, term_before);
+        }
+
+        /// A follower that is repeatedly isolated neither deposes the leader nor misses a write.
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_flapping_follower_causes_no_election() {
+            let group = Group::start_with_proxies(3).await;
+            let leader = group.wait_leader().await;
+            let [flapping_follower, _] = others(leader);
+            let term_before = raft_term(&group, leader).await;
+            let rounds = scaled(30);
+            for round in 0..rounds {
+                group.network().set_links_of(flapping_follower, Link::Lost);
+                // Outlast the shortest randomized election timeout (1 s), so the follower can campaign.
+                let until = Instant::now() + Duration::from_millis(1_500);
+                write(&group, leader, &format!("cut-{round}")).await;
+                tokio::time::sleep_until(until.into()).await;
+                group.network().heal();
+                write(&group, leader, &format!("open-{round}")).await;
+                tokio::time::sleep(Duration::from_millis(300)).await;
+            }
+            group.wait_converged().await;
+            assert_eq!(
+                raft_term(&group, leader).await,
+                term_before,
+                "the term changed"
+            );
+            for node in &group.nodes {
+                assert_eq!(config_names(node).await.len(), rounds * 2);
+            }
+        }
     }
 }

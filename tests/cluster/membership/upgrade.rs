@@ -71,58 +71,62 @@ async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, 
     }
 }
 
-/// Two managers run the new release and one the old, under load and with changing leaders.
-#[tokio::test(flavor = "multi_thread")]
-async fn oldest_release_limits_feature_level() {
-    let mut group = Group::start(3).await;
-    for (index, release) in [OLD_RELEASE, NEW_RELEASE, NEW_RELEASE]
-        .into_iter()
-        .enumerate()
-    {
-        restart_as(&mut group, index, release);
-        group.wait_converged().await;
-    }
-    let started = Instant::now();
-    let writer = Writer::start(&group.nodes[0], "w", started);
-    let term = group.wait_status(0).await.term;
-    let mut levels = BTreeSet::new();
-    let (rounds, mut agreement_times) = (scaled(100), Vec::new());
-    for _ in 0..rounds {
-        let leader = group.wait_leader().await;
-        let release = if leader == 0 {
-            OLD_RELEASE
-        } else {
-            NEW_RELEASE
-        };
-        restart_as(&mut group, leader, release);
-        let (_, elapsed) = wait_for_agreement(&group, &mut levels).await;
-        agreement_times.push(elapsed);
-        let mut control = group.nodes[leader].control().await;
-        let nodes = control.list_nodes(ListNodesRequest::default()).await;
-        for node in nodes.expect("list nodes").into_inner().nodes {
-            let state = node.status.as_ref().map(|status| status.state());
-            assert_ne!(state, Some(State::Down), "{node:?}");
-        }
-    }
-    let terms = group.wait_status(0).await.term - term;
-    println!("{rounds} changes of leader took {terms} terms; agreed after {agreement_times:?}");
-    agreement_times.sort();
-    assert_within(agreement_times[rounds / 2], AGREE_WITHIN);
-    assert_eq!(levels, BTreeSet::from([2]), "feature levels");
-    let text = group.nodes[1].ctl(&["cluster", "status"]);
-    let line = text.lines().find(|line| line.starts_with("Upgrade:"));
-    let line = line.unwrap_or_else(|| panic!("{text}"));
-    for part in ["in progress: 0.1.0 on ", "0.2.0 on ", "feature level 2 "] {
-        assert!(line.contains(part), "{part}: {text}");
-    }
+mod counted {
+    use super::*;
 
-    restart_as(&mut group, 0, NEW_RELEASE);
-    let (active_level, _) = wait_for_agreement(&group, &mut levels).await;
-    assert_eq!(active_level, 3);
-    let text = group.nodes[1].ctl(&["cluster", "status"]);
-    assert!(!text.contains("Upgrade:"), "{text}");
-    let (written, _) = writer.finish().await;
-    group.wait_converged().await;
-    let stored_names = config_names(&group.nodes[1]).await;
-    assert!(!written.is_empty() && written.iter().all(|name| stored_names.contains(name)));
+    /// Two managers run the new release and one the old, under load and with changing leaders.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn oldest_release_limits_feature_level() {
+        let mut group = Group::start(3).await;
+        for (index, release) in [OLD_RELEASE, NEW_RELEASE, NEW_RELEASE]
+            .into_iter()
+            .enumerate()
+        {
+            restart_as(&mut group, index, release);
+            group.wait_converged().await;
+        }
+        let started = Instant::now();
+        let writer = Writer::start(&group.nodes[0], "w", started);
+        let term = group.wait_status(0).await.term;
+        let mut levels = BTreeSet::new();
+        let (rounds, mut agreement_times) = (scaled(100), Vec::new());
+        for _ in 0..rounds {
+            let leader = group.wait_leader().await;
+            let release = if leader == 0 {
+                OLD_RELEASE
+            } else {
+                NEW_RELEASE
+            };
+            restart_as(&mut group, leader, release);
+            let (_, elapsed) = wait_for_agreement(&group, &mut levels).await;
+            agreement_times.push(elapsed);
+            let mut control = group.nodes[leader].control().await;
+            let nodes = control.list_nodes(ListNodesRequest::default()).await;
+            for node in nodes.expect("list nodes").into_inner().nodes {
+                let state = node.status.as_ref().map(|status| status.state());
+                assert_ne!(state, Some(State::Down), "{node:?}");
+            }
+        }
+        let terms = group.wait_status(0).await.term - term;
+        println!("{rounds} changes of leader took {terms} terms; agreed after {agreement_times:?}");
+        agreement_times.sort();
+        assert_within(agreement_times[rounds / 2], AGREE_WITHIN);
+        assert_eq!(levels, BTreeSet::from([2]), "feature levels");
+        let text = group.nodes[1].ctl(&["cluster", "status"]);
+        let line = text.lines().find(|line| line.starts_with("Upgrade:"));
+        let line = line.unwrap_or_else(|| panic!("{text}"));
+        for part in ["in progress: 0.1.0 on ", "0.2.0 on ", "feature level 2 "] {
+            assert!(line.contains(part), "{part}: {text}");
+        }
+
+        restart_as(&mut group, 0, NEW_RELEASE);
+        let (active_level, _) = wait_for_agreement(&group, &mut levels).await;
+        assert_eq!(active_level, 3);
+        let text = group.nodes[1].ctl(&["cluster", "status"]);
+        assert!(!text.contains("Upgrade:"), "{text}");
+        let (written, _) = writer.finish().await;
+        group.wait_converged().await;
+        let stored_names = config_names(&group.nodes[1]).await;
+        assert!(!written.is_empty() && written.iter().all(|name| stored_names.contains(name)));
+    }
 }

@@ -224,82 +224,6 @@ async fn backup_under_load_restores_as_separate_cluster() {
     assert!(check.status.success(), "{}", output_text(&check));
 }
 
-/// A backup must capture the data keys and the database at the same instant.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backups_stay_readable_during_data_key_rotation() {
-    let node = Swarmd::start(&[]);
-    let backups = node.dir.path().join("backups");
-    // At full speed, each round would take longer than the last and the state grow exponentially.
-    let load = Load::start(&node, WRITER_PAUSE).await;
-    load.wait_for_writes(100).await;
-    for _ in 0..short_or_full(3, 50) {
-        node.ctl(&["cluster", "rotate-data-key"]);
-        create_backup(&node, &backups);
-    }
-    load.stop().await;
-    let listing = node.ctl_json(&["backup", "ls", "--dir", path_text(&backups)]);
-    let listing = listing["backups"].as_array().expect("backups is an array");
-    assert_eq!(listing.len(), short_or_full(3, 50));
-    for info in listing {
-        let backup = info["path"].as_str().expect("path is a string");
-        let check = swarm_db(&["verify", "--index", backup]);
-        assert!(check.status.success(), "{backup}: {}", output_text(&check));
-    }
-    // A backup can be inspected like a state directory.
-    let backup = listing[0]["path"].as_str().expect("path is a string");
-    let inspection = swarm_db(&["inspect", backup, "--limit", "1"]);
-    assert!(inspection.status.success(), "{}", output_text(&inspection));
-    assert_contains(&output_text(&inspection), "a backup");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
-    let mut node = Swarmd::start(&[]);
-    let backups = node.dir.path().join("backups");
-    let mut client = node.control().await;
-    for number in 0..50 {
-        try_create_config(&mut client, &format!("c{number}"))
-            .await
-            .expect("create a config");
-    }
-    let mut reported_backups = BTreeSet::new();
-    for round in 0..scaled(20) {
-        let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
-        let request = tokio::task::spawn_blocking(move || {
-            swarmctl(
-                &socket,
-                &["--format", "json", "backup", "create", "--dir", &dir],
-            )
-        });
-        // Vary the crash time per round. A backup of this size takes tens of milliseconds.
-        tokio::time::sleep(Duration::from_millis((round as u64 * 37) % 160)).await;
-        node.kill();
-        let output = request.await.expect("swarmctl ends");
-        if output.status.success() {
-            let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            reported_backups.insert(PathBuf::from(
-                info["path"].as_str().expect("path is a string"),
-            ));
-        }
-        node.start_and_wait_ready();
-        if backups.is_dir() {
-            verify_all(&node, &backups, &reported_backups);
-        }
-    }
-    let last = create_backup(&node, &backups);
-    reported_backups.insert(PathBuf::from(
-        last["path"].as_str().expect("path is a string"),
-    ));
-    verify_all(&node, &backups, &reported_backups);
-    let partial: Vec<String> = std::fs::read_dir(&backups)
-        .expect("list the directory")
-        .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
-        .filter(|name| name.ends_with(".partial"))
-        .collect();
-    assert!(partial.is_empty(), "{partial:?}");
-    assert!(!node.state_dir().join("raft/backup").exists());
-}
-
 /// Asserts that every backup that was reported as created exists, that complete backups pass
 /// verification, and that partial ones fail it.
 fn verify_all(node: &Swarmd, backups: &Path, reported_backups: &BTreeSet<PathBuf>) {
@@ -529,51 +453,6 @@ fn invalid_backup_directory_is_rejected() {
     assert_contains(&output_text(&interval_only), "--backup-dir");
 }
 
-/// Forcing a new cluster is atomic across a crash.
-#[test]
-fn restored_manager_retries_force_new_cluster_after_crash() {
-    let node = Swarmd::start(&[]);
-    let backups = node.dir.path().join("backups");
-    let backup = create_backup(&node, &backups);
-    let backup = backup["path"].as_str().expect("path is a string");
-    let original_raft_id = node.ctl_json(&["cluster", "status"])["raftId"].clone();
-    let mut raft_ids = BTreeSet::from([original_raft_id.to_string()]);
-    for round in 0..scaled(20) {
-        let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
-        restore(backup, &restored, &[]);
-        // Kill the manager at varying times within the first 200 ms of its start.
-        for attempt in 0..3 {
-            restored.spawn();
-            std::thread::sleep(Duration::from_millis(
-                (attempt * 60 + round as u64 * 17) % 200,
-            ));
-            restored.kill();
-        }
-        // Without the flag, the manager either starts as the only member or asks for the flag.
-        restored.flags.retain(|flag| flag != "--force-new-cluster");
-        restored.spawn();
-        restored.wait_any_line(&["node is ready", "--force-new-cluster"]);
-        let asked_for_flag = restored
-            .log_lines
-            .iter()
-            .any(|line| line.contains("--force-new-cluster"));
-        restored.kill();
-        if asked_for_flag {
-            restored.flags.push("--force-new-cluster".into());
-        }
-        restored.start_and_wait_ready();
-        let status = restored.ctl_json(&["cluster", "status"]);
-        assert_eq!(status["members"].as_array().expect("members").len(), 1);
-        assert!(
-            raft_ids.insert(status["raftId"].to_string()),
-            "a raft ID was reused: {status}"
-        );
-        restored.stop();
-        let check = swarm_db(&["verify", "--index", path_text(&restored.state_dir())]);
-        assert!(check.status.success(), "{}", output_text(&check));
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn managers_join_cluster_restored_from_follower_backup() {
     let first = Swarmd::start(&[]);
@@ -645,4 +524,137 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     let (one, other) = (restored.state_dir(), third.state_dir());
     let diff = swarm_db(&["diff", path_text(&one), path_text(&other)]);
     assert_eq!(diff.status.code(), Some(0), "{}", output_text(&diff));
+}
+
+mod counted {
+    use super::*;
+
+    /// A backup must capture the data keys and the database at the same instant.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn backups_stay_readable_during_data_key_rotation() {
+        let node = Swarmd::start(&[]);
+        let backups = node.dir.path().join("backups");
+        // At full speed, each round would take longer than the last and the state grow exponentially.
+        let load = Load::start(&node, WRITER_PAUSE).await;
+        load.wait_for_writes(100).await;
+        for _ in 0..short_or_full(3, 50) {
+            node.ctl(&["cluster", "rotate-data-key"]);
+            create_backup(&node, &backups);
+        }
+        load.stop().await;
+        let listing = node.ctl_json(&["backup", "ls", "--dir", path_text(&backups)]);
+        let listing = listing["backups"].as_array().expect("backups is an array");
+        assert_eq!(listing.len(), short_or_full(3, 50));
+        for info in listing {
+            let backup = info["path"].as_str().expect("path is a string");
+            let check = swarm_db(&["verify", "--index", backup]);
+            assert!(check.status.success(), "{backup}: {}", output_text(&check));
+        }
+        // A backup can be inspected like a state directory.
+        let backup = listing[0]["path"].as_str().expect("path is a string");
+        let inspection = swarm_db(&["inspect", backup, "--limit", "1"]);
+        assert!(inspection.status.success(), "{}", output_text(&inspection));
+        assert_contains(&output_text(&inspection), "a backup");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
+        let mut node = Swarmd::start(&[]);
+        let backups = node.dir.path().join("backups");
+        let mut client = node.control().await;
+        for number in 0..50 {
+            try_create_config(&mut client, &format!("c{number}"))
+                .await
+                .expect("create a config");
+        }
+        let mut reported_backups = BTreeSet::new();
+        for round in 0..scaled(20) {
+            let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
+            let request = tokio::task::spawn_blocking(move || {
+                swarmctl(
+                    &socket,
+                    &["--format", "json", "backup", "create", "--dir", &dir],
+                )
+            });
+            // Vary the crash time per round. A backup of this size takes tens of milliseconds.
+            tokio::time::sleep(Duration::from_millis((round as u64 * 37) % 160)).await;
+            node.kill();
+            let output = request.await.expect("swarmctl ends");
+            if output.status.success() {
+                let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+                reported_backups.insert(PathBuf::from(
+                    info["path"].as_str().expect("path is a string"),
+                ));
+            }
+            node.start_and_wait_ready();
+            if backups.is_dir() {
+                verify_all(&node, &backups, &reported_backups);
+            }
+        }
+        let last = create_backup(&node, &backups);
+        reported_backups.insert(PathBuf::from(
+            last["path"].as_str().expect("path is a string"),
+        ));
+        verify_all(&node, &backups, &reported_backups);
+        let partial: Vec<String> = std::fs::read_dir(&backups)
+            .expect("list the directory")
+            .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
+            .filter(|name| name.ends_with(".partial"))
+            .collect();
+        assert!(partial.is_empty(), "{partial:?}");
+        assert!(!node.state_dir().join("raft/backup").exists());
+    }
+}
+
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        /// Forcing a new cluster is atomic across a crash.
+        #[test]
+        fn restored_manager_retries_force_new_cluster_after_crash() {
+            let node = Swarmd::start(&[]);
+            let backups = node.dir.path().join("backups");
+            let backup = create_backup(&node, &backups);
+            let backup = backup["path"].as_str().expect("path is a string");
+            let original_raft_id = node.ctl_json(&["cluster", "status"])["raftId"].clone();
+            let mut raft_ids = BTreeSet::from([original_raft_id.to_string()]);
+            for round in 0..scaled(20) {
+                let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
+                restore(backup, &restored, &[]);
+                // Kill the manager at varying times within the first 200 ms of its start.
+                for attempt in 0..3 {
+                    restored.spawn();
+                    std::thread::sleep(Duration::from_millis(
+                        (attempt * 60 + round as u64 * 17) % 200,
+                    ));
+                    restored.kill();
+                }
+                // Without the flag, the manager either starts as the only member or asks for the flag.
+                restored.flags.retain(|flag| flag != "--force-new-cluster");
+                restored.spawn();
+                restored.wait_any_line(&["node is ready", "--force-new-cluster"]);
+                let asked_for_flag = restored
+                    .log_lines
+                    .iter()
+                    .any(|line| line.contains("--force-new-cluster"));
+                restored.kill();
+                if asked_for_flag {
+                    restored.flags.push("--force-new-cluster".into());
+                }
+                restored.start_and_wait_ready();
+                let status = restored.ctl_json(&["cluster", "status"]);
+                assert_eq!(status["members"].as_array().expect("members").len(), 1);
+                assert!(
+                    raft_ids.insert(status["raftId"].to_string()),
+                    "a raft ID was reused: {status}"
+                );
+                restored.stop();
+                let check = swarm_db(&["verify", "--index", path_text(&restored.state_dir())]);
+                assert!(check.status.success(), "{}", output_text(&check));
+            }
+        }
+    }
 }

@@ -56,56 +56,61 @@ async fn create_until_error(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_creates_survive_a_kill() {
-    let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-    let mut node = Swarmd::start(&[]);
-    for round in 0..scaled(20) {
-        let count_before_round = acknowledged.lock().unwrap().len();
-        let client = node.control().await;
-        let callers: Vec<_> = (0..CALLERS)
-            .map(|caller| {
-                tokio::spawn(create_until_error(
-                    client.clone(),
-                    round,
-                    caller,
-                    acknowledged.clone(),
-                ))
-            })
-            .collect();
-        // Vary the kill point per round, by acknowledged creates rather than by time. The prime 997
-        // scatters it over the first three quarters of the round.
-        let kill_at_count = count_before_round + 1 + (round * 997) % (CREATES_PER_ROUND * 3 / 4);
-        while acknowledged.lock().unwrap().len() < kill_at_count
-            && callers.iter().any(|caller| !caller.is_finished())
-        {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+mod counted {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn acknowledged_creates_survive_a_kill() {
+        let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
+        let mut node = Swarmd::start(&[]);
+        for round in 0..scaled(20) {
+            let count_before_round = acknowledged.lock().unwrap().len();
+            let client = node.control().await;
+            let callers: Vec<_> = (0..CALLERS)
+                .map(|caller| {
+                    tokio::spawn(create_until_error(
+                        client.clone(),
+                        round,
+                        caller,
+                        acknowledged.clone(),
+                    ))
+                })
+                .collect();
+            // Vary the kill point per round, by acknowledged creates rather than by time. The prime 997
+            // scatters it over the first three quarters of the round.
+            let kill_at_count =
+                count_before_round + 1 + (round * 997) % (CREATES_PER_ROUND * 3 / 4);
+            while acknowledged.lock().unwrap().len() < kill_at_count
+                && callers.iter().any(|caller| !caller.is_finished())
+            {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            node.kill();
+            for caller in callers {
+                caller.await.unwrap();
+            }
+            assert_store_consistent(&node, &format!("round {round}"));
+            node.start_and_wait_ready();
+            let response = node
+                .control()
+                .await
+                .list_services(ListServicesRequest::default())
+                .await
+                .unwrap()
+                .into_inner();
+            let names: BTreeSet<String> = response
+                .services
+                .into_iter()
+                .map(|service| service.spec.unwrap().annotations.unwrap().name)
+                .collect();
+            let acknowledged = acknowledged.lock().unwrap();
+            let lost: Vec<&String> = acknowledged.difference(&names).collect();
+            assert!(
+                lost.is_empty(),
+                "round {round}: {} lost, such as {:?}",
+                lost.len(),
+                lost.first()
+            );
         }
-        node.kill();
-        for caller in callers {
-            caller.await.unwrap();
-        }
-        assert_store_consistent(&node, &format!("round {round}"));
-        node.start_and_wait_ready();
-        let response = node
-            .control()
-            .await
-            .list_services(ListServicesRequest::default())
-            .await
-            .unwrap()
-            .into_inner();
-        let names: BTreeSet<String> = response
-            .services
-            .into_iter()
-            .map(|service| service.spec.unwrap().annotations.unwrap().name)
-            .collect();
-        let acknowledged = acknowledged.lock().unwrap();
-        let lost: Vec<&String> = acknowledged.difference(&names).collect();
-        assert!(
-            lost.is_empty(),
-            "round {round}: {} lost, such as {:?}",
-            lost.len(),
-            lost.first()
-        );
     }
 }

@@ -99,21 +99,6 @@ async fn config_names(node: &Swarmd) -> BTreeSet<String> {
     configs.into_iter().map(name).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_during_write_keeps_acknowledged_writes() {
-    kill_at_each(&WRITE_POINTS).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_during_rotation_keeps_acknowledged_writes() {
-    kill_at_each(&ROTATION_POINTS).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_during_backup_keeps_acknowledged_writes() {
-    kill_at_each(&BACKUP_POINTS).await;
-}
-
 /// Crashes at each of `points` in turn. `make soak` repeats this, each time with a new manager.
 async fn kill_at_each(points: &[Failpoint]) {
     let total_points = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
@@ -202,38 +187,6 @@ impl CrashTarget {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_during_snapshot_install_recovers() {
-    for round in 0..scaled(20).min(2 * INSTALL_POINTS.len()) {
-        let point = INSTALL_POINTS[round % INSTALL_POINTS.len()];
-        let first = Swarmd::start(&[]);
-        first.compact_often().await;
-        let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let load = create_until_error(first.control().await, 200, "c".into(), acknowledged.clone());
-        load.await;
-        wait_compacted(&first, point);
-        let (remote, token) = (first.remote(), first.token("manager"));
-        let flags = ["--join-addr", &remote, "--join-token", &token];
-        let mut joiner = Swarmd::prepare(&flags);
-        kill_at_failpoint(&mut joiner, point, 1);
-        joiner.spawn();
-        let status = joiner.wait_exit();
-        assert_eq!(
-            status.signal(),
-            Some(libc::SIGKILL),
-            "{point}: {:#?}",
-            joiner.read_log()
-        );
-        joiner.env.clear();
-        joiner.start_and_wait_ready();
-        wait_compacted(&joiner, point);
-        let expected = acknowledged.lock().unwrap().clone();
-        assert_eq!(config_names(&joiner).await, expected, "{point}");
-        joiner.kill();
-        assert_store_consistent(&joiner, point);
-    }
-}
-
 /// Waits until the node has compacted its raft log.
 fn wait_compacted(node: &Swarmd, context: &str) {
     wait_for("a compacted log", TIMEOUT, || {
@@ -243,4 +196,56 @@ fn wait_compacted(node: &Swarmd, context: &str) {
             index => Err(format!("{context}: first index {index:?}")),
         }
     });
+}
+
+mod counted {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_during_write_keeps_acknowledged_writes() {
+        kill_at_each(&WRITE_POINTS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_during_rotation_keeps_acknowledged_writes() {
+        kill_at_each(&ROTATION_POINTS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_during_backup_keeps_acknowledged_writes() {
+        kill_at_each(&BACKUP_POINTS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_during_snapshot_install_recovers() {
+        for round in 0..scaled(20).min(2 * INSTALL_POINTS.len()) {
+            let point = INSTALL_POINTS[round % INSTALL_POINTS.len()];
+            let first = Swarmd::start(&[]);
+            first.compact_often().await;
+            let acknowledged: Arc<Mutex<BTreeSet<String>>> = Arc::default();
+            let load =
+                create_until_error(first.control().await, 200, "c".into(), acknowledged.clone());
+            load.await;
+            wait_compacted(&first, point);
+            let (remote, token) = (first.remote(), first.token("manager"));
+            let flags = ["--join-addr", &remote, "--join-token", &token];
+            let mut joiner = Swarmd::prepare(&flags);
+            kill_at_failpoint(&mut joiner, point, 1);
+            joiner.spawn();
+            let status = joiner.wait_exit();
+            assert_eq!(
+                status.signal(),
+                Some(libc::SIGKILL),
+                "{point}: {:#?}",
+                joiner.read_log()
+            );
+            joiner.env.clear();
+            joiner.start_and_wait_ready();
+            wait_compacted(&joiner, point);
+            let expected = acknowledged.lock().unwrap().clone();
+            assert_eq!(config_names(&joiner).await, expected, "{point}");
+            joiner.kill();
+            assert_store_consistent(&joiner, point);
+        }
+    }
 }

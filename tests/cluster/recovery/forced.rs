@@ -68,56 +68,6 @@ fn dry_run(node: &Swarmd) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recovery_at_a_new_address_survives_kills() {
-    let mut nodes = start_managers(3);
-    let mut control = nodes[0].control().await;
-    for name in ["s1", "s2", "s3"] {
-        create_secret(&mut control, name).await;
-    }
-    create_config(&nodes[0], "config").await;
-    create_service(&nodes[0], "web");
-    create_service(&nodes[0], "db");
-    wait_applied(&nodes);
-    let lost_ids: Vec<String> = nodes[..2].iter().map(id_of).collect();
-    kill_together(&mut nodes);
-    let mut survivor = nodes.pop().expect("there are three nodes");
-    let text = dry_run(&survivor);
-    assert!(text.contains("Managers to remove: 2"), "{text}");
-    assert!(
-        lost_ids.iter().all(|id| text.contains(id.as_str())),
-        "{text}"
-    );
-    // Interrupt the recovery at different times, then let it finish.
-    survivor.port = free_port();
-    survivor.flags.push(FORCE.to_owned());
-    let kill_count = scaled(40) as u64;
-    for attempt in 0..kill_count {
-        survivor.spawn();
-        // The recovery waits two seconds for its peers, and then takes less than half a second.
-        tokio::time::sleep(Duration::from_millis(2000 + attempt * 600 / kill_count)).await;
-        survivor.kill();
-    }
-    let started = Instant::now();
-    survivor.start_and_wait_ready();
-    wait_converged(std::slice::from_ref(&survivor));
-    assert_within(started.elapsed(), Duration::from_secs(10));
-    assert_eq!(object_counts(&survivor).await, [2, 3, 1]);
-    assert_eq!(status(&survivor)["members"][0]["addr"], survivor.remote());
-    create_service(&survivor, "after");
-
-    // The flag does not act again on later starts.
-    survivor.stop();
-    for _ in 0..2 {
-        survivor.start_and_wait_ready();
-        survivor.kill();
-    }
-    survivor.start_and_wait_ready();
-    assert_eq!(object_counts(&survivor).await, [3, 3, 1]);
-    let joiner = start_joiner(&survivor, "manager", &[]);
-    wait_converged(&[survivor, joiner]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn uncommitted_entries_are_kept() {
     let mut nodes = start_managers(3);
     create_config(&nodes[0], "committed").await;
@@ -264,4 +214,62 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
     // The rejoined manager has "kept" and "after", and has lost "elsewhere".
     assert_eq!(config_count(&nodes[1]).await, 2);
     assert!(nodes[1].state_dir().join("quarantine").exists());
+}
+
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn recovery_at_a_new_address_survives_kills() {
+            let mut nodes = start_managers(3);
+            let mut control = nodes[0].control().await;
+            for name in ["s1", "s2", "s3"] {
+                create_secret(&mut control, name).await;
+            }
+            create_config(&nodes[0], "config").await;
+            create_service(&nodes[0], "web");
+            create_service(&nodes[0], "db");
+            wait_applied(&nodes);
+            let lost_ids: Vec<String> = nodes[..2].iter().map(id_of).collect();
+            kill_together(&mut nodes);
+            let mut survivor = nodes.pop().expect("there are three nodes");
+            let text = dry_run(&survivor);
+            assert!(text.contains("Managers to remove: 2"), "{text}");
+            assert!(
+                lost_ids.iter().all(|id| text.contains(id.as_str())),
+                "{text}"
+            );
+            // Interrupt the recovery at different times, then let it finish.
+            survivor.port = free_port();
+            survivor.flags.push(FORCE.to_owned());
+            let kill_count = scaled(40) as u64;
+            for attempt in 0..kill_count {
+                survivor.spawn();
+                // The recovery waits two seconds for its peers, and then takes less than half a second.
+                tokio::time::sleep(Duration::from_millis(2000 + attempt * 600 / kill_count)).await;
+                survivor.kill();
+            }
+            let started = Instant::now();
+            survivor.start_and_wait_ready();
+            wait_converged(std::slice::from_ref(&survivor));
+            assert_within(started.elapsed(), Duration::from_secs(10));
+            assert_eq!(object_counts(&survivor).await, [2, 3, 1]);
+            assert_eq!(status(&survivor)["members"][0]["addr"], survivor.remote());
+            create_service(&survivor, "after");
+
+            // The flag does not act again on later starts.
+            survivor.stop();
+            for _ in 0..2 {
+                survivor.start_and_wait_ready();
+                survivor.kill();
+            }
+            survivor.start_and_wait_ready();
+            assert_eq!(object_counts(&survivor).await, [3, 3, 1]);
+            let joiner = start_joiner(&survivor, "manager", &[]);
+            wait_converged(&[survivor, joiner]);
+        }
+    }
 }

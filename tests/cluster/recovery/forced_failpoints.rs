@@ -20,51 +20,55 @@ const FAILPOINTS: [&str; 4] = [
 /// time, and so on. `make soak` continues up to this hit.
 const HITS_MAX: usize = 20;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovery_is_atomic() {
-    let mut nodes = start_managers(3);
-    for index in 0..10 {
-        create_config(&nodes[0], &format!("kept-{index}")).await;
-    }
-    wait_applied(&nodes);
-    for node in &mut nodes {
-        node.stop();
-    }
-    let id = id_of(&nodes[2]);
-    for point in FAILPOINTS {
-        for hit in 1..=scaled(HITS_MAX).max(3) {
-            let context = format!("{point} at hit {hit}");
-            let mut copy = clone_node(&nodes[2]);
-            // Short ticks shorten the wait for the other managers.
-            copy.flags
-                .extend([FORCE, "--raft-tick=20ms"].map(str::to_owned));
-            kill_at_failpoint(&mut copy, point, hit);
-            copy.spawn();
-            let was_ready = copy.wait_ready_or_exit();
-            if was_ready {
-                copy.kill();
-            } else {
-                let status = copy.wait_exit();
+mod counted {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn recovery_is_atomic() {
+        let mut nodes = start_managers(3);
+        for index in 0..10 {
+            create_config(&nodes[0], &format!("kept-{index}")).await;
+        }
+        wait_applied(&nodes);
+        for node in &mut nodes {
+            node.stop();
+        }
+        let id = id_of(&nodes[2]);
+        for point in FAILPOINTS {
+            for hit in 1..=scaled(HITS_MAX).max(3) {
+                let context = format!("{point} at hit {hit}");
+                let mut copy = clone_node(&nodes[2]);
+                // Short ticks shorten the wait for the other managers.
+                copy.flags
+                    .extend([FORCE, "--raft-tick=20ms"].map(str::to_owned));
+                kill_at_failpoint(&mut copy, point, hit);
+                copy.spawn();
+                let was_ready = copy.wait_ready_or_exit();
+                if was_ready {
+                    copy.kill();
+                } else {
+                    let status = copy.wait_exit();
+                    assert_eq!(
+                        status.signal(),
+                        Some(libc::SIGKILL),
+                        "{context}: {:#?}",
+                        copy.read_log()
+                    );
+                }
+                assert_store_consistent(&copy, &context);
+                copy.env.clear();
+                copy.start_and_wait_ready();
+                wait_converged(std::slice::from_ref(&copy));
                 assert_eq!(
-                    status.signal(),
-                    Some(libc::SIGKILL),
-                    "{context}: {:#?}",
-                    copy.read_log()
+                    (id_of(&copy), config_count(&copy).await),
+                    (id.clone(), 10),
+                    "{context}"
                 );
-            }
-            assert_store_consistent(&copy, &context);
-            copy.env.clear();
-            copy.start_and_wait_ready();
-            wait_converged(std::slice::from_ref(&copy));
-            assert_eq!(
-                (id_of(&copy), config_count(&copy).await),
-                (id.clone(), 10),
-                "{context}"
-            );
-            create_config(&copy, "after").await;
-            // The recovery finished before this hit, so later hits cannot interrupt it either.
-            if was_ready {
-                break;
+                create_config(&copy, "after").await;
+                // The recovery finished before this hit, so later hits cannot interrupt it either.
+                if was_ready {
+                    break;
+                }
             }
         }
     }

@@ -77,23 +77,27 @@ async fn killed_rejoin_keeps_one_whole_copy() {
     assert_eq!(copies_with_the_write(&nodes[2]), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn killed_salvage_keeps_the_original_and_can_be_repeated() {
-    let mut nodes = start_managers(1);
-    create_config(&nodes[0], "acknowledged").await;
-    wait_config(&nodes[0], "acknowledged");
-    kill_together(&mut nodes);
-    std::fs::remove_dir_all(nodes[0].state_dir().join("raft/log")).unwrap();
-    for step in (1..).step_by(short_or_full(8, 1)) {
-        let mut node = clone_node(&nodes[0]);
-        if !is_killed("salvage", &node, step) {
-            assert!(step > 20, "{step} steps");
-            break;
+mod counted {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn killed_salvage_keeps_the_original_and_can_be_repeated() {
+        let mut nodes = start_managers(1);
+        create_config(&nodes[0], "acknowledged").await;
+        wait_config(&nodes[0], "acknowledged");
+        kill_together(&mut nodes);
+        std::fs::remove_dir_all(nodes[0].state_dir().join("raft/log")).unwrap();
+        for step in (1..).step_by(short_or_full(8, 1)) {
+            let mut node = clone_node(&nodes[0]);
+            if !is_killed("salvage", &node, step) {
+                assert!(step > 20, "{step} steps");
+                break;
+            }
+            repeat("salvage", &node, "nothing to salvage");
+            assert!(copies_with_the_write(&node) > 0, "step {step}");
+            set_flags(&mut node, &[FORCE]);
+            node.start_and_wait_ready();
+            wait_config(&node, "acknowledged");
         }
-        repeat("salvage", &node, "nothing to salvage");
-        assert!(copies_with_the_write(&node) > 0, "step {step}");
-        set_flags(&mut node, &[FORCE]);
-        node.start_and_wait_ready();
-        wait_config(&node, "acknowledged");
     }
 }

@@ -629,43 +629,51 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
     wait_converged(&nodes);
 }
 
-#[test]
-fn deleted_objects_free_their_space() {
-    let mut node = Swarmd::prepare(&[]);
-    let Some(disk) = SmallDisk::mount(&node.state_dir(), "2g") else {
-        return;
-    };
-    node.start_and_wait_ready();
-    let names: Vec<_> = (0..scaled(600).max(80)).map(|n| format!("c{n}")).collect();
-    for name in &names {
-        create_large_config(&node, name);
-    }
-    // The history keeps the data of these configs.
-    for name in &names[1..] {
-        node.ctl(&["config", "rm", name]);
-    }
-    disk.resize_leaving_free(70 << 20);
-    let remedy = wait_for("writes are refused", TIMEOUT, || {
-        let text = output_text(&node.ctl_output(&["token", "create"]));
-        let remedy = text.split('`').nth(1).filter(|_| text.contains("refused"));
-        remedy.map(str::to_owned).ok_or_else(|| text.clone())
-    });
-    // Below the reserve, a removal makes no copy, and a purge is accepted.
-    node.ctl(&["config", "rm", "c0"]);
-    let restore = node.ctl_output(&["history", "restore", "c0"]);
-    assert_contains(&output_text(&restore), "its value is not kept");
-    // The size limit of the history may have dropped the older ones.
-    node.ctl(&["history", "purge", names.last().unwrap()]);
-    node.ctl(&Vec::from_iter(remedy.split(' ').skip(1)));
-    wait_for("space is freed", 3 * TIMEOUT, || {
-        let dir = node.state_dir();
-        let (db, total) = (disk_usage(&dir.join("raft/db")), disk_usage(&dir));
-        // The configs took at least 32 MB in the database. The total includes the raft log.
-        if db < 28_000_000 && total < 100_000_000 {
-            Ok(())
-        } else {
-            Err(format!("{db} of {total} bytes"))
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[test]
+        fn deleted_objects_free_their_space() {
+            let mut node = Swarmd::prepare(&[]);
+            let Some(disk) = SmallDisk::mount(&node.state_dir(), "2g") else {
+                return;
+            };
+            node.start_and_wait_ready();
+            let names: Vec<_> = (0..scaled(600).max(80)).map(|n| format!("c{n}")).collect();
+            for name in &names {
+                create_large_config(&node, name);
+            }
+            // The history keeps the data of these configs.
+            for name in &names[1..] {
+                node.ctl(&["config", "rm", name]);
+            }
+            disk.resize_leaving_free(70 << 20);
+            let remedy = wait_for("writes are refused", TIMEOUT, || {
+                let text = output_text(&node.ctl_output(&["token", "create"]));
+                let remedy = text.split('`').nth(1).filter(|_| text.contains("refused"));
+                remedy.map(str::to_owned).ok_or_else(|| text.clone())
+            });
+            // Below the reserve, a removal makes no copy, and a purge is accepted.
+            node.ctl(&["config", "rm", "c0"]);
+            let restore = node.ctl_output(&["history", "restore", "c0"]);
+            assert_contains(&output_text(&restore), "its value is not kept");
+            // The size limit of the history may have dropped the older ones.
+            node.ctl(&["history", "purge", names.last().unwrap()]);
+            node.ctl(&Vec::from_iter(remedy.split(' ').skip(1)));
+            wait_for("space is freed", 3 * TIMEOUT, || {
+                let dir = node.state_dir();
+                let (db, total) = (disk_usage(&dir.join("raft/db")), disk_usage(&dir));
+                // The configs took at least 32 MB in the database. The total includes the raft log.
+                if db < 28_000_000 && total < 100_000_000 {
+                    Ok(())
+                } else {
+                    Err(format!("{db} of {total} bytes"))
+                }
+            });
+            drop(node);
         }
-    });
-    drop(node);
+    }
 }

@@ -224,38 +224,6 @@ async fn member_without_raft_data_joins_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn rejoin_survives_kills() {
-    let mut nodes = start_managers(3);
-    create_config(&nodes[0], "kept").await;
-    let rounds = scaled(20).max(2) as u64;
-    for round in 0..rounds {
-        nodes[2].kill();
-        if round % 2 == 0 {
-            corrupt_log(&nodes[2]);
-        }
-        rejoin(&nodes[2], None);
-        // A rejoin takes a second at most; the kills are spread over it.
-        for attempt in 0..3 {
-            nodes[2].spawn();
-            let delay = (round * 3 + attempt) * 1000 / (rounds * 3);
-            tokio::time::sleep(Duration::from_millis(delay)).await;
-            nodes[2].kill();
-        }
-        nodes[2].start_and_wait_for_socket();
-        wait_converged(&nodes);
-        assert_eq!(config_count(&nodes[2]).await, 1);
-        // The limit is `quarantine::COPIES_MAX`.
-        assert!(quarantined_copies(&nodes[2]).len() <= 3);
-        // A later start keeps the raft ID.
-        let before = raft_ids(&nodes[0]);
-        nodes[2].kill();
-        nodes[2].start_and_wait_for_socket();
-        wait_converged(&nodes);
-        assert_eq!(raft_ids(&nodes[0]), before);
-    }
-}
-
 /// Commits a write on two of three managers while the third is down, then rolls back the disk of
 /// one of the two. Returns the two running managers that lack the write, the stopped manager that
 /// holds its last copy, and the name of the config that the write created.
@@ -307,4 +275,44 @@ async fn last_copy_of_a_write_survives_a_demotion() {
     wait_status(&holder, "holds committed entries that the leader lacks");
     nodes[0].ctl(&["node", "demote", "--wait", &id_of(&holder)]);
     assert_quarantined(&mut holder, &config);
+}
+
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn rejoin_survives_kills() {
+            let mut nodes = start_managers(3);
+            create_config(&nodes[0], "kept").await;
+            let rounds = scaled(20).max(2) as u64;
+            for round in 0..rounds {
+                nodes[2].kill();
+                if round % 2 == 0 {
+                    corrupt_log(&nodes[2]);
+                }
+                rejoin(&nodes[2], None);
+                // A rejoin takes a second at most; the kills are spread over it.
+                for attempt in 0..3 {
+                    nodes[2].spawn();
+                    let delay = (round * 3 + attempt) * 1000 / (rounds * 3);
+                    tokio::time::sleep(Duration::from_millis(delay)).await;
+                    nodes[2].kill();
+                }
+                nodes[2].start_and_wait_for_socket();
+                wait_converged(&nodes);
+                assert_eq!(config_count(&nodes[2]).await, 1);
+                // The limit is `quarantine::COPIES_MAX`.
+                assert!(quarantined_copies(&nodes[2]).len() <= 3);
+                // A later start keeps the raft ID.
+                let before = raft_ids(&nodes[0]);
+                nodes[2].kill();
+                nodes[2].start_and_wait_for_socket();
+                wait_converged(&nodes);
+                assert_eq!(raft_ids(&nodes[0]), before);
+            }
+        }
+    }
 }

@@ -427,44 +427,6 @@ async fn oversized_message_is_rejected() {
     manager.assert_undisturbed().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_time_out_without_delaying_others() {
-    let manager = Manager::start().await;
-    let worker = manager.authority.issue(Role::Worker);
-    let baseline = fastest_handshake(&manager, &worker).await;
-    let started = Instant::now();
-    let idle_streams: Vec<TcpStream> = (0..IDLE_CLIENTS)
-        .map(|number| {
-            let mut stream = TcpStream::connect(manager.node.remote()).expect("connect");
-            if number % 2 == 0 {
-                // Half of the clients stall after a TLS record header and one byte of ClientHello.
-                stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("write");
-            }
-            stream
-        })
-        .collect();
-    let with_idle_clients = fastest_handshake(&manager, &worker).await;
-    assert_within(with_idle_clients, baseline + ADDED_LATENCY_MAX);
-    for mut stream in idle_streams {
-        let remaining = crate::harness::TIMEOUT.saturating_sub(started.elapsed());
-        stream
-            .set_read_timeout(Some(remaining.max(Duration::from_millis(1))))
-            .expect("set the read timeout");
-        let mut response = Vec::new();
-        let result = stream.read_to_end(&mut response);
-        let is_closed = match &result {
-            Ok(_) => true,
-            Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
-        };
-        assert!(
-            is_closed,
-            "still open after {:?}: {result:?}",
-            started.elapsed()
-        );
-    }
-    manager.assert_undisturbed().await;
-}
-
 /// Returns the fastest of several handshakes, to filter out scheduling noise.
 async fn fastest_handshake(manager: &Manager, identity: &Identity) -> Duration {
     let mut fastest = Duration::MAX;
@@ -475,4 +437,46 @@ async fn fastest_handshake(manager: &Manager, identity: &Identity) -> Duration {
         assert_eq!(result, Ok(()));
     }
     fastest
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn idle_connections_time_out_without_delaying_others() {
+        let manager = Manager::start().await;
+        let worker = manager.authority.issue(Role::Worker);
+        let baseline = fastest_handshake(&manager, &worker).await;
+        let started = Instant::now();
+        let idle_streams: Vec<TcpStream> = (0..IDLE_CLIENTS)
+            .map(|number| {
+                let mut stream = TcpStream::connect(manager.node.remote()).expect("connect");
+                if number % 2 == 0 {
+                    // Half of the clients stall after a TLS record header and one byte of ClientHello.
+                    stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("write");
+                }
+                stream
+            })
+            .collect();
+        let with_idle_clients = fastest_handshake(&manager, &worker).await;
+        assert_within(with_idle_clients, baseline + ADDED_LATENCY_MAX);
+        for mut stream in idle_streams {
+            let remaining = crate::harness::TIMEOUT.saturating_sub(started.elapsed());
+            stream
+                .set_read_timeout(Some(remaining.max(Duration::from_millis(1))))
+                .expect("set the read timeout");
+            let mut response = Vec::new();
+            let result = stream.read_to_end(&mut response);
+            let is_closed = match &result {
+                Ok(_) => true,
+                Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
+            };
+            assert!(
+                is_closed,
+                "still open after {:?}: {result:?}",
+                started.elapsed()
+            );
+        }
+        manager.assert_undisturbed().await;
+    }
 }

@@ -437,36 +437,6 @@ fn stopped_locked_manager_leaves_and_stays_decryptable() {
     assert!(quarantine.join("raft/db").is_dir());
 }
 
-/// After a crash during rotation, exactly one of the two keys unlocks the manager, which then
-/// switches to the new key.
-#[tokio::test(flavor = "multi_thread")]
-async fn crash_during_unlock_key_rotation() {
-    let mut nodes = vec![Swarmd::start(&[])];
-    let mut old_key = enable_autolock(&nodes);
-    let node = &mut nodes[0];
-    for round in 0..scaled(100) {
-        let flags = write_unlock_key(node, &old_key);
-        node.flags.clear();
-        node.flags.extend(flags);
-        let new_key = fetch_unlock_key(node, &["--rotate"]);
-        // Vary the moment of the crash between 0 and 99 ms.
-        std::thread::sleep(Duration::from_millis(round as u64 * 37 % 100));
-        node.kill();
-        assert_ne!(
-            is_locked_with(node, &old_key),
-            is_locked_with(node, &new_key),
-            "round {round}"
-        );
-        // The `--unlock-key-file` may hold both keys, so the operator need not know which one
-        // applies.
-        let both = format!("{}\n{}\n", old_key.text().as_str(), new_key.text().as_str());
-        std::fs::write(node.dir.path().join("unlock.key"), both).expect("write the unlock key");
-        node.start_and_wait_ready();
-        wait_locked_with(std::slice::from_ref(node), &new_key);
-        old_key = new_key;
-    }
-}
-
 #[test]
 fn update_prints_both_a_new_unlock_key_and_new_tokens() {
     let node = Swarmd::start(&[]);
@@ -513,4 +483,38 @@ fn restore_with_a_rotated_key_identifies_the_key_of_the_backup() {
     );
     let output = restore(&old_key);
     assert!(output.status.success(), "{output:?}");
+}
+
+mod counted {
+    use super::*;
+
+    /// After a crash during rotation, exactly one of the two keys unlocks the manager, which then
+    /// switches to the new key.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn crash_during_unlock_key_rotation() {
+        let mut nodes = vec![Swarmd::start(&[])];
+        let mut old_key = enable_autolock(&nodes);
+        let node = &mut nodes[0];
+        for round in 0..scaled(100) {
+            let flags = write_unlock_key(node, &old_key);
+            node.flags.clear();
+            node.flags.extend(flags);
+            let new_key = fetch_unlock_key(node, &["--rotate"]);
+            // Vary the moment of the crash between 0 and 99 ms.
+            std::thread::sleep(Duration::from_millis(round as u64 * 37 % 100));
+            node.kill();
+            assert_ne!(
+                is_locked_with(node, &old_key),
+                is_locked_with(node, &new_key),
+                "round {round}"
+            );
+            // The `--unlock-key-file` may hold both keys, so the operator need not know which one
+            // applies.
+            let both = format!("{}\n{}\n", old_key.text().as_str(), new_key.text().as_str());
+            std::fs::write(node.dir.path().join("unlock.key"), both).expect("write the unlock key");
+            node.start_and_wait_ready();
+            wait_locked_with(std::slice::from_ref(node), &new_key);
+            old_key = new_key;
+        }
+    }
 }

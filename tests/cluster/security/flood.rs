@@ -3,8 +3,15 @@
 #[path = "../../../benches/flood/scenario.rs"]
 mod scenario;
 
-#[test]
-#[ignore = "takes three minutes and all cores"]
-fn managers_outlast_a_flood() {
-    scenario::run();
+mod slow {
+    use super::*;
+
+    mod exclusive {
+        use super::*;
+
+        #[test]
+        fn managers_outlast_a_flood() {
+            scenario::run();
+        }
+    }
 }

@@ -41,45 +41,55 @@ fn unlock_key(manager: &Swarmd) -> String {
     })
 }
 
-#[test]
-fn rotations_and_kills_in_any_order() {
-    let mut nodes = start_managers(MANAGERS);
-    nodes.push(join_worker(&nodes[0], &[]));
-    for manager in &mut nodes[..MANAGERS] {
-        let file = manager.dir.path().join("unlock.keys");
-        std::fs::write(&file, "").expect("write the unlock keys");
-        manager
-            .flags
-            .push(format!("--unlock-key-file={}", file.display()));
-    }
-    let mut keys: Vec<String> = Vec::new();
-    let mut rng = rand::rng();
-    for round in 0..scaled(40) {
-        let rotation = ROTATIONS[rng.random_range(0..ROTATIONS.len())];
-        let (client_index, victim) = (
-            rng.random_range(0..MANAGERS),
-            rng.random_range(0..nodes.len()),
-        );
-        let delay = Duration::from_millis(rng.random_range(0..500));
-        println!("round {round}: {rotation:?} at {client_index}, {victim} dies after {delay:?}");
-        // May be a no-op: without autolock there is no unlock key to rotate.
-        nodes[client_index].ctl_output(rotation);
-        std::thread::sleep(delay);
-        nodes[victim].kill();
-        let key = unlock_key(&nodes[(victim + 1) % MANAGERS]);
-        if key.starts_with("SWMKEY") && !keys.contains(&key) {
-            keys.push(key);
+mod slow {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        #[test]
+        fn rotations_and_kills_in_any_order() {
+            let mut nodes = start_managers(MANAGERS);
+            nodes.push(join_worker(&nodes[0], &[]));
+            for manager in &mut nodes[..MANAGERS] {
+                let file = manager.dir.path().join("unlock.keys");
+                std::fs::write(&file, "").expect("write the unlock keys");
+                manager
+                    .flags
+                    .push(format!("--unlock-key-file={}", file.display()));
+            }
+            let mut keys: Vec<String> = Vec::new();
+            let mut rng = rand::rng();
+            for round in 0..scaled(40) {
+                let rotation = ROTATIONS[rng.random_range(0..ROTATIONS.len())];
+                let (client_index, victim) = (
+                    rng.random_range(0..MANAGERS),
+                    rng.random_range(0..nodes.len()),
+                );
+                let delay = Duration::from_millis(rng.random_range(0..500));
+                println!(
+                    "round {round}: {rotation:?} at {client_index}, {victim} dies after {delay:?}"
+                );
+                // May be a no-op: without autolock there is no unlock key to rotate.
+                nodes[client_index].ctl_output(rotation);
+                std::thread::sleep(delay);
+                nodes[victim].kill();
+                let key = unlock_key(&nodes[(victim + 1) % MANAGERS]);
+                if key.starts_with("SWMKEY") && !keys.contains(&key) {
+                    keys.push(key);
+                }
+                let recent_keys = keys[keys.len().saturating_sub(RECENT_KEYS)..].join("\n");
+                for manager in &nodes[..MANAGERS] {
+                    let file = manager.dir.path().join("unlock.keys");
+                    std::fs::write(&file, &recent_keys).expect("write the unlock keys");
+                }
+                nodes[victim].spawn();
+                wait_ready(&nodes);
+            }
+            nodes[0].ctl(&["ca", "wait", "--timeout", "60s"]);
+            let joiner = join_worker(&nodes[1], &[]);
+            nodes.push(joiner);
+            wait_ready(&nodes);
         }
-        let recent_keys = keys[keys.len().saturating_sub(RECENT_KEYS)..].join("\n");
-        for manager in &nodes[..MANAGERS] {
-            let file = manager.dir.path().join("unlock.keys");
-            std::fs::write(&file, &recent_keys).expect("write the unlock keys");
-        }
-        nodes[victim].spawn();
-        wait_ready(&nodes);
     }
-    nodes[0].ctl(&["ca", "wait", "--timeout", "60s"]);
-    let joiner = join_worker(&nodes[1], &[]);
-    nodes.push(joiner);
-    wait_ready(&nodes);
 }

@@ -39,42 +39,6 @@ fn content_lines(file: &str) -> impl Iterator<Item = &str> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-#[test]
-#[ignore = "needs a current Docker CLI; runs in make test-compat"]
-fn cli_sees_the_same_behaviour_as_on_an_engine() {
-    if !engine_available() {
-        return;
-    }
-    // Each host has its own LAN, so that both get the same name and address.
-    let reference = std::thread::spawn(|| {
-        let mut engine = Engine::start_on(&Lan::new().add_host());
-        engine.docker(&["tag", IMAGE, STACK_IMAGE]);
-        observe(&engine.socket(), || engine.restart())
-    });
-    let mut ours = Machine::start(&Lan::new(), Setup::Pair);
-    ours.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
-    let actual = observe(&ours.socket(), || {
-        ours.swarmd().stop();
-        pair::spawn(ours.swarmd());
-    });
-    let expected = reference.join().unwrap();
-
-    let intended_differences = regex::RegexSet::new(content_lines(DIFFERENCES)).unwrap();
-    let side = |line| {
-        if actual.contains(line) {
-            "swarmd"
-        } else {
-            "engine"
-        }
-    };
-    let differences = actual.symmetric_difference(&expected);
-    let mut differences: Vec<_> = differences
-        .map(|line| format!("{}: {line}", side(line)))
-        .collect();
-    differences.retain(|line| !intended_differences.is_match(line));
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
-}
-
 /// Runs all commands against the server at `socket`. Returns the observations, plus a line for each
 /// unexpected exit code.
 fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
@@ -176,4 +140,43 @@ fn record_shape(value: &Value, path: &str, observations: &Observations) {
         }
     };
     observations.lock().insert(format!("{path} {kind}"));
+}
+
+mod current_cli {
+    use super::*;
+
+    #[test]
+    fn cli_sees_the_same_behaviour_as_on_an_engine() {
+        if !engine_available() {
+            return;
+        }
+        // Each host has its own LAN, so that both get the same name and address.
+        let reference = std::thread::spawn(|| {
+            let mut engine = Engine::start_on(&Lan::new().add_host());
+            engine.docker(&["tag", IMAGE, STACK_IMAGE]);
+            observe(&engine.socket(), || engine.restart())
+        });
+        let mut ours = Machine::start(&Lan::new(), Setup::Pair);
+        ours.engine.docker(&["tag", IMAGE, STACK_IMAGE]);
+        let actual = observe(&ours.socket(), || {
+            ours.swarmd().stop();
+            pair::spawn(ours.swarmd());
+        });
+        let expected = reference.join().unwrap();
+
+        let intended_differences = regex::RegexSet::new(content_lines(DIFFERENCES)).unwrap();
+        let side = |line| {
+            if actual.contains(line) {
+                "swarmd"
+            } else {
+                "engine"
+            }
+        };
+        let differences = actual.symmetric_difference(&expected);
+        let mut differences: Vec<_> = differences
+            .map(|line| format!("{}: {line}", side(line)))
+            .collect();
+        differences.retain(|line| !intended_differences.is_match(line));
+        assert!(differences.is_empty(), "{}", differences.join("\n"));
+    }
 }

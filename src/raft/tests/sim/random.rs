@@ -211,19 +211,6 @@ fn run(seed: u64, disabled: Option<Mechanism>) -> (Result, String) {
 }
 
 #[test]
-fn invariants_hold_under_random_faults() {
-    let seeds = match std::env::var("SWARM_SIM_SEED") {
-        Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).unwrap(),
-        Err(_) => 0..short_or_full(SEEDS, SOAK_SEEDS),
-    };
-    for seed in seeds {
-        if let (Err(violation), report) = run(seed, None) {
-            panic!("{report}\n{violation}; replay with SWARM_SIM_SEED={seed}");
-        }
-    }
-}
-
-#[test]
 fn seed_replays_exactly() {
     for seed in 0..5 {
         assert_eq!(run(seed, None), run(seed, None));
@@ -309,4 +296,21 @@ fn rolled_back_disk_loses_writes_without_the_first_election_rule() {
     let disabled = Some(Mechanism::FirstElectionRule);
     let mut results = (0..SEEDS).map(|seed| roll_back_one_disk(seed, disabled));
     assert!(results.any(|result| matches!(result, Err(Violation::LostWrite { .. }))));
+}
+
+mod counted {
+    use super::*;
+
+    #[test]
+    fn invariants_hold_under_random_faults() {
+        let seeds = match std::env::var("SWARM_SIM_SEED") {
+            Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).unwrap(),
+            Err(_) => 0..short_or_full(SEEDS, SOAK_SEEDS),
+        };
+        for seed in seeds {
+            if let (Err(violation), report) = run(seed, None) {
+                panic!("{report}\n{violation}; replay with SWARM_SIM_SEED={seed}");
+            }
+        }
+    }
 }

@@ -156,136 +156,6 @@ fn missing_log_file_is_rejected() {
     }
 }
 
-/// After any single bit flip, opening either recovers all acknowledged data or fails cleanly.
-#[test]
-fn random_flips_lose_nothing_silently() {
-    let template = TempDir::new().unwrap();
-    let last = create_crash_image(template.path());
-    let root = template.path().join("raft");
-    let files = files_below(&root).into_iter();
-    let files = files.filter(|(_, content)| !content.is_empty());
-    let (database, others): (Vec<_>, Vec<_>) = files
-        .map(|(path, content)| {
-            let path = path.strip_prefix(template.path()).unwrap();
-            (path.to_owned(), content.len())
-        })
-        .partition(|(path, _)| path.starts_with("raft/db/1"));
-    let mut random = StdRng::seed_from_u64(20_240_229);
-    let (mut opened, mut refused) = (0, 0);
-    for trial in 0..scaled(1000) {
-        // Half of the flips hit the database. Within each half, every file is hit equally often.
-        let files = [&database, &others][trial % 2];
-        let (file, bytes) = &files[trial / 2 % files.len()];
-        let (offset, bit) = (random.random_range(0..*bytes), random.random_range(0..8));
-        let copy = TempDir::new().unwrap();
-        copy_dir(template.path(), copy.path());
-        flip_bits(&copy.path().join(file), offset, 1 << bit);
-        let case = format!("{} offset {offset} bit {bit}", file.display());
-        let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
-            .unwrap_or_else(|_| panic!("opening panicked: {case}"));
-        match outcome {
-            Ok(stores) => {
-                opened += 1;
-                check_rows(&stores);
-                assert!(stores.log.identity() == Some(&identity()), "{case}");
-                assert!(stores.log.hard_state().term == 1, "{case}");
-                check_log(&stores, last);
-            }
-            Err(error) => {
-                refused += 1;
-                let text = error.to_string();
-                let is_other_release = text.contains("the release that wrote it");
-                assert!(
-                    error.kind() == FailureKind::Corruption || is_other_release,
-                    "{text}"
-                );
-                assert!(
-                    text.contains("/raft") || text.contains("raft/"),
-                    "{case}: {text}"
-                );
-            }
-        }
-    }
-    assert!(
-        opened > 0 && refused > 0,
-        "{opened} opened, {refused} refused"
-    );
-}
-
-#[test]
-fn missing_truncated_or_foreign_file_never_loses_data_silently() {
-    let template = TempDir::new().unwrap();
-    let last = create_crash_image(template.path());
-    let foreign = TempDir::new().unwrap();
-    let mut stores = create_member(foreign.path(), 140);
-    stores.db.flush().unwrap();
-    stores.log.update_watermark().unwrap();
-    drop(stores);
-    // Corrupts a copy. Returns true if it opens with all its data, and false if it is refused.
-    let opens_after = |case: &str, corruption: &dyn Fn(&Path)| {
-        let copy = TempDir::new().unwrap();
-        copy_dir(template.path(), copy.path());
-        corruption(copy.path());
-        let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
-            .unwrap_or_else(|_| panic!("opening panicked: {case}"));
-        match outcome {
-            Ok(stores) => {
-                check_rows(&stores);
-                assert!(stores.log.identity() == Some(&identity()), "{case}");
-                assert_eq!(stores.log.last_index(), last, "{case}");
-                check_log(&stores, last);
-                true
-            }
-            Err(error) => {
-                let text = error.to_string();
-                let is_other_release = text.contains("the release that wrote it");
-                assert!(
-                    error.kind() == FailureKind::Corruption || is_other_release,
-                    "{text}"
-                );
-                assert!(
-                    text.contains("/raft") || text.contains("raft/"),
-                    "{case}: {text}"
-                );
-                false
-            }
-        }
-    };
-    const SEED: u64 = 20_261_201;
-    let mut random = StdRng::seed_from_u64(SEED);
-    let (mut opened, mut refused) = (0, 0);
-    let mut count = |did_open: bool| if did_open { opened += 1 } else { refused += 1 };
-    let cuts = scaled(50);
-    for (path, content) in files_below(&template.path().join("raft")) {
-        let file = path.strip_prefix(template.path()).unwrap();
-        let name = file.display();
-        count(opens_after(&format!("{name} is missing"), &|copy| {
-            fs::remove_file(copy.join(file)).unwrap();
-        }));
-        for _ in 0..cuts.min(content.len()) {
-            let keep = random.random_range(0..content.len());
-            let case = format!("{name} cut to {keep} of {} (seed {SEED})", content.len());
-            count(opens_after(&case, &|copy| {
-                let cut = fs::OpenOptions::new().write(true).open(copy.join(file));
-                cut.unwrap().set_len(keep as u64).unwrap();
-            }));
-        }
-        let other = foreign.path().join(file);
-        if other.is_file() {
-            count(opens_after(
-                &format!("{name} of another directory"),
-                &|copy| {
-                    fs::copy(&other, copy.join(file)).unwrap();
-                },
-            ));
-        }
-    }
-    assert!(
-        opened > 0 && refused > 0,
-        "{opened} opened, {refused} refused"
-    );
-}
-
 /// The corrupt entries include the one at the applied index, and the last one in each log file.
 #[test]
 fn corruption_in_every_applied_entry_is_tolerated() {
@@ -319,5 +189,139 @@ fn corruption_in_every_applied_entry_is_tolerated() {
         stores.log.compact(APPLIED).unwrap();
         drop(stores);
         check_log(&open(temp.path(), &options()).unwrap(), last + 1);
+    }
+}
+
+mod counted {
+    use super::*;
+
+    /// After any single bit flip, opening either recovers all acknowledged data or fails cleanly.
+    #[test]
+    fn random_flips_lose_nothing_silently() {
+        let template = TempDir::new().unwrap();
+        let last = create_crash_image(template.path());
+        let root = template.path().join("raft");
+        let files = files_below(&root).into_iter();
+        let files = files.filter(|(_, content)| !content.is_empty());
+        let (database, others): (Vec<_>, Vec<_>) = files
+            .map(|(path, content)| {
+                let path = path.strip_prefix(template.path()).unwrap();
+                (path.to_owned(), content.len())
+            })
+            .partition(|(path, _)| path.starts_with("raft/db/1"));
+        let mut random = StdRng::seed_from_u64(20_240_229);
+        let (mut opened, mut refused) = (0, 0);
+        for trial in 0..scaled(1000) {
+            // Half of the flips hit the database. Within each half, every file is hit equally often.
+            let files = [&database, &others][trial % 2];
+            let (file, bytes) = &files[trial / 2 % files.len()];
+            let (offset, bit) = (random.random_range(0..*bytes), random.random_range(0..8));
+            let copy = TempDir::new().unwrap();
+            copy_dir(template.path(), copy.path());
+            flip_bits(&copy.path().join(file), offset, 1 << bit);
+            let case = format!("{} offset {offset} bit {bit}", file.display());
+            let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
+                .unwrap_or_else(|_| panic!("opening panicked: {case}"));
+            match outcome {
+                Ok(stores) => {
+                    opened += 1;
+                    check_rows(&stores);
+                    assert!(stores.log.identity() == Some(&identity()), "{case}");
+                    assert!(stores.log.hard_state().term == 1, "{case}");
+                    check_log(&stores, last);
+                }
+                Err(error) => {
+                    refused += 1;
+                    let text = error.to_string();
+                    let is_other_release = text.contains("the release that wrote it");
+                    assert!(
+                        error.kind() == FailureKind::Corruption || is_other_release,
+                        "{text}"
+                    );
+                    assert!(
+                        text.contains("/raft") || text.contains("raft/"),
+                        "{case}: {text}"
+                    );
+                }
+            }
+        }
+        assert!(
+            opened > 0 && refused > 0,
+            "{opened} opened, {refused} refused"
+        );
+    }
+
+    #[test]
+    fn missing_truncated_or_foreign_file_never_loses_data_silently() {
+        let template = TempDir::new().unwrap();
+        let last = create_crash_image(template.path());
+        let foreign = TempDir::new().unwrap();
+        let mut stores = create_member(foreign.path(), 140);
+        stores.db.flush().unwrap();
+        stores.log.update_watermark().unwrap();
+        drop(stores);
+        // Corrupts a copy. Returns true if it opens with all its data, and false if it is refused.
+        let opens_after = |case: &str, corruption: &dyn Fn(&Path)| {
+            let copy = TempDir::new().unwrap();
+            copy_dir(template.path(), copy.path());
+            corruption(copy.path());
+            let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
+                .unwrap_or_else(|_| panic!("opening panicked: {case}"));
+            match outcome {
+                Ok(stores) => {
+                    check_rows(&stores);
+                    assert!(stores.log.identity() == Some(&identity()), "{case}");
+                    assert_eq!(stores.log.last_index(), last, "{case}");
+                    check_log(&stores, last);
+                    true
+                }
+                Err(error) => {
+                    let text = error.to_string();
+                    let is_other_release = text.contains("the release that wrote it");
+                    assert!(
+                        error.kind() == FailureKind::Corruption || is_other_release,
+                        "{text}"
+                    );
+                    assert!(
+                        text.contains("/raft") || text.contains("raft/"),
+                        "{case}: {text}"
+                    );
+                    false
+                }
+            }
+        };
+        const SEED: u64 = 20_261_201;
+        let mut random = StdRng::seed_from_u64(SEED);
+        let (mut opened, mut refused) = (0, 0);
+        let mut count = |did_open: bool| if did_open { opened += 1 } else { refused += 1 };
+        let cuts = scaled(50);
+        for (path, content) in files_below(&template.path().join("raft")) {
+            let file = path.strip_prefix(template.path()).unwrap();
+            let name = file.display();
+            count(opens_after(&format!("{name} is missing"), &|copy| {
+                fs::remove_file(copy.join(file)).unwrap();
+            }));
+            for _ in 0..cuts.min(content.len()) {
+                let keep = random.random_range(0..content.len());
+                let case = format!("{name} cut to {keep} of {} (seed {SEED})", content.len());
+                count(opens_after(&case, &|copy| {
+                    let cut = fs::OpenOptions::new().write(true).open(copy.join(file));
+                    cut.unwrap().set_len(keep as u64).unwrap();
+                }));
+            }
+            let other = foreign.path().join(file);
+            if other.is_file() {
+                count(opens_after(
+                    &format!("{name} of another directory"),
+                    &|copy| {
+                        fs::copy(&other, copy.join(file)).unwrap();
+                    },
+                ));
+            }
+        }
+        assert!(
+            opened > 0 && refused > 0,
+            "{opened} opened, {refused} refused"
+        );
     }
 }

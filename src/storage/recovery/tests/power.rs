@@ -20,77 +20,6 @@ fn newest_wal(path: &Path) -> (PathBuf, u64) {
     (name, bytes)
 }
 
-/// Cuts power repeatedly between writes, flushes, compactions and purges. Each restart must find
-/// all acknowledged entries and no gap between the database and the raft log.
-#[test]
-fn power_loss_never_requires_repair() {
-    let temp = TempDir::new().unwrap();
-    let mut stores = create_member(temp.path(), 20);
-    let mut random = StdRng::seed_from_u64(500);
-    let mut last = 20;
-    let mut synced_wal = (PathBuf::new(), 0);
-    let (mut torn, mut replayed) = (0, 0);
-    for round in 0..scaled(500) as u64 {
-        for _ in 0..random.random_range(1..50) {
-            last += 1;
-            append(&mut stores, last);
-            apply(&stores, last);
-        }
-        match random.random_range(0..4) {
-            0 => stores.db.flush().unwrap(),
-            1 => {
-                stores.db.sync_wal().unwrap();
-                synced_wal = newest_wal(temp.path());
-                stores.log.compact(last - 10).unwrap();
-                stores.log.purge().unwrap();
-            }
-            2 => stores.log.update_watermark().unwrap(),
-            _ => {}
-        }
-        // The copy is the disk at the power loss, when this entry is still unacknowledged.
-        append(&mut stores, last + 1);
-        let location = scan::locate(stores.log.dir(), last + 1).unwrap();
-        let copy = TempDir::new().unwrap();
-        copy_dir(temp.path(), copy.path());
-        apply(&stores, last + 1);
-
-        let file = location.file.strip_prefix(temp.path()).unwrap();
-        // In the copy, keep only the first bytes of that entry's write to the raft log.
-        let written = random.random_range(0..200);
-        set_len(&copy.path().join(file), location.offset + written);
-        // Also drop a random amount of the unsynced tail of RocksDB's WAL.
-        let (name, bytes) = newest_wal(copy.path());
-        let synced_bytes = if name == synced_wal.0 {
-            synced_wal.1
-        } else {
-            0
-        };
-        set_len(
-            &copy.path().join(name),
-            random.random_range(synced_bytes..=bytes),
-        );
-
-        let mut recovered = open(copy.path(), &options())
-            .unwrap_or_else(|error| panic!("round {round}, {written} bytes: {error}"));
-        let recovered_last = recovered.log.last_index();
-        assert!(
-            recovered_last == last || recovered_last == last + 1,
-            "round {round}"
-        );
-        torn += u32::from(recovered_last == last);
-        replayed += u32::from(recovered.applied.index < last);
-        check_rows(&recovered);
-        check_log(&recovered, recovered_last);
-        // Normal operation resumes.
-        for index in recovered.applied.index + 1..=recovered_last {
-            apply(&recovered, index);
-        }
-        append(&mut recovered, recovered_last + 1);
-        last += 1;
-    }
-    assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
-}
-
 /// A truncated entry is dropped as torn, unless the watermark file has recorded it as durable. In
 /// that case startup fails and names its index.
 #[test]
@@ -123,5 +52,80 @@ fn truncated_tail_is_dropped_or_reported() {
                 (Err(error), false) => panic!("truncated by {cut} bytes: {error}"),
             }
         }
+    }
+}
+
+mod counted {
+    use super::*;
+
+    /// Cuts power repeatedly between writes, flushes, compactions and purges. Each restart must find
+    /// all acknowledged entries and no gap between the database and the raft log.
+    #[test]
+    fn power_loss_never_requires_repair() {
+        let temp = TempDir::new().unwrap();
+        let mut stores = create_member(temp.path(), 20);
+        let mut random = StdRng::seed_from_u64(500);
+        let mut last = 20;
+        let mut synced_wal = (PathBuf::new(), 0);
+        let (mut torn, mut replayed) = (0, 0);
+        for round in 0..scaled(500) as u64 {
+            for _ in 0..random.random_range(1..50) {
+                last += 1;
+                append(&mut stores, last);
+                apply(&stores, last);
+            }
+            match random.random_range(0..4) {
+                0 => stores.db.flush().unwrap(),
+                1 => {
+                    stores.db.sync_wal().unwrap();
+                    synced_wal = newest_wal(temp.path());
+                    stores.log.compact(last - 10).unwrap();
+                    stores.log.purge().unwrap();
+                }
+                2 => stores.log.update_watermark().unwrap(),
+                _ => {}
+            }
+            // The copy is the disk at the power loss, when this entry is still unacknowledged.
+            append(&mut stores, last + 1);
+            let location = scan::locate(stores.log.dir(), last + 1).unwrap();
+            let copy = TempDir::new().unwrap();
+            copy_dir(temp.path(), copy.path());
+            apply(&stores, last + 1);
+
+            let file = location.file.strip_prefix(temp.path()).unwrap();
+            // In the copy, keep only the first bytes of that entry's write to the raft log.
+            let written = random.random_range(0..200);
+            set_len(&copy.path().join(file), location.offset + written);
+            // Also drop a random amount of the unsynced tail of RocksDB's WAL.
+            let (name, bytes) = newest_wal(copy.path());
+            let synced_bytes = if name == synced_wal.0 {
+                synced_wal.1
+            } else {
+                0
+            };
+            set_len(
+                &copy.path().join(name),
+                random.random_range(synced_bytes..=bytes),
+            );
+
+            let mut recovered = open(copy.path(), &options())
+                .unwrap_or_else(|error| panic!("round {round}, {written} bytes: {error}"));
+            let recovered_last = recovered.log.last_index();
+            assert!(
+                recovered_last == last || recovered_last == last + 1,
+                "round {round}"
+            );
+            torn += u32::from(recovered_last == last);
+            replayed += u32::from(recovered.applied.index < last);
+            check_rows(&recovered);
+            check_log(&recovered, recovered_last);
+            // Normal operation resumes.
+            for index in recovered.applied.index + 1..=recovered_last {
+                apply(&recovered, index);
+            }
+            append(&mut recovered, recovered_last + 1);
+            last += 1;
+        }
+        assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
     }
 }

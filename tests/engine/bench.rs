@@ -88,7 +88,6 @@ fn populate(machine: &Machine) {
 }
 
 #[test]
-#[ignore = "a benchmark; run by make bench-docker-api"]
 fn commands_on_a_large_swarm() {
     if !engine_available() {
         return;
@@ -155,7 +154,6 @@ fn commands_on_a_large_swarm() {
 
 /// Goal: `view` takes at most 1.2 times as long as `admin`.
 #[test]
-#[ignore = "a benchmark; run by make bench-docker-api"]
 fn service_list_by_role() {
     if !engine_available() {
         return;
