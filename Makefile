@@ -1,6 +1,8 @@
 # `make demo` runs the demo and `make test` runs the tests. On Debian, both install dependencies.
 
-CARGO ?= cargo
+export CARGO ?= cargo
+# Checks, lints and documentation use the features of scripts/test, so that they share its build.
+DEV = --locked --features failpoints
 TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
 # The binaries that are measured and packaged.
 BINARIES = $(TARGET_DIR)/release
@@ -10,18 +12,19 @@ PROGRAMS = swarmd swarmctl swarm-db
 export SWARMD_CONFIG = /dev/null
 
 .PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release dist test-dist audit deps deps-test
-.PHONY: test-compat test-compat-clients test-compat-engines test-compat-hosts compat-build
+.PHONY: check unit bins cluster engine store wire test-slow test-compat
 
 help:
 	@echo "make demo         five nodes survive the loss of their leader and of their quorum (no root, no Docker)"
-	@echo "make test         the tests, at a tenth of the full counts (without root, lists those that it skips)"
-	@echo "make test-compat  these three, each sized for an hour (root; downloads what they need):"
-	@echo "  test-compat-clients  Docker CLIs, docker-py, Traefik, Prometheus, Ansible and a browser"
-	@echo "  test-compat-engines  the slow Engine tests, a newer Engine, and the routing mesh under QEMU"
-	@echo "  test-compat-hosts    the operations and migration guides"
-	@echo "make soak         the tests with full counts, in parts that are each sized for an hour:"
-	@echo "  $(SOAK_PARTS)"
-	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
+	@echo "make check        type-check all code"
+	@echo "make unit T=NAME  build only the unit tests, and run those whose path contains NAME"
+	@echo "                  (likewise: bins, cluster, engine, store, wire)"
+	@echo "make test         the tests that CI runs (without root, lists those that it skips)"
+	@echo "make test-slow    the slow tests, those with Engines on a newer release (root; downloads it)"
+	@echo "make test-compat  third-party clients, QEMU, and the operations and migration guides (root; downloads)"
+	@echo "make soak         the tests that have a count, in full and optimised (root). Its parts:"
+	@echo "                  $(SOAK_PARTS)"
+	@echo "make churn        constant change; fails unless memory and disk use level off"
 	@echo "make fuzz         coverage-guided fuzzing of each parser for FUZZ_SECONDS (300; TARGETS chooses some)"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
@@ -46,68 +49,72 @@ demo: deps
 	$(CARGO) build --locked $(PROGRAMS:%=--bin %) --example demo
 	@$(TARGET_DIR)/debug/examples/demo
 
-# Nextest gives each test its own process and a time limit.
+check: deps
+	$(CARGO) check $(DEV) --all-targets
+
 test: deps-test
-	@skipped=$$(mktemp); export SWARM_TEST_SKIP_LOG=$$skipped; \
-	if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		$(CARGO) nextest run --locked --features failpoints $${CI:+--profile ci} $(if $(TEST_FILTER),-E '$(TEST_FILTER)'); \
-	else \
-		echo "Running one test at a time. Install cargo-nextest to run them in parallel."; \
-		$(CARGO) test --locked --features failpoints --lib --bins --tests -- --test-threads 1; \
-	fi; \
-	status=$$?; \
-	[ ! -s "$$skipped" ] || echo "Counted as passed, but skipped in whole or in part:"; \
-	sort -u "$$skipped"; rm "$$skipped"; exit $$status
+	@scripts/test default
 
-ENGINE_TESTS = SWARM_TEST_REQUIRE_ALL=1 $(CARGO) test --locked --test engine
+# Without T, these run their share of `make test`. T selects from all tiers.
+SELECTED = $(if $(T),--ignore-default-filter $(T))
 
-# The scripts in scripts/compat. `make test-dist` runs the last group.
-COMPAT_ENGINES = slow-tests newer-engine routing-mesh
-COMPAT_HOSTS = operations migration
-COMPAT_DIST = systemd upgrade
-COMPAT_CLIENTS = $(filter-out lib $(COMPAT_ENGINES) $(COMPAT_HOSTS) $(COMPAT_DIST), \
-	$(sort $(notdir $(wildcard scripts/compat/*))))
+unit:
+	@scripts/deps unit
+	@scripts/test default --lib $(SELECTED)
 
-test-compat-clients: SCRIPTS = $(COMPAT_CLIENTS)
-test-compat-engines: SCRIPTS = $(COMPAT_ENGINES)
-test-compat-hosts: SCRIPTS = $(COMPAT_HOSTS)
-test-compat: SCRIPTS = $(COMPAT_CLIENTS) $(COMPAT_ENGINES) $(COMPAT_HOSTS)
-test-compat test-compat-clients test-compat-engines test-compat-hosts: compat-build
-	@scripts/parts $(SCRIPTS:%=scripts/compat/%)
+bins: deps-test
+	@scripts/test default --bins $(SELECTED)
 
-# The build of `make test`, which includes the programs.
-compat-build:
+cluster engine store wire: deps-test
+	@scripts/test default --test $@ $(SELECTED)
+
+# A part of a long suite must not be recorded as passed if it skipped a test. Each suite builds
+# first, so that the time limit of a part covers only its tests.
+PARTS = SWARM_TEST_REQUIRE_ALL=1 scripts/parts
+
+# The last part checks that the newest Engine stays within the manager's limits for a worker.
+test-slow: deps-test
+	$(CARGO) nextest run $(DEV) --no-run
+	@$(PARTS) "scripts/test slow -E 'not binary(engine)'" \
+		$(foreach half,1 2,"scripts/compat/newer-engine --partition hash:$(half)/2") \
+		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
+
+# `make test-slow` and `make test-dist` run the other scripts.
+COMPAT = $(filter-out %/lib %/newer-engine %/systemd %/upgrade,$(sort $(wildcard scripts/compat/*)))
+
+test-compat:
 	@scripts/deps compat
-	$(ENGINE_TESTS) --features failpoints --no-run
+	$(CARGO) nextest run $(DEV) --test engine --no-run
+	@$(PARTS) $(COMPAT)
 
-SOAK_PARTS = soak-unit soak-membership soak-cluster soak-engines soak-hosts churn
-.PHONY: $(SOAK_PARTS) soak-swarmd
+SOAK_TESTS = soak-sim soak-unit soak-membership soak-cluster soak-engine
+SOAK_PARTS = $(SOAK_TESTS) churn
+.PHONY: $(SOAK_PARTS)
+# This package keeps its assertions. The dependencies are those of `make release`.
+OUR_RELEASE = --config profile.release.package.swarm-manager
+SOAK_BUILD = --release $(OUR_RELEASE).debug-assertions=true $(OUR_RELEASE).overflow-checks=true \
+	--lib --test cluster --test engine --test store
 
-soak:
-	@scripts/parts $(foreach part,$(SOAK_PARTS),"make $(part)")
+soak: deps-test release
+	$(CARGO) nextest run $(DEV) $(SOAK_BUILD) --no-run
+	@$(PARTS) $(foreach part,$(SOAK_PARTS),"make $(part)")
 
-soak-unit: TESTS = not (binary(cluster) or binary(engine) or binary(store))
+soak-sim: TESTS = kind(lib) and test(::sim::)
+soak-unit: TESTS = (kind(lib) and not test(::sim::)) or binary(store)
 soak-membership: TESTS = binary(cluster) and test(/^membership::/)
 soak-cluster: TESTS = binary(cluster) and not test(/^membership::/)
-soak-engines: TESTS = binary(engine) or binary(store)
-soak-unit soak-membership soak-cluster soak-engines:
-	@scripts/deps soak
-	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI= TEST_FILTER='$(TESTS)'
-
-# Unoptimised, swarmd would need hours for the full counts and miss the latency targets.
-soak-membership soak-cluster: export SWARM_TEST_SWARMD = $(abspath $(BINARIES))/swarmd
-soak-membership soak-cluster: soak-swarmd
-soak-swarmd: deps
-	$(CARGO) build --locked --release --features failpoints --bin swarmd
-
-soak-hosts: deps-test
-	SWARM_TEST_SCALE=1 $(ENGINE_TESTS) --features failpoints -- --ignored --test-threads 5 healthy_nodes_outlast
+soak-engine: TESTS = binary(engine)
+$(SOAK_TESTS): deps-test
+	SWARM_TEST_SCALE=1 scripts/test soak $(SOAK_BUILD) -E '$(TESTS)' $(T)
 
 fuzz: deps
 	scripts/fuzz $(TARGETS)
 
 churn: release
-	$(BINARIES)/swarm-bench churn --dir $(TARGET_DIR)
+	$(BINARIES)/swarm-bench churn --duration 12m --interval 800ms --dir $(TARGET_DIR)
+
+ENGINE_BENCH = SWARM_TEST_REQUIRE_ALL=1 SWARM_TEST_ON_DISK=1 \
+	$(CARGO) nextest run --locked --release --test engine --profile bench --no-capture
 
 # The swarm-bench commands that run against both managers.
 WORKLOADS = "writes --managers 1 --callers 64 --count 20000" "failover --runs 3" \
@@ -119,10 +126,10 @@ bench-compare: deps-test release
 		echo "== swarm-bench $$workload $$engine"; \
 		PATH=$$PATH:/usr/sbin $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
 	done; done
-	$(ENGINE_TESTS) --release -- --ignored --nocapture --test-threads 1 silent_host_with
+	$(ENGINE_BENCH) -E 'not test(/^bench::/)'
 
 bench-docker-api: deps-test
-	SWARM_TEST_SCALE=1 $(ENGINE_TESTS) --release -- --ignored --nocapture latency::
+	SWARM_TEST_SCALE=1 $(ENGINE_BENCH) -E 'test(/^bench::/)'
 
 bench: deps
 	$(CARGO) bench --locked $(if $(FEATURES),--features $(FEATURES))
@@ -134,14 +141,14 @@ lint: doc
 	@scripts/deps lint
 	shellcheck $(SHELL_SCRIPTS)
 	$(CARGO) fmt --check
-	$(CARGO) clippy --locked --all-targets -- -D warnings
+	$(CARGO) clippy $(DEV) --all-targets -- -D warnings
 
 audit:
 	@scripts/deps audit
 	$(CARGO) deny --locked check advisories licenses sources
 
 doc: deps
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links --document-private-items" $(CARGO) doc --locked --no-deps --quiet
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links --document-private-items" $(CARGO) doc $(DEV) --no-deps --quiet
 
 # A clean build must finish in ten minutes, offline and with an unusable protoc. A second clone that
 # shares its target directory must compile only this package.
@@ -159,9 +166,10 @@ check-build: deps
 release: deps
 	$(CARGO) build --locked --release $(if $(FEATURES),--features $(FEATURES))
 
+# Fewer codegen units inline more and duplicate less generic code, which keeps swarmd under 50 MB.
 dist:
 	@scripts/deps dist
-	$(CARGO) build --locked --release $(PROGRAMS:%=--bin %)
+	$(CARGO) build --locked --release $(OUR_RELEASE).codegen-units=2 $(PROGRAMS:%=--bin %)
 	@$(MAKE) --no-print-directory package
 
 include packaging/package.mk
@@ -170,5 +178,5 @@ test-dist: dist
 	@scripts/deps test-dist
 	@SWARM_DIST=$(CURDIR)/dist scripts/parts \
 		$(foreach suite,bookworm trixie,"SWARM_COMPAT_SUITE=$(suite) scripts/compat/systemd") \
-		$(if $(SWARM_PREVIOUS),scripts/compat/upgrade)
+		$(if $(SWARM_PREVIOUS),"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/upgrade")
 	@$(if $(SWARM_PREVIOUS),,echo "The upgrade was not tested, because SWARM_PREVIOUS names no package.")
