@@ -103,6 +103,7 @@ soak-sim: TESTS = kind(lib) and test(::sim::)
 soak-unit: TESTS = (kind(lib) and not test(::sim::)) or binary(store)
 soak-membership: TESTS = binary(cluster) and test(/^membership::/)
 soak-cluster: TESTS = binary(cluster) and not test(/^membership::/)
+soak-cluster: export SWARM_TEST_ON_DISK = 1
 soak-engine: TESTS = binary(engine)
 $(SOAK_TESTS): deps-test
 	SWARM_TEST_SCALE=1 scripts/test soak $(SOAK_BUILD) -E '$(TESTS)' $(T)

@@ -183,7 +183,8 @@ mod slow {
                 machine.sh(&format!("ip addr add fd00:12::{n}/64 dev eth0 nodad"));
             }
             let [first, second] = &machines;
-            // Docker rejects the name of an interface that has a link-local and a global IPv6 address.
+            // Docker rejects the name of an interface that has a link-local and a global IPv6
+            // address.
             first.sh("ip link add other type bridge; ip addr add 10.9.0.1/24 dev other");
             for flags in [
                 "--advertise-addr other:2400 --listen-addr 0.0.0.0:2400",

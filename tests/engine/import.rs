@@ -152,14 +152,15 @@ mod slow {
 
         let mut pair = import(third, "--in-place", &["--allow-engine-managers"]);
         wait_output(&first, count_reachable, "3");
-        // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the Engine's
-        // node. The node of `swarmd` is therefore drained unless it leads. The query counts the two
-        // nodes if both are in the expected state.
+        // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the
+        // Engine's node. The node of `swarmd` is therefore drained unless it leads. The query
+        // counts the two nodes if both are in the expected state.
         let node_query = "docker node ls -f node.label=disk=ssd \
             --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
             grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
         wait_output(&first, node_query, "2");
-        // If the Engine's node is removed and joins again, it must not copy the drain from `swarmd`.
+        // If the Engine's node is removed and joins again, it must not copy the drain from
+        // `swarmd`.
         let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
         pair.swarmd().stop();
         pair.engine.docker(&["swarm", "leave"]);
@@ -168,8 +169,8 @@ mod slow {
         pair.swarmd().start_and_wait_ready();
         wait_output(&first, node_query, "2");
         wait_output(&first, count_reachable, "3");
-        // With `second` down, this write needs the imported member's acknowledgment. Once `first` is
-        // down instead, only the imported member has the write and can be elected.
+        // With `second` down, this write needs the imported member's acknowledgment. Once `first`
+        // is down instead, only the imported member has the write and can be elected.
         second.engine.stop();
         let list = "docker config ls --format '{{.Name}}'";
         wait_output(

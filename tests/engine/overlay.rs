@@ -213,7 +213,8 @@ mod slow {
         create_web_service(&managers[0], "first", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "first", "first");
         managers.remove(leader).kill();
-        // After the second rotation, gossip is encrypted with a key that did not exist at the start.
+        // After the second rotation, gossip is encrypted with a key that did not exist at the
+        // start.
         rotate(&mut managers, 26);
         create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "second", "second");

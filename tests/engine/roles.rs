@@ -90,13 +90,14 @@ mod slow {
         };
         let list_nodes = || stdout(engine.docker_output(&["node", "ls"]));
 
-        // Two `swarmd` managers join. Each is killed after the Engine leader has assigned it a raft ID,
-        // but before it has stored that ID, and must complete the join when restarted.
+        // Two `swarmd` managers join. Each is killed after the Engine leader has assigned it a raft
+        // ID, but before it has stored that ID, and must complete the join when restarted.
         let [mut second, mut third] = [1, 2].map(|follower_count| {
             let mut node = spawn_held_at("join::responded");
             wait_for("the Engine adds a voter", TIMEOUT, || {
                 let text = list_nodes()?.to_lowercase();
-                // Count the followers: each is "reachable" or "unreachable", and the leader is neither.
+                // Count the followers: each is "reachable" or "unreachable", and the leader is
+                // neither.
                 (text.matches("reachable").count() == follower_count)
                     .then_some(())
                     .ok_or(text)

@@ -166,7 +166,7 @@ fn pending_task_is_explained_and_starts_after_the_fix() {
     );
     let explanation = machine.sh("swarmctl task explain db.1");
     assert_contains(&explanation, "host1");
-    assert_contains(&explanation, "--reserve-memory");
+    assert_contains(&explanation, "lower the reservations");
     machine.sh("docker service update -d --no-resolve-image --reserve-memory 8M db");
     machine.wait_output(REPLICAS, "1/1");
 }

@@ -227,8 +227,9 @@ fn engines_stay_up_through_every_rotation() {
 mod slow {
     use super::*;
 
-    /// An Engine renews a one-hour certificate at most 36 minutes after it was issued. The manager's
-    /// clock is behind while the Engines join, so that most of this time has already passed.
+    /// An Engine renews a one-hour certificate at most 36 minutes after it was issued. The
+    /// manager's clock is behind while the Engines join, so that most of this time has already
+    /// passed.
     #[cfg(feature = "failpoints")]
     #[test]
     fn an_engine_renews_by_itself() {

@@ -283,8 +283,8 @@ impl Swarmd {
     }
 
     /// Starts a stopped manager and waits until its control socket responds. Unlike
-    /// [`Swarmd::start_and_wait_ready`], this does not wait for the node's agent to register: that needs a
-    /// leader, and the dispatcher limits each node to three registrations in eight seconds.
+    /// [`Swarmd::start_and_wait_ready`], this does not wait for the node's agent to register: that
+    /// needs a leader, and the dispatcher limits each node to three registrations in eight seconds.
     pub fn start_and_wait_for_socket(&mut self) {
         self.spawn();
         super::wait_for("the manager answers", TIMEOUT, || {

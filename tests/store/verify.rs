@@ -262,7 +262,7 @@ mod counted {
             }
             fs::write(file, content).expect("write file");
         }
-        let flips = files.len() as u64 * rounds;
+        let flips = files.len() * rounds;
         // At most one flip in ten may pass as a torn write.
         assert!(
             flips_taken_for_torn_writes * 10 <= flips,

@@ -250,7 +250,7 @@ mod counted {
             assert!(next_term > term);
         }
         // Only a lower bound, because other tests in this process also increment the counter.
-        assert!(leader_changes() - before >= u64::from(rounds));
+        assert!(leader_changes() - before >= rounds as u64);
         group.check_history(&acknowledged);
         group.stop();
     }

@@ -292,12 +292,12 @@ fn writes_resume_after_a_full_disk() {
 mod counted {
     use super::*;
 
-    /// A thousand objects updated a million times use at most three times their size plus 256 MiB. A
-    /// scaled-down run shrinks the raft log's and RocksDB's size limits, and the 256 MiB, in
+    /// A thousand objects updated a million times use at most three times their size plus 256 MiB.
+    /// A scaled-down run shrinks the raft log's and RocksDB's size limits, and the 256 MiB, in
     /// proportion.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_state_directory_stays_small() {
-        const OBJECTS: u32 = 1000;
+        const OBJECTS: usize = 1000;
         const UPDATES: usize = 1_000_000;
         const ALLOWANCE_BYTES: u64 = 256 << 20;
         let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
@@ -314,7 +314,7 @@ mod counted {
         let mut batch = manager.store.batch();
         // Incompressible data.
         let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
-        let object = |number: u32| ConfigObject {
+        let object = |number: usize| ConfigObject {
             id: format!("{number:025}"),
             spec: Some(ConfigSpec {
                 annotations: Some(Annotations {
@@ -344,7 +344,7 @@ mod counted {
         batch.commit().await.unwrap();
         let elapsed = started.elapsed();
         manager.stop().await;
-        let live_bytes = u64::from(OBJECTS) * object(0).encoded_len() as u64;
+        let live_bytes = OBJECTS as u64 * object(0).encoded_len() as u64;
         let (used_bytes, allowed_bytes) = (
             bytes_on_disk(dir.path()),
             3 * live_bytes + scale(ALLOWANCE_BYTES),

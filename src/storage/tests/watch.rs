@@ -192,7 +192,8 @@ mod counted {
             let store = store.store();
             async move {
                 for number in 0..transactions {
-                    // Cycle through 97 tasks, so that each is created, updated and deleted repeatedly.
+                    // Cycle through 97 tasks, so that each is created, updated and deleted
+                    // repeatedly.
                     let id = format!("{:03}", number % 97);
                     let changed = store.update::<_, StoreError>(|tx| {
                         match (tx.get::<Task>(&id)?, number % 5) {

@@ -144,7 +144,8 @@ mod counted {
             let create = |manager: &Swarmd, name: &str| {
                 manager.ctl(&["secret", "create", name, file.to_str().unwrap()]);
             };
-            // The first secret is created before the event stream opens, the second while it is open.
+            // The first secret is created before the event stream opens, the second while it is
+            // open.
             let names = ["replayed", "live"].map(|name| format!("{name}-{round}"));
             create(&managers[leader], &names[0]);
             let events = managers[(leader + 1) % 3].ctl_lines(&[

@@ -73,7 +73,8 @@ mod slow {
             assert_linearizable(load.finish().await);
         }
 
-        /// All managers crash at once. Any two elect a leader, and every acknowledged write survives.
+        /// All managers crash at once. Any two elect a leader, and every acknowledged write
+        /// survives.
         #[tokio::test(flavor = "multi_thread")]
         async fn cold_start_in_any_order() {
             const ORDERS: [[usize; 3]; 6] = [
@@ -112,8 +113,8 @@ mod slow {
         mod exclusive {
             use super::*;
 
-            /// Excess requests get an explicit error, and the cluster recovers immediately. A follower that was
-            /// down (for 100,000 entries at full scale) catches up.
+            /// Excess requests get an explicit error, and the cluster recovers immediately. A
+            /// follower that was down (for 100,000 entries at full scale) catches up.
             #[tokio::test(flavor = "multi_thread")]
             async fn write_overload_causes_no_election() {
                 const WRITERS: usize = 400;

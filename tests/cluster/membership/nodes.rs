@@ -228,8 +228,8 @@ mod slow {
     mod counted {
         use super::*;
 
-        /// No worker is marked DOWN. Each is UNKNOWN, with the leadership change as the reason, until it
-        /// registers again. All are READY within ten seconds of the election.
+        /// No worker is marked DOWN. Each is UNKNOWN, with the leadership change as the reason,
+        /// until it registers again. All are READY within ten seconds of the election.
         #[tokio::test(flavor = "multi_thread")]
         async fn all_nodes_are_ready_soon_after_a_failover() {
             let mut managers = start_managers(3);
@@ -265,8 +265,9 @@ mod slow {
                     match not_ready_count {
                         0 if saw_unknown => Ok(()),
                         0 => {
-                            // No node was seen as unknown: either all re-registered quickly or the new
-                            // leader has not started its dispatcher yet. Wait 5 s to rule out the latter.
+                            // No node was seen as unknown: either all re-registered quickly or the
+                            // new leader has not started its dispatcher yet. Wait 5 s to rule out
+                            // the latter.
                             let term = status(&managers[other])["term"].clone();
                             let has_settled = elected_at.is_some_and(|elected_at| {
                                 elected_at.elapsed() > Duration::from_secs(5)
@@ -289,8 +290,8 @@ mod slow {
             }
         }
 
-        /// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on the
-        /// heartbeats it missed, so no task is replaced.
+        /// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on
+        /// the heartbeats it missed, so no task is replaced.
         #[test]
         fn frozen_leader_marks_no_node_down() {
             let mut managers = start_managers(3);
@@ -354,9 +355,10 @@ mod slow {
             }
         }
 
-        /// A node is marked down after three heartbeat periods of silence, here 3 x 2 s. The test cuts
-        /// the link for 2.2 s, which corresponds to 5.5 s at the default period of 5 s. Even if the last
-        /// heartbeat came a full period before the outage, the silence lasts only 4.2 s.
+        /// A node is marked down after three heartbeat periods of silence, here 3 x 2 s. The test
+        /// cuts the link for 2.2 s, which corresponds to 5.5 s at the default period of 5 s. Even
+        /// if the last heartbeat came a full period before the outage, the silence lasts only 4.2
+        /// s.
         #[tokio::test(flavor = "multi_thread")]
         async fn short_outage_replaces_no_task() {
             let network = Network::new();
@@ -382,7 +384,8 @@ mod slow {
                 network.set_both_ways(0, 1, Link::Lost);
                 tokio::time::sleep(Duration::from_millis(2_200)).await;
                 network.heal();
-                // With these 4 s, three periods have passed since the outage began. The node must stay up.
+                // With these 4 s, three periods have passed since the outage began. The node must
+                // stay up.
                 let healed_at = Instant::now();
                 while healed_at.elapsed() < Duration::from_secs(4) {
                     assert_ne!(state_of(&manager, &id).as_deref(), Ok("DOWN"));

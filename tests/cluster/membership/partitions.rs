@@ -171,8 +171,8 @@ async fn check_slow_links(group: &Group, leader: usize) {
 mod slow {
     use super::*;
 
-    /// The leader can only send or only receive. The others elect a new leader, and the old one steps
-    /// down.
+    /// The leader can only send or only receive. The others elect a new leader, and the old one
+    /// steps down.
     #[tokio::test(flavor = "multi_thread")]
     async fn leader_with_one_way_links_steps_down() {
         let group = Group::start_with_proxies(3).await;
@@ -211,7 +211,8 @@ mod slow {
     mod counted {
         use super::*;
 
-        /// Docker Engine's ten-second election timeout tolerates repeated two-second network stalls.
+        /// Docker Engine's ten-second election timeout tolerates repeated two-second network
+        /// stalls.
         #[tokio::test(flavor = "multi_thread")]
         async fn network_stalls_cause_no_election() {
             let group = Group::start_with_slow_elections(3).await;
@@ -240,7 +241,8 @@ mod slow {
             let rounds = scaled(30);
             for round in 0..rounds {
                 group.network().set_links_of(flapping_follower, Link::Lost);
-                // Outlast the shortest randomized election timeout (1 s), so the follower can campaign.
+                // Outlast the shortest randomized election timeout (1 s), so the follower can
+                // campaign.
                 let until = Instant::now() + Duration::from_millis(1_500);
                 write(&group, leader, &format!("cut-{round}")).await;
                 tokio::time::sleep_until(until.into()).await;

@@ -52,8 +52,8 @@ struct Load {
 }
 
 impl Load {
-    /// Starts writers that each wait for `pause` between two writes.
-    async fn start(node: &Swarmd, pause: Duration) -> Load {
+    /// Starts writers that each wait for [`WRITER_PAUSE`] between two writes.
+    async fn start(node: &Swarmd) -> Load {
         let (attempted, acknowledged) = (SharedNames::default(), SharedNames::default());
         let client = node.control().await;
         let writers = (0..WRITERS).map(|writer| {
@@ -67,7 +67,7 @@ impl Load {
                         return;
                     }
                     acknowledged.lock().unwrap().insert(name);
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(WRITER_PAUSE).await;
                 }
             })
         });
@@ -138,7 +138,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
-    let load = Load::start(&node, WRITER_PAUSE).await;
+    let load = Load::start(&node).await;
     load.wait_for_writes(200).await;
     let acknowledged_before_backup = load.acknowledged();
     let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
@@ -534,8 +534,7 @@ mod counted {
     async fn backups_stay_readable_during_data_key_rotation() {
         let node = Swarmd::start(&[]);
         let backups = node.dir.path().join("backups");
-        // At full speed, each round would take longer than the last and the state grow exponentially.
-        let load = Load::start(&node, WRITER_PAUSE).await;
+        let load = Load::start(&node).await;
         load.wait_for_writes(100).await;
         for _ in 0..short_or_full(3, 50) {
             node.ctl(&["cluster", "rotate-data-key"]);
@@ -632,7 +631,8 @@ mod slow {
                     ));
                     restored.kill();
                 }
-                // Without the flag, the manager either starts as the only member or asks for the flag.
+                // Without the flag, the manager either starts as the only member or asks for the
+                // flag.
                 restored.flags.retain(|flag| flag != "--force-new-cluster");
                 restored.spawn();
                 restored.wait_any_line(&["node is ready", "--force-new-cluster"]);

@@ -76,8 +76,8 @@ mod counted {
                     ))
                 })
                 .collect();
-            // Vary the kill point per round, by acknowledged creates rather than by time. The prime 997
-            // scatters it over the first three quarters of the round.
+            // Vary the kill point per round, by acknowledged creates rather than by time. The prime
+            // 997 scatters it over the first three quarters of the round.
             let kill_at_count =
                 count_before_round + 1 + (round * 997) % (CREATES_PER_ROUND * 3 / 4);
             while acknowledged.lock().unwrap().len() < kill_at_count

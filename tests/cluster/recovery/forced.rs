@@ -248,7 +248,8 @@ mod slow {
             let kill_count = scaled(40) as u64;
             for attempt in 0..kill_count {
                 survivor.spawn();
-                // The recovery waits two seconds for its peers, and then takes less than half a second.
+                // The recovery waits two seconds for its peers, and then takes less than half a
+                // second.
                 tokio::time::sleep(Duration::from_millis(2000 + attempt * 600 / kill_count)).await;
                 survivor.kill();
             }

@@ -452,7 +452,8 @@ mod slow {
             .map(|number| {
                 let mut stream = TcpStream::connect(manager.node.remote()).expect("connect");
                 if number % 2 == 0 {
-                    // Half of the clients stall after a TLS record header and one byte of ClientHello.
+                    // Half of the clients stall after a TLS record header and one byte of
+                    // ClientHello.
                     stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("write");
                 }
                 stream

@@ -212,7 +212,8 @@ mod counted {
         let mut random = StdRng::seed_from_u64(20_240_229);
         let (mut opened, mut refused) = (0, 0);
         for trial in 0..scaled(1000) {
-            // Half of the flips hit the database. Within each half, every file is hit equally often.
+            // Half of the flips hit the database. Within each half, every file is hit equally
+            // often.
             let files = [&database, &others][trial % 2];
             let (file, bytes) = &files[trial / 2 % files.len()];
             let (offset, bit) = (random.random_range(0..*bytes), random.random_range(0..8));

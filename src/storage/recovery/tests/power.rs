@@ -58,8 +58,8 @@ fn truncated_tail_is_dropped_or_reported() {
 mod counted {
     use super::*;
 
-    /// Cuts power repeatedly between writes, flushes, compactions and purges. Each restart must find
-    /// all acknowledged entries and no gap between the database and the raft log.
+    /// Cuts power repeatedly between writes, flushes, compactions and purges. Each restart must
+    /// find all acknowledged entries and no gap between the database and the raft log.
     #[test]
     fn power_loss_never_requires_repair() {
         let temp = TempDir::new().unwrap();
