@@ -23,6 +23,9 @@ pub mod api;
 #[path = "testutil/child.rs"]
 mod child;
 pub mod cli;
+#[cfg(test)]
+#[path = "testutil/determinism.rs"]
+mod determinism;
 pub mod docker_api;
 #[cfg(test)]
 #[path = "testutil/fuzz.rs"]

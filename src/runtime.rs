@@ -10,12 +10,23 @@ use tokio_util::sync::CancellationToken;
 /// Runs `work` on the blocking pool. Once started, it completes even if the caller is cancelled. A
 /// panic propagates to the caller, as if `work` had run inline.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down and will drop the caller.
         Err(_) => std::future::pending().await,
     }
+}
+
+/// Starts `work` on the blocking pool or, in a simulation, on the simulation's only thread.
+pub(crate) fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    #[cfg(test)]
+    if crate::determinism::is_enabled() {
+        return tokio::spawn(async move { work() });
+    }
+    tokio::task::spawn_blocking(work)
 }
 
 /// Returns the number of processors that this process may use.

@@ -25,6 +25,8 @@ const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 pub fn new_id() -> String {
     let mut bytes = [0u8; RANDOM_BYTES];
     rand::rng().fill_bytes(&mut bytes);
+    #[cfg(test)]
+    crate::determinism::replace_id(&mut bytes);
     id_from_bytes(bytes)
 }
 

@@ -27,6 +27,10 @@ pub fn now() -> Timestamp {
 
 /// Returns the wall-clock time. Unlike `SystemTime::now`, tests can shift it.
 pub fn system_now() -> SystemTime {
+    #[cfg(test)]
+    if let Some(simulated) = crate::determinism::wall_clock() {
+        return simulated;
+    }
     let now = SystemTime::now();
     #[cfg(feature = "failpoints")]
     if let Some(skewed) = apply_test_offset(now) {

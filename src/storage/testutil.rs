@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::crypto::seal::{Dek, DekRing};
 use super::db::{Db, DbOptions};
@@ -53,6 +54,7 @@ impl TestStore {
             proposer: Arc::new(TestProposer {
                 store: Arc::downgrade(&store.inner),
                 state: Mutex::new(state),
+                proposal_held: Notify::new(),
             }),
             store,
             path,
@@ -108,6 +110,13 @@ impl TestStore {
         self.proposer.state.lock().is_holding = true;
     }
 
+    /// Waits until a proposal is held.
+    pub(crate) async fn wait_for_proposal(&self) {
+        while self.proposer.held_count() == 0 {
+            self.proposer.proposal_held.notified().await;
+        }
+    }
+
     /// Commits the held proposals as one batch and stops holding.
     pub(crate) fn release(&self) {
         self.proposer.release();
@@ -147,6 +156,7 @@ pub(crate) fn ring() -> DekRing {
 pub(crate) struct TestProposer {
     store: Weak<Inner>,
     state: Mutex<State>,
+    proposal_held: Notify,
 }
 
 #[derive(Default)]
@@ -268,6 +278,7 @@ impl Proposer for TestProposer {
             };
             if state.is_holding {
                 state.held.push_back(entry);
+                self.proposal_held.notify_one();
                 return Ok(());
             }
             entry

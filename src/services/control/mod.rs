@@ -228,7 +228,7 @@ impl ControlService {
         let from = self.members.prepare_read().await?;
         let permit = list::acquire(&self.scan_permits).await?;
         let store = self.store.clone();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = crate::runtime::spawn_blocking(move || {
             let _permit = permit;
             store.view(|tx| (tx.applied(), f(tx)))
         });

@@ -152,6 +152,10 @@ impl PeriodInUse {
 
 /// Returns the configured period with uniform jitter.
 pub(crate) fn jittered_period(configured: Duration) -> Duration {
+    #[cfg(test)]
+    if crate::determinism::is_enabled() {
+        return configured;
+    }
     let jitter = JITTER_MAX.min(configured / 10);
     if jitter.is_zero() {
         return configured;

@@ -27,7 +27,7 @@ use tracing::{error, info, warn};
 use super::{LeaderService, Ready, Term};
 use crate::api::time;
 use crate::raft::wedge_timeout;
-use crate::runtime::{Backoff, sleep_until};
+use crate::runtime::{Backoff, sleep_until, spawn_blocking};
 use crate::storage::{
     Batch, EventBatch, Interest, ProposeError, ReadTx, RecvError, Store, StoreError, Subscription,
     Tx,
@@ -179,7 +179,7 @@ async fn load<R: Reconciler>(
     let name = R::NAME;
     let mut events = store.watch(&reconciler.interests()).with_backpressure();
     let store = store.clone();
-    let mut loading = tokio::task::spawn_blocking(move || {
+    let mut loading = spawn_blocking(move || {
         let loaded = store.view(|view| {
             reconciler.load(view, Now::system())?;
             Ok::<u64, StoreError>(view.applied())
@@ -352,7 +352,7 @@ pub async fn read<R: Send + 'static>(
     f: impl FnOnce(&ReadTx) -> Result<R, StoreError> + Send + 'static,
 ) -> Result<R, StoreError> {
     let store = store.clone();
-    let reading = tokio::task::spawn_blocking(move || store.view(f));
+    let reading = spawn_blocking(move || store.view(f));
     let interrupted = |error| StoreError::inaccessible(format!("read was interrupted: {error}"));
     reading.await.map_err(interrupted)?
 }

@@ -155,7 +155,7 @@ pub(crate) fn configure_service(
     Ok(())
 }
 
-fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
+pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
     let value = argument.value.as_str();
     if argument.key.as_deref() == Some("version") {
         service.spec_version = Some(Version {

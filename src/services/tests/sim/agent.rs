@@ -1,0 +1,143 @@
+//! The agent of a model host, which calls the dispatcher's RPCs as an Engine does.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Request;
+
+use super::SharedModel;
+use super::host::Host;
+use crate::api::time;
+use crate::api::types::dispatcher_server::Dispatcher as _;
+use crate::api::types::{
+    AssignmentsRequest, EngineDescription, HeartbeatRequest, NodeDescription, Resources,
+    SessionRequest, UpdateTaskStatusRequest,
+};
+use crate::identity::Caller;
+use crate::runtime::Backoff;
+use crate::services::dispatcher::Dispatcher;
+
+/// Time after which a manager closes the streams of a silent host.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) struct Agent {
+    node_id: String,
+    model: SharedModel,
+    /// The dispatcher of the current leader.
+    dispatcher: watch::Receiver<Dispatcher>,
+    wake: Arc<Notify>,
+    backoff: Backoff,
+}
+
+impl Agent {
+    pub(super) fn new(
+        node_id: &str,
+        model: SharedModel,
+        dispatcher: watch::Receiver<Dispatcher>,
+    ) -> Agent {
+        let wake = model.lock().host(node_id).wake_agent.clone();
+        Agent {
+            node_id: node_id.to_owned(),
+            model,
+            dispatcher,
+            wake,
+            backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(8)),
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        loop {
+            self.wait_until_online().await;
+            self.run_session().await;
+            sleep(self.backoff.next_delay()).await;
+        }
+    }
+
+    /// Runs one session until its first error.
+    async fn run_session(&mut self) -> Option<Infallible> {
+        let dispatcher = self.dispatcher.borrow().clone();
+        let outages = self.with_host(|host| host.outages);
+        let request = self.request(self.with_host(|host| SessionRequest {
+            description: Some(describe(host)),
+            session_id: host.session_id.clone(),
+        }));
+        let mut messages = dispatcher.session(request).await.ok()?.into_inner();
+        let session_id = messages.next().await?.ok()?.session_id;
+        self.with_host(|host| host.session_id.clone_from(&session_id));
+        self.backoff.reset();
+
+        let request = self.request(AssignmentsRequest {
+            session_id: session_id.clone(),
+        });
+        let mut assignments = dispatcher.assignments(request).await.ok()?.into_inner();
+        let mut heartbeat_at = Instant::now();
+        while self.with_host(|host| host.outages) == outages {
+            let session_id = session_id.clone();
+            let updates = self.with_host(Host::take_reports);
+            if !updates.is_empty() {
+                let request = self.request(UpdateTaskStatusRequest {
+                    session_id,
+                    updates,
+                });
+                dispatcher.update_task_status(request).await.ok()?;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                () = self.wake.notified() => {}
+                message = messages.next() => drop(message?.ok()?),
+                message = assignments.next() => {
+                    let message = message?.ok()?;
+                    self.with_host(|host| host.assign(message));
+                }
+                () = sleep_until(heartbeat_at) => {
+                    let request = self.request(HeartbeatRequest { session_id });
+                    let response = dispatcher.heartbeat(request).await.ok()?.into_inner();
+                    heartbeat_at = Instant::now() + time::to_std_or_zero(response.period.as_ref());
+                }
+            }
+        }
+        // The host has vanished without closing its streams.
+        let _ = timeout(KEEPALIVE_TIMEOUT, self.wait_until_online()).await;
+        None
+    }
+
+    async fn wait_until_online(&self) {
+        while !self.with_host(|host| host.is_online()) {
+            self.wake.notified().await;
+        }
+    }
+
+    fn with_host<R>(&self, f: impl FnOnce(&mut Host) -> R) -> R {
+        f(self.model.lock().host(&self.node_id))
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(Caller {
+            node_id: self.node_id.clone(),
+            organization: String::new(),
+            role: None,
+            remote_addr: Some(([10, 0, 0, 7], 40_000).into()),
+            forwarded_by: None,
+            local: false,
+        });
+        request
+    }
+}
+
+fn describe(host: &Host) -> NodeDescription {
+    NodeDescription {
+        hostname: host.hostname.clone(),
+        resources: Some(Resources {
+            nano_cpus: host.cpus * 1_000_000_000,
+            ..Default::default()
+        }),
+        engine: Some(EngineDescription::default()),
+        ..Default::default()
+    }
+}

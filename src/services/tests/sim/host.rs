@@ -1,0 +1,422 @@
+//! A model of a host with a Docker Engine.
+//!
+//! A container needs its whole stop grace period to stop, and the start period of its health check
+//! to become healthy. A job's container completes by itself. Otherwise the image decides:
+//!
+//! | Image | Behaviour |
+//! |---|---|
+//! | `missing` | cannot be pulled |
+//! | `unhealthy` | starts, and fails without having been reported as running |
+//! | `crashes` | fails soon after it has become healthy |
+//! | `exits` | is reported as running, and at once as complete |
+//! | any other | runs until it is stopped |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::Trace;
+use crate::api::time;
+use crate::api::types::assignment::Item;
+use crate::api::types::assignment_change::AssignmentAction;
+use crate::api::types::port_config::PublishMode;
+use crate::api::types::update_task_status_request::TaskStatusUpdate;
+use crate::api::types::{
+    AssignmentsMessage, Task, TaskSpec, TaskState, TaskStatus, assignments_message, mount,
+};
+
+pub(super) const BAD_IMAGES: [&str; 4] = ["missing", "unhealthy", "crashes", "exits"];
+pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
+
+const PULL_TIME: Duration = Duration::from_secs(2);
+/// The least time that it takes to create, start or stop a container.
+const STEP_TIME: Duration = Duration::from_millis(150);
+/// The run time of a job, and of the image `crashes`.
+const SHORT_RUN: Duration = Duration::from_secs(2);
+
+/// The data that one task has written to a volume, named by the task's ID.
+pub(super) type Row = String;
+
+/// A named local volume, as one task mounts it.
+pub(super) struct VolumeMount {
+    pub name: String,
+    pub is_writable: bool,
+    pub is_per_slot: bool,
+}
+
+pub(super) fn volume_mounts(spec: &TaskSpec, slot: u64) -> Vec<VolumeMount> {
+    let mounts = spec.container().mounts.iter();
+    mounts
+        .filter(|mount| mount.r#type == mount::Type::Volume as i32)
+        .map(|mount| VolumeMount {
+            name: mount.source.replace(SLOT_TEMPLATE, &slot.to_string()),
+            is_writable: !mount.readonly,
+            is_per_slot: mount.source.contains(SLOT_TEMPLATE),
+        })
+        .collect()
+}
+
+pub(super) fn service_name(task: &Task) -> &str {
+    &task.service_annotations().name
+}
+
+/// Returns a name such as `db.1.x7k`.
+pub(super) fn task_name(task: &Task) -> String {
+    format!("{}.{}.{}", service_name(task), task.slot, &task.id[..3])
+}
+
+fn host_ports(task: &Task) -> impl Iterator<Item = u32> {
+    let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    ports
+        .filter(|port| port.publish_mode() == PublishMode::Host)
+        .map(|port| port.published_port)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Preparing,
+    Prepared,
+    /// The process runs, but is not healthy yet.
+    Starting,
+    Running,
+    /// The process has been signalled, and runs on.
+    Stopping,
+    Ended,
+}
+
+pub(super) struct Container {
+    /// The task as it was last assigned.
+    pub task: Arc<Task>,
+    pub phase: Phase,
+    /// The start of the phase.
+    pub since: Instant,
+    /// The time at which the phase ends by itself.
+    until: Option<Instant>,
+    is_assigned: bool,
+    status: TaskStatus,
+    is_reported: bool,
+}
+
+impl Container {
+    fn is_live(&self) -> bool {
+        matches!(
+            self.phase,
+            Phase::Starting | Phase::Running | Phase::Stopping
+        )
+    }
+
+    fn must_stop(&self) -> bool {
+        !self.is_assigned || self.task.desired_state >= TaskState::Shutdown as i32
+    }
+
+    fn enter(&mut self, phase: Phase, duration: Option<Duration>) {
+        self.phase = phase;
+        self.since = Instant::now();
+        self.until = duration.map(|duration| self.since + duration);
+    }
+
+    fn report(&mut self, state: TaskState, err: &str) {
+        self.status = TaskStatus {
+            state: state as i32,
+            timestamp: Some(time::now()),
+            err: err.to_owned(),
+            ..Default::default()
+        };
+        self.is_reported = false;
+    }
+
+    fn end(&mut self, state: TaskState, err: &str) {
+        self.enter(Phase::Ended, None);
+        self.report(state, err);
+    }
+
+    /// Enters the next phase, if it is time to.
+    fn step(&mut self, images: &mut BTreeSet<String>, used_ports: &BTreeSet<u32>) {
+        let task = self.task.clone();
+        let spec = task.spec().container();
+        let image = spec.image.as_str();
+        let is_due = self.until.is_some_and(|until| until <= Instant::now());
+        match self.phase {
+            Phase::Preparing | Phase::Prepared if self.must_stop() => {
+                self.end(TaskState::Shutdown, "")
+            }
+            Phase::Starting | Phase::Running if self.must_stop() => {
+                let grace = time::to_std_or_zero(spec.stop_grace_period.as_ref());
+                self.enter(Phase::Stopping, Some(grace.max(STEP_TIME)));
+            }
+            Phase::Prepared if task.desired_state < TaskState::Running as i32 => {}
+            Phase::Prepared if host_ports(&task).any(|port| used_ports.contains(&port)) => {
+                self.end(
+                    TaskState::Failed,
+                    "starting container failed: port is already allocated",
+                );
+            }
+            Phase::Prepared => {
+                let period = spec
+                    .healthcheck
+                    .as_ref()
+                    .and_then(|check| check.start_period);
+                let period = time::to_std_or_zero(period.as_ref());
+                self.enter(Phase::Starting, Some(period.max(STEP_TIME)));
+                self.report(TaskState::Starting, "");
+            }
+            _ if !is_due => {}
+            Phase::Preparing if image == "missing" => {
+                self.end(TaskState::Rejected, "No such image")
+            }
+            Phase::Preparing => {
+                images.insert(image.to_owned());
+                self.enter(Phase::Prepared, None);
+                self.report(TaskState::Ready, "");
+            }
+            Phase::Starting if image == "unhealthy" => {
+                self.end(TaskState::Failed, "unhealthy container")
+            }
+            Phase::Starting => {
+                let run_time = match image {
+                    "exits" => Some(Duration::from_millis(20)),
+                    "crashes" => Some(SHORT_RUN),
+                    _ => task.job_iteration.map(|_| SHORT_RUN),
+                };
+                self.enter(Phase::Running, run_time);
+                self.report(TaskState::Running, "");
+            }
+            Phase::Running if image == "crashes" => {
+                self.end(TaskState::Failed, "task: non-zero exit (1)")
+            }
+            Phase::Running => self.end(TaskState::Complete, ""),
+            Phase::Stopping => self.end(TaskState::Shutdown, ""),
+            Phase::Ended => {}
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Power {
+    On,
+    Off,
+    /// Off for good, and without its disk.
+    Destroyed,
+}
+
+pub(super) struct Host {
+    pub id: String,
+    pub hostname: String,
+    pub power: Power,
+    is_plugged_in: bool,
+    /// The number of losses of link or power. A connection survives none.
+    pub outages: u64,
+    /// The agent's last session, which it tries to resume.
+    pub session_id: String,
+    pub cpus: i64,
+    pub volumes: BTreeMap<String, BTreeSet<Row>>,
+    /// The ports of processes that are not tasks.
+    pub foreign_ports: BTreeSet<u32>,
+    images: BTreeSet<String>,
+    /// In the order of their assignment.
+    containers: Vec<Container>,
+    pub wake_engine: Arc<Notify>,
+    pub wake_agent: Arc<Notify>,
+}
+
+impl Host {
+    pub(super) const CPUS: i64 = 16;
+
+    pub(super) fn new(id: &str, hostname: &str) -> Host {
+        Host {
+            id: id.to_owned(),
+            hostname: hostname.to_owned(),
+            power: Power::On,
+            is_plugged_in: true,
+            outages: 0,
+            session_id: String::new(),
+            cpus: Host::CPUS,
+            volumes: BTreeMap::new(),
+            foreign_ports: BTreeSet::new(),
+            images: BTreeSet::new(),
+            containers: Vec::new(),
+            wake_engine: Arc::default(),
+            wake_agent: Arc::default(),
+        }
+    }
+
+    pub(super) fn is_online(&self) -> bool {
+        self.power == Power::On && self.is_plugged_in
+    }
+
+    pub(super) fn live_containers(&self) -> impl Iterator<Item = &Container> {
+        self.containers
+            .iter()
+            .filter(|container| container.is_live())
+    }
+
+    pub(super) fn has_row(&self, volume: &str, row: &str) -> bool {
+        self.volumes
+            .get(volume)
+            .is_some_and(|rows| rows.contains(row))
+    }
+
+    pub(super) fn unplug(&mut self) {
+        self.is_plugged_in = false;
+        self.break_connection();
+    }
+
+    pub(super) fn plug_in(&mut self) {
+        self.is_plugged_in = true;
+        self.wake_agent.notify_one();
+    }
+
+    /// Ends all processes. After the next boot, the Engine resumes its tasks without a session.
+    pub(super) fn power_off(&mut self) {
+        if self.power == Power::On {
+            self.power = Power::Off;
+            self.kill(TaskState::Failed, |_| true);
+            self.session_id.clear();
+            self.break_connection();
+        }
+    }
+
+    /// Ends all processes. The Engine forgets its tasks, and what it has not reported.
+    pub(super) fn shut_down(&mut self) {
+        self.power_off();
+        self.containers.clear();
+    }
+
+    pub(super) fn boot(&mut self) {
+        if self.power == Power::Off {
+            self.power = Power::On;
+            self.wake_engine.notify_one();
+            self.wake_agent.notify_one();
+        }
+    }
+
+    pub(super) fn destroy(&mut self) {
+        self.power_off();
+        self.power = Power::Destroyed;
+        self.volumes.clear();
+    }
+
+    /// Changes the number of processors, which the agent reports in a new session.
+    pub(super) fn resize(&mut self, cpus: i64) {
+        if self.cpus != cpus {
+            self.cpus = cpus;
+            self.break_connection();
+        }
+    }
+
+    fn break_connection(&mut self) {
+        self.outages += 1;
+        self.wake_agent.notify_one();
+    }
+
+    /// Ends the processes of the selected tasks with `state`.
+    pub(super) fn kill(&mut self, state: TaskState, selects: impl Fn(&Task) -> bool) {
+        for container in &mut self.containers {
+            if container.is_live() && selects(&container.task) {
+                container.end(state, "");
+                self.wake_agent.notify_one();
+            }
+        }
+    }
+
+    /// Applies assignments. The container of a task that is no longer assigned stops in the
+    /// background, and delays no other.
+    pub(super) fn assign(&mut self, message: AssignmentsMessage) {
+        if message.r#type == assignments_message::Type::Complete as i32 {
+            for container in &mut self.containers {
+                container.is_assigned = false;
+                container.is_reported = false;
+            }
+        }
+        for change in message.changes {
+            let is_removal = change.action == AssignmentAction::Remove as i32;
+            let Some(Item::Task(task)) = change.assignment.and_then(|it| it.item) else {
+                continue;
+            };
+            let task: Arc<Task> = Arc::from(task);
+            match self.containers.iter_mut().find(|it| it.task.id == task.id) {
+                Some(container) if is_removal => container.is_assigned = false,
+                Some(container) => {
+                    container.is_assigned = true;
+                    container.task = task;
+                }
+                None if is_removal => {}
+                None => self.accept(task),
+            }
+        }
+        self.wake_engine.notify_one();
+    }
+
+    /// Continues an unknown task from the state that the managers have stored.
+    fn accept(&mut self, task: Arc<Task>) {
+        let has_image = self.images.contains(&task.spec().container().image);
+        let mut container = Container {
+            phase: Phase::Ended,
+            since: Instant::now(),
+            until: None,
+            is_assigned: true,
+            status: task.status().clone(),
+            is_reported: false,
+            task,
+        };
+        match container.status.state() {
+            state if state > TaskState::Running => {}
+            _ if container.must_stop() => container.end(TaskState::Shutdown, ""),
+            TaskState::Starting | TaskState::Running => {
+                container.end(TaskState::Failed, "No such container")
+            }
+            _ => {
+                let duration = if has_image { STEP_TIME } else { PULL_TIME };
+                container.enter(Phase::Preparing, Some(duration));
+                container.report(TaskState::Preparing, "");
+            }
+        }
+        self.containers.push(container);
+    }
+
+    /// Advances the containers until one starts its process, and returns that one's task.
+    pub(super) fn step(&mut self, trace: &mut Trace) -> Option<Arc<Task>> {
+        self.containers
+            .retain(|it| it.is_assigned || it.phase != Phase::Ended);
+        let mut used_ports = self.foreign_ports.clone();
+        used_ports.extend(self.live_containers().flat_map(|it| host_ports(&it.task)));
+        for container in &mut self.containers {
+            while container.phase != Phase::Ended {
+                let before = container.phase;
+                container.step(&mut self.images, &used_ports);
+                if container.phase == before {
+                    break;
+                }
+                self.wake_agent.notify_one();
+                let name = task_name(&container.task);
+                trace.log(format_args!("{}: {name} {:?}", self.id, container.phase));
+                if container.phase == Phase::Starting {
+                    return Some(container.task.clone());
+                }
+            }
+        }
+        None
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.containers.iter().filter_map(|it| it.until).min()
+    }
+
+    /// Returns the newest status of each task that has changed in this session.
+    pub(super) fn take_reports(&mut self) -> Vec<TaskStatusUpdate> {
+        let mut updates = Vec::new();
+        for container in &mut self.containers {
+            if container.is_assigned && !container.is_reported {
+                container.is_reported = true;
+                updates.push(TaskStatusUpdate {
+                    task_id: container.task.id.clone(),
+                    status: Some(container.status.clone()),
+                });
+            }
+        }
+        updates
+    }
+}

@@ -1,0 +1,226 @@
+//! The managers: the real services, over one store that stands for the raft group.
+//!
+//! Commits take time, so that requests, reports and the passes of the leader loops interleave. A
+//! leader that fails loses its memory and its uncommitted proposals.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{Model, Rule, SharedModel, Trace};
+use crate::api::roles::Role;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{Node, Peer, WeightedPeer};
+use crate::identity::testutil::TestCluster;
+use crate::services::allocator::Allocator;
+use crate::services::bootstrap::{BootstrapConfig, ensure_initial_objects};
+use crate::services::control::{ControlOptions, ControlService, VersionGc, sweep_orphans};
+use crate::services::dispatcher::{Dispatcher, MANAGER_WEIGHT, Settings};
+use crate::services::leader::reconcile::{Now, Reconciler as _, control_loop};
+use crate::services::leader::{LeaderService, Term, TermEnd, background, run_term};
+use crate::services::orchestrator::enforcer::Enforcer;
+use crate::services::orchestrator::global::GlobalOrchestrator;
+use crate::services::orchestrator::jobs::JobOrchestrator;
+use crate::services::orchestrator::jobs::schedule::JobTimer;
+use crate::services::orchestrator::reaper::Reaper;
+use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
+use crate::services::scheduler::{SchedulerLoop, SchedulerView};
+use crate::services::testutil::group::FakeGroup;
+use crate::storage::testutil::TestStore;
+
+pub(super) const MANAGER_ID: &str = "manager";
+
+/// Replaces the default of a day, which would take too many heartbeats to reach.
+const ORPHAN_TASKS_AFTER: Duration = Duration::from_secs(120);
+
+pub(super) struct Managers {
+    pub store: Arc<TestStore>,
+    pub control: ControlService,
+    pub cluster_id: String,
+    /// The time from a proposal to its commit.
+    pub commit_time: watch::Sender<Duration>,
+    model: SharedModel,
+    scheduler: SchedulerView,
+    peers: watch::Sender<Vec<WeightedPeer>>,
+    dispatcher: watch::Sender<Dispatcher>,
+    raft_term: u64,
+    leader: Option<(CancellationToken, JoinHandle<()>)>,
+}
+
+impl Managers {
+    /// Creates a cluster in `store`, and elects a leader.
+    pub(super) async fn start(store: TestStore, model: SharedModel) -> Managers {
+        let issuer = TestCluster::new();
+        let security = issuer.node(MANAGER_ID, Role::Manager).security;
+        let config = BootstrapConfig {
+            credentials: security.current(),
+            availability: Availability::Drain,
+            network: Default::default(),
+            heartbeat_ticks: 1,
+            election_ticks: 10,
+            ca_passphrases: Arc::default(),
+            unlock_key: None,
+        };
+        ensure_initial_objects(&store, &config)
+            .await
+            .expect("create the cluster");
+        // The managers have no model host, so their node would be down for ever.
+        let deleted = store.update(|tx| tx.delete::<Node>(MANAGER_ID)).await;
+        deleted.expect("delete the manager's node");
+
+        let peers = watch::Sender::new(vec![WeightedPeer {
+            peer: Some(Peer {
+                node_id: MANAGER_ID.to_owned(),
+                addr: "10.0.0.1:2377".to_owned(),
+            }),
+            weight: MANAGER_WEIGHT,
+        }]);
+        let mut managers = Managers {
+            control: ControlService::new(
+                store.store(),
+                security,
+                FakeGroup::new(1),
+                ControlOptions::default(),
+            ),
+            store: Arc::new(store),
+            cluster_id: issuer.id.clone(),
+            commit_time: watch::Sender::new(Duration::from_millis(2)),
+            model,
+            scheduler: SchedulerView::default(),
+            dispatcher: watch::Sender::new(new_dispatcher(&peers)),
+            peers,
+            raft_term: 1,
+            leader: None,
+        };
+        managers.elect();
+        managers
+    }
+
+    pub(super) fn dispatcher(&self) -> watch::Receiver<Dispatcher> {
+        self.dispatcher.subscribe()
+    }
+
+    /// Kills the leader, and elects another one after `outage`.
+    pub(super) async fn fail_over(&mut self, outage: Duration) {
+        self.kill_leader().await;
+        sleep(outage).await;
+        self.elect();
+    }
+
+    /// Kills all managers, and starts them again after `outage`.
+    pub(super) async fn restart(&mut self, outage: Duration) {
+        self.kill_leader().await;
+        sleep(outage).await;
+        self.dispatcher.send_replace(new_dispatcher(&self.peers));
+        self.elect();
+    }
+
+    async fn kill_leader(&mut self) {
+        self.store.lose_leadership();
+        if let Some((cancel, task)) = self.leader.take() {
+            cancel.cancel();
+            task.await.expect("end the term");
+        }
+    }
+
+    fn elect(&mut self) {
+        self.raft_term += 1;
+        self.store.lead(self.raft_term);
+        self.store.hold();
+        let cancel = CancellationToken::new();
+        let term = Term {
+            raft_term: self.raft_term,
+            store: self.store.store(),
+            cluster_id: self.cluster_id.clone(),
+            node_id: MANAGER_ID.to_owned(),
+            cancel: cancel.clone(),
+        };
+        let commits = commit_proposals(
+            self.store.clone(),
+            self.commit_time.subscribe(),
+            self.model.clone(),
+        );
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(commits));
+        let (services, model) = (self.leader_services(), self.model.clone());
+        let task = tokio::spawn(async move {
+            if let TermEnd::Failed { service, reason } = run_term(&term, &services).await {
+                model
+                    .lock()
+                    .trace
+                    .violate(Rule::NoCrash, format!("{service}: {reason}"));
+            }
+        });
+        self.leader = Some((cancel, task));
+    }
+
+    /// Returns those of a manager's leader services that concern tasks, in the same order.
+    fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
+        let scheduler = self.scheduler.clone();
+        let dispatcher = self.dispatcher.borrow().clone();
+        vec![
+            Allocator::default().leader_service(),
+            control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
+            background("orphan-sweep", |term| sweep_orphans(term.store)),
+            control_loop(|_| Reaper::default()),
+            control_loop(|_| ReplicatedOrchestrator::default()),
+            control_loop(|_| JobOrchestrator::default()),
+            control_loop(|_| GlobalOrchestrator::default()),
+            control_loop(|_| JobTimer::default()),
+            control_loop(|_| VersionGc::default()),
+            Arc::new(dispatcher),
+            control_loop(|term| Enforcer::new(&term.node_id)),
+        ]
+    }
+
+    /// Compares the scheduler's counts with those of a freshly loaded one. The leader must be idle.
+    pub(super) fn check_scheduler(&self, trace: &mut Trace) {
+        let view = SchedulerView::default();
+        let mut fresh = SchedulerLoop::with_view(view.clone());
+        self.store
+            .view(|tx| fresh.load(tx, Now::system()))
+            .expect("load a scheduler");
+        let (actual, expected) = (self.scheduler.counts(), view.counts());
+        if actual != expected {
+            trace.violate(
+                Rule::MatchesStore,
+                format!("the scheduler counts {actual:?}, not {expected:?}"),
+            );
+        }
+    }
+
+    /// Lets a moment pass, and returns true if nothing was proposed or committed in it.
+    pub(super) async fn is_idle(&self) -> bool {
+        let applied = self.store.applied();
+        sleep(Duration::from_millis(1)).await;
+        self.store.applied() == applied && self.store.proposer().held_count() == 0
+    }
+}
+
+fn new_dispatcher(peers: &watch::Sender<Vec<WeightedPeer>>) -> Dispatcher {
+    let settings = Settings {
+        orphan_tasks_after: ORPHAN_TASKS_AFTER,
+        ..Settings::default()
+    };
+    Dispatcher::new(settings, peers.subscribe())
+}
+
+/// Commits proposals, and shows them to the oracle before anything can react to them.
+async fn commit_proposals(
+    store: Arc<TestStore>,
+    commit_time: watch::Receiver<Duration>,
+    model: SharedModel,
+) {
+    loop {
+        store.wait_for_proposal().await;
+        let delay = *commit_time.borrow();
+        sleep(delay).await;
+        store.release();
+        store.hold();
+        let Model { oracle, trace, .. } = &mut *model.lock();
+        oracle.judge_commits(trace);
+    }
+}

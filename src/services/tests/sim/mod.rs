@@ -1,0 +1,240 @@
+//! A simulation of a whole cluster in virtual time.
+//!
+//! The real Control service, dispatcher and leader loops ([`managers`]) run on one thread against
+//! model hosts ([`host`], [`agent`]). The hosts hold the truth: containers that run on while they
+//! are cut off and that stop slowly, volumes with rows, ports and images. The [`oracle`] judges
+//! every start of a container and every commit, and [`recovery`] judges the end state.
+//!
+//! Every run is a [`script`]. [`random`] derives one from a seed, and shrinks it if it fails.
+//!
+//! | Variable | Test | Effect |
+//! |---|---|---|
+//! | `SWARM_TEST_SEED=7` or `0..500` | `sim::random` | runs these seeds |
+//! | `SWARM_TEST_SCRIPT=FILE` | `sim::script` | runs the commands in a file, and prints the trace |
+//!
+//! A new event is a command in [`script`] and an entry in the table of [`random`]. A new invariant
+//! is a [`Rule`], and a check in the [`oracle`].
+
+mod agent;
+mod host;
+mod managers;
+mod operator;
+mod oracle;
+mod random;
+mod recovery;
+mod script;
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::api::types::node_spec::Membership;
+use crate::api::types::{Node, NodeSpec};
+use crate::runtime::sleep_until;
+use crate::storage::testutil::TestStore;
+use host::{Container, Host, Power};
+use managers::Managers;
+use oracle::Oracle;
+
+/// Time within which the leader and the connected hosts have reacted to a request.
+const REACTION_TIME: Duration = Duration::from_secs(10);
+
+/// An invariant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rule {
+    /// A stateful task starts with its data, unless an operator has said otherwise.
+    StartsWithData,
+    /// A job sees the data of the service whose volume it mounts.
+    JobSeesData,
+    /// The slots that ran last are those that return.
+    SlotsReturn,
+    /// A task starts beside its predecessor only if its spec asks for that.
+    NoOverlap,
+    /// A slot has one runnable task, or two with start-first.
+    TasksPerSlot,
+    /// An assigned task has no scheduling error.
+    NoStaleError,
+    /// An update completes only when every slot is current and has outlasted the monitor period.
+    CompletesWhenDone,
+    /// Start-first stops a serving task only for one that has settled.
+    SettlesFirst,
+    /// Once faults end, every service reaches full scale, if need be through doctor's remedies.
+    Recovers,
+    /// The leader's memory and the indexes match the stored objects.
+    MatchesStore,
+    /// No leader service fails, and nothing panics.
+    NoCrash,
+}
+
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{rule:?}: {detail}")]
+struct Violation {
+    rule: Rule,
+    detail: String,
+}
+
+/// The log of a run, up to its first violation.
+struct Trace {
+    started: Instant,
+    text: String,
+    violation: Option<Violation>,
+}
+
+impl Trace {
+    fn log(&mut self, event: fmt::Arguments<'_>) {
+        if self.violation.is_none() {
+            let millis = self.started.elapsed().as_millis();
+            writeln!(
+                self.text,
+                "{:>4}.{:03} {event}",
+                millis / 1000,
+                millis % 1000
+            )
+            .unwrap();
+        }
+    }
+
+    fn violate(&mut self, rule: Rule, detail: impl Display) {
+        let detail = detail.to_string();
+        self.violation.get_or_insert(Violation { rule, detail });
+    }
+}
+
+/// The hosts, by node ID.
+type Hosts = BTreeMap<String, Host>;
+
+/// Yields the containers that have a process.
+fn live_containers(hosts: &Hosts) -> impl Iterator<Item = &Container> {
+    hosts.values().flat_map(Host::live_containers)
+}
+
+/// Everything outside the managers.
+struct Model {
+    hosts: Hosts,
+    oracle: Oracle,
+    trace: Trace,
+}
+
+type SharedModel = Arc<Mutex<Model>>;
+
+impl Model {
+    fn host(&mut self, id: &str) -> &mut Host {
+        self.hosts.get_mut(id).expect("the host exists")
+    }
+
+    /// Advances the containers of a host, and returns when to do so again.
+    fn step_host(&mut self, id: &str) -> Option<Instant> {
+        let Model {
+            hosts,
+            oracle,
+            trace,
+        } = self;
+        if hosts[id].power != Power::On {
+            return None;
+        }
+        while let Some(started) = hosts.get_mut(id)?.step(trace) {
+            oracle.judge_start(&started, hosts, trace);
+        }
+        hosts[id].next_due()
+    }
+}
+
+/// A simulated cluster.
+struct Simulation {
+    model: SharedModel,
+    managers: Managers,
+    /// The Engines and agents, which end only by panicking.
+    host_tasks: JoinSet<()>,
+}
+
+impl Simulation {
+    /// Creates a cluster with default settings, a leader and no hosts.
+    async fn new() -> Simulation {
+        let store = TestStore::new();
+        let model = Arc::new(Mutex::new(Model {
+            hosts: Hosts::new(),
+            oracle: Oracle::new(&store),
+            trace: Trace {
+                started: Instant::now(),
+                text: String::new(),
+                violation: None,
+            },
+        }));
+        Simulation {
+            managers: Managers::start(store, model.clone()).await,
+            model,
+            host_tasks: JoinSet::new(),
+        }
+    }
+
+    /// Adds a host with an empty disk, and creates its node as the CA would.
+    async fn join(&mut self, id: &str, hostname: &str) {
+        let node = Node {
+            id: id.to_owned(),
+            spec: Some(NodeSpec {
+                membership: Membership::Accepted as i32,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let created = self.managers.store.update(|tx| tx.create(node)).await;
+        created.expect("create the node");
+
+        let host = Host::new(id, hostname);
+        let wake_engine = host.wake_engine.clone();
+        self.model.lock().hosts.insert(id.to_owned(), host);
+        let (model, id) = (self.model.clone(), id.to_owned());
+        let agent = agent::Agent::new(&id, model.clone(), self.managers.dispatcher());
+        self.host_tasks.spawn(agent.run());
+        self.host_tasks.spawn(async move {
+            loop {
+                let due = model.lock().step_host(&id);
+                tokio::select! {
+                    biased;
+                    () = wake_engine.notified() => {}
+                    () = sleep_until(due) => {}
+                }
+            }
+        });
+    }
+
+    /// Lets time pass without any request or new fault.
+    async fn wait(&self, duration: Duration) {
+        sleep(duration).await;
+        if duration >= REACTION_TIME && self.managers.is_idle().await {
+            let Model {
+                hosts,
+                oracle,
+                trace,
+            } = &mut *self.model.lock();
+            oracle.judge_steady_state(hosts, trace);
+            self.managers.check_scheduler(trace);
+        }
+    }
+
+    fn log(&self, event: impl Display) {
+        self.model.lock().trace.log(format_args!("> {event}"));
+    }
+
+    fn violate(&self, rule: Rule, detail: impl Display) {
+        self.model.lock().trace.violate(rule, detail);
+    }
+
+    /// Returns the first violation so far.
+    fn verdict(&mut self) -> Result<(), Violation> {
+        if let Some(Err(error)) = self.host_tasks.try_join_next() {
+            self.violate(Rule::NoCrash, error);
+        }
+        self.model
+            .lock()
+            .trace
+            .violation
+            .clone()
+            .map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,234 @@
+//! The requests that an operator sends to the Control service.
+
+use std::sync::Arc;
+
+use tonic::{Request, Result, Status};
+
+use super::Simulation;
+use super::managers::MANAGER_ID;
+use super::oracle::Consent;
+use crate::api::admin::history_server::History;
+use crate::api::admin::nodes_server::Nodes;
+use crate::api::admin::{
+    Actor, ReleaseVolumeRequest, RestoreHistoryRequest, RestoreNodeRequest, TransferVolumesRequest,
+};
+use crate::api::types::control_server::Control;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::update_service_request::Rollback;
+use crate::api::types::{
+    Cluster, ClusterSpec, ContainerSpec, CreateServiceRequest, Node, NodeSpec, RemoveNodeRequest,
+    RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
+    UpdateServiceRequest,
+};
+use crate::storage::Tx;
+
+/// Number of attempts at an update, which fails if the leader changes the object at the same time.
+const ATTEMPTS: usize = 5;
+
+fn request<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(Actor {
+        node_id: MANAGER_ID.to_owned(),
+        ..Default::default()
+    });
+    request
+}
+
+pub(super) fn container_mut(spec: &mut ServiceSpec) -> &mut ContainerSpec {
+    match &mut spec.task.get_or_insert_default().runtime {
+        Some(Runtime::Container(container)) => container,
+        other => panic!("not a container: {other:?}"),
+    }
+}
+
+/// A client of a simulated cluster.
+#[derive(Clone, Copy)]
+pub(super) struct Operator<'a>(pub &'a Simulation);
+
+impl Operator<'_> {
+    pub(super) fn service(self, name: &str) -> Result<Arc<Service>> {
+        let service = self.0.model.lock().oracle.facts.services.get(name).cloned();
+        service.ok_or_else(|| Status::not_found(format!("service {name} not found")))
+    }
+
+    pub(super) fn services(self) -> Vec<Arc<Service>> {
+        self.0
+            .model
+            .lock()
+            .oracle
+            .facts
+            .services
+            .values()
+            .cloned()
+            .collect()
+    }
+
+    pub(super) fn node(self, id: &str) -> Result<Arc<Node>> {
+        let node = self.0.model.lock().oracle.facts.nodes.get(id).cloned();
+        node.ok_or_else(|| Status::not_found(format!("node {id} not found")))
+    }
+
+    async fn retry(self, attempt: impl AsyncFn() -> Result<()>) -> Result<()> {
+        for _ in 1..ATTEMPTS {
+            match attempt().await {
+                Err(status) if status.message().contains("out of sequence") => {}
+                result => return result,
+            }
+            let commit_time = *self.0.managers.commit_time.borrow();
+            tokio::time::sleep(commit_time).await;
+        }
+        attempt().await
+    }
+
+    pub(super) async fn create(self, spec: ServiceSpec) -> Result<()> {
+        let request = request(CreateServiceRequest { spec: Some(spec) });
+        Control::create_service(&self.0.managers.control, request)
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn update(self, name: &str, change: impl Fn(&mut ServiceSpec)) -> Result<()> {
+        self.update_service(name, Rollback::None, &change).await
+    }
+
+    pub(super) async fn force_update(self, name: &str) -> Result<()> {
+        self.update(name, |spec| {
+            spec.task.get_or_insert_default().force_update += 1
+        })
+        .await
+    }
+
+    pub(super) async fn roll_back(self, name: &str) -> Result<()> {
+        self.update_service(name, Rollback::Previous, &|_| {}).await
+    }
+
+    async fn update_service(
+        self,
+        name: &str,
+        rollback: Rollback,
+        change: &dyn Fn(&mut ServiceSpec),
+    ) -> Result<()> {
+        let attempt = async || -> Result<()> {
+            let service = self.service(name)?;
+            let mut spec = service.spec().clone();
+            change(&mut spec);
+            let request = request(UpdateServiceRequest {
+                service_id: service.id.clone(),
+                service_version: service.meta.unwrap_or_default().version,
+                spec: Some(spec),
+                rollback: rollback as i32,
+            });
+            Control::update_service(&self.0.managers.control, request)
+                .await
+                .map(drop)
+        };
+        self.retry(attempt).await
+    }
+
+    pub(super) async fn remove(self, name: &str) -> Result<()> {
+        let service_id = self.service(name)?.id.clone();
+        let request = request(RemoveServiceRequest { service_id });
+        Control::remove_service(&self.0.managers.control, request)
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn remove_task(self, task_id: String) -> Result<()> {
+        self.0
+            .model
+            .lock()
+            .oracle
+            .facts
+            .deleted_tasks
+            .insert(task_id.clone());
+        let request = request(RemoveTaskRequest { task_id });
+        Control::remove_task(&self.0.managers.control, request)
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn restore(self, what: RestoreHistoryRequest) -> Result<()> {
+        let response = History::restore_history(&self.0.managers.control, request(what)).await?;
+        match response.into_inner().obstacles.pop() {
+            Some(obstacle) => Err(Status::failed_precondition(obstacle)),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) async fn update_node(self, id: &str, change: impl Fn(&mut NodeSpec)) -> Result<()> {
+        let attempt = async || -> Result<()> {
+            let node = self.node(id)?;
+            let mut spec = node.spec().clone();
+            change(&mut spec);
+            let request = request(UpdateNodeRequest {
+                node_id: id.to_owned(),
+                node_version: node.meta.unwrap_or_default().version,
+                spec: Some(spec),
+            });
+            Control::update_node(&self.0.managers.control, request)
+                .await
+                .map(drop)
+        };
+        self.retry(attempt).await
+    }
+
+    pub(super) async fn remove_node(self, id: &str) -> Result<()> {
+        let request = request(RemoveNodeRequest {
+            node_id: id.to_owned(),
+            force: true,
+        });
+        Control::remove_node(&self.0.managers.control, request)
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn restore_node(self, id: &str) -> Result<()> {
+        let request = request(RestoreNodeRequest {
+            node_id: id.to_owned(),
+        });
+        Nodes::restore_node(&self.0.managers.control, request)
+            .await
+            .map(drop)
+    }
+
+    /// Gives the volumes of `old` to `new`, and removes `old`.
+    pub(super) async fn replace_node(self, old: &str, new: &str) -> Result<()> {
+        let request = request(TransferVolumesRequest {
+            from_node_id: old.to_owned(),
+            to_node_id: new.to_owned(),
+        });
+        Nodes::transfer_volumes(&self.0.managers.control, request).await?;
+        self.0.model.lock().oracle.consent(Consent::Replace {
+            old: old.to_owned(),
+            new: new.to_owned(),
+        });
+        if self.node(old).is_ok() {
+            self.remove_node(old).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn release(self, volume: &str, node_id: Option<&str>) -> Result<()> {
+        let request = request(ReleaseVolumeRequest {
+            name: volume.to_owned(),
+            ..Default::default()
+        });
+        Nodes::release_volume(&self.0.managers.control, request).await?;
+        self.0.model.lock().oracle.consent(Consent::Release {
+            volume: volume.to_owned(),
+            node_id: node_id.map(str::to_owned),
+        });
+        Ok(())
+    }
+
+    /// Changes the cluster's settings in the store, since the managers have no CA to validate.
+    pub(super) async fn configure_cluster(self, change: impl FnOnce(&mut ClusterSpec) + Send) {
+        let id = &self.0.managers.cluster_id;
+        let updated = self.0.managers.store.update(|tx: &mut Tx| {
+            let mut cluster = Arc::unwrap_or_clone(tx.get::<Cluster>(id)?.unwrap_or_default());
+            change(cluster.spec.get_or_insert_default());
+            tx.update(cluster)
+        });
+        updated.await.expect("update the cluster");
+    }
+}

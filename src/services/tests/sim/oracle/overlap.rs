@@ -1,0 +1,83 @@
+//! The second promise: a task never starts beside its predecessor unless its spec asks for that.
+
+use super::super::host::{service_name, task_name, volume_mounts};
+use super::super::{Hosts, Rule, Trace, live_containers};
+use super::facts::{Facts, Revision, replicas, share_slot};
+use crate::api::types::Task;
+
+pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    if task.job_iteration.is_some() {
+        return;
+    }
+    let others = live_containers(hosts).map(|container| &*container.task);
+    let rivals: Vec<&Task> = others
+        .filter(|other| other.id != task.id && must_exclude(task, other, facts))
+        .collect();
+    let Some(rival) = rivals.first() else {
+        return;
+    };
+    let (_, newer) = by_age(task, rival, facts);
+    let has_common_state = share_state(task, rival, facts);
+    let allows_two = |revision: &Revision| {
+        revision.has_start_first() && !(has_common_state && revision.affinity() == Some("require"))
+    };
+    if rivals.len() > 1 || !facts.revisions_of(newer).iter().any(allows_two) {
+        let kind = if has_common_state {
+            "stateful"
+        } else {
+            "stateless"
+        };
+        let detail = format!(
+            "{kind} {} started on {} while {} runs on {}",
+            task_name(task),
+            task.node_id,
+            task_name(rival),
+            rival.node_id
+        );
+        trace.violate(Rule::NoOverlap, detail);
+    }
+}
+
+fn by_age<'a>(a: &'a Task, b: &'a Task, facts: &Facts) -> (&'a Task, &'a Task) {
+    if facts.created(a) <= facts.created(b) {
+        (a, b)
+    } else {
+        (b, a)
+    }
+}
+
+/// Returns true if one task succeeds the other, and with stop-first has to wait for it.
+fn must_exclude(a: &Task, b: &Task, facts: &Facts) -> bool {
+    let (older, newer) = by_age(a, b, facts);
+    if service_name(a) != service_name(b) || facts.deleted_tasks.contains(&older.id) {
+        return false;
+    }
+    // The first promise covers a stateful task that leaves a lost node.
+    if a.node_id != b.node_id && facts.was_lost(&older.node_id, facts.created(older)) {
+        return false;
+    }
+    if share_state(older, newer, facts) {
+        let is_single = |revision: &Revision| replicas(&revision.service) <= Some(1);
+        return share_slot(a, b) || facts.revisions_of(older).iter().all(is_single);
+    }
+    let was_removed = facts.removed.get(&older.node_id) > Some(&facts.created(older));
+    a.service_id == b.service_id && share_slot(a, b) && !was_removed
+}
+
+/// Returns true if a volume has made both tasks stateful for as long as they have existed.
+fn share_state(a: &Task, b: &Task, facts: &Facts) -> bool {
+    let state_of = |task: &Task| {
+        let mut mounts = volume_mounts(task.spec(), task.slot);
+        mounts.retain(|mount| {
+            facts
+                .revisions_of(task)
+                .iter()
+                .all(|revision| revision.is_state(mount))
+        });
+        mounts
+    };
+    let of_b = state_of(b);
+    state_of(a)
+        .iter()
+        .any(|mount| of_b.iter().any(|other| other.name == mount.name))
+}

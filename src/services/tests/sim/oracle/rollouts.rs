@@ -1,0 +1,165 @@
+//! The invariants of updates and rollbacks, which hold after every commit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::super::host::{service_name, task_name};
+use super::super::{Rule, Trace};
+use super::facts::{Facts, Revision, is_current, is_wanted, share_slot};
+use crate::api::task::SETTLING_TIME;
+use crate::api::time;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::update_config::UpdateOrder;
+use crate::api::types::update_status::UpdateState;
+use crate::api::types::{Service, Task, TaskState};
+use crate::services::orchestrator::stop::reason_of;
+use crate::storage::{Action, AnyObject, EventBatch};
+
+/// The longest time from the updater's reading of a node to the commit of its decision.
+const DECISION_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct Rollouts {
+    /// The tasks that no longer serve, and for how long they did.
+    past_runs: Vec<(Arc<Task>, Duration)>,
+}
+
+impl Rollouts {
+    pub(super) fn judge(&mut self, batch: &EventBatch, facts: &Facts, trace: &mut Trace) {
+        for change in batch
+            .changes
+            .iter()
+            .filter(|change| change.action != Action::Remove)
+        {
+            match &change.object {
+                AnyObject::Task(task) if task.job_iteration.is_none() => {
+                    if change.action == Action::Create {
+                        judge_creation(task, facts, trace);
+                    }
+                    if is_wanted(task)
+                        && task.status().state() == TaskState::Assigned
+                        && !task.status().err.is_empty()
+                    {
+                        trace.violate(Rule::NoStaleError, task_name(task));
+                    }
+                    if let Some(old) = change
+                        .old::<Task>()
+                        .filter(|old| is_serving(old) && !is_serving(task))
+                    {
+                        self.past_runs.push((task.clone(), run_time(old)));
+                        judge_stop(task, facts, trace);
+                    }
+                }
+                AnyObject::Service(service) if service.job_status.is_none() => {
+                    let was_complete = change.old::<Service>().is_some_and(|old| is_complete(old));
+                    if is_complete(service) && !was_complete {
+                        self.judge_completion(service, facts, trace);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn judge_completion(&self, service: &Service, facts: &Facts, trace: &mut Trace) {
+        let config = match service.update_status().state() {
+            UpdateState::Completed => service.spec().update(),
+            _ => service.spec().rollback(),
+        };
+        let monitor = time::to_std_or_zero(config.monitor.as_ref());
+        for task in facts.tasks.values() {
+            if task.service_id != service.id || !is_wanted(task) || may_skip(task, facts) {
+                continue;
+            }
+            let has_passed = |(other, run): &(Arc<Task>, Duration)| {
+                share_slot(task, other) && is_current(other, service) && *run >= monitor
+            };
+            if !is_current(task, service) {
+                trace.violate(
+                    Rule::CompletesWhenDone,
+                    format!("{} is outdated", task_name(task)),
+                );
+            } else if run_time(task) < monitor && !self.past_runs.iter().any(has_passed) {
+                trace.violate(
+                    Rule::CompletesWhenDone,
+                    format!("{} has not run for {monitor:?}", task_name(task)),
+                );
+            }
+        }
+    }
+}
+
+fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
+    let has_start_first = facts
+        .revisions(service_name(task), 0)
+        .iter()
+        .any(Revision::has_start_first);
+    let count = slot_of(task, facts)
+        .filter(|other| is_wanted(other))
+        .count();
+    if count > 1 + usize::from(has_start_first) {
+        trace.violate(
+            Rule::TasksPerSlot,
+            format!("{} is one of {count}", task_name(task)),
+        );
+    }
+}
+
+/// Checks that start-first stops a slot's last serving task only for one that has settled.
+fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
+    // A task with a volume may have to make room for its successor.
+    let starts_first = |revision: &Revision| {
+        let spec = revision.service.spec();
+        [spec.update().order(), spec.rollback().order()] == [UpdateOrder::StartFirst; 2]
+            && spec.task().container().mounts.is_empty()
+    };
+    let takes_over = |other: &Task| {
+        is_serving(other)
+            && (run_time(other) >= SETTLING_TIME || facts.created(other) < facts.created(task))
+    };
+    if task.status().state() == TaskState::Running
+        && matches!(reason_of(task), Some(("update" | "rollback", _)))
+        && facts.revisions_of(task).iter().all(starts_first)
+        && !slot_of(task, facts).any(takes_over)
+    {
+        trace.violate(
+            Rule::SettlesFirst,
+            format!("{} was stopped", task_name(task)),
+        );
+    }
+}
+
+fn slot_of<'a>(task: &'a Task, facts: &'a Facts) -> impl Iterator<Item = &'a Task> {
+    let tasks = facts.tasks.values().map(|other| &**other);
+    tasks.filter(move |other| other.service_id == task.service_id && share_slot(task, other))
+}
+
+/// Returns true if an update may complete without this task of a global service.
+fn may_skip(task: &Task, facts: &Facts) -> bool {
+    task.slot == 0
+        && facts.nodes.get(&task.node_id).is_none_or(|node| {
+            node.spec().availability() == Availability::Pause
+                || facts.node_changed_at[&node.id].elapsed() < DECISION_TIME
+        })
+}
+
+fn is_complete(service: &Service) -> bool {
+    matches!(
+        service.update_status().state(),
+        UpdateState::Completed | UpdateState::RollbackCompleted
+    )
+}
+
+fn is_serving(task: &Task) -> bool {
+    is_wanted(task) && task.status().state() == TaskState::Running
+}
+
+/// Returns the time since a serving task became healthy, or zero for any other.
+fn run_time(task: &Task) -> Duration {
+    let since = task.status().timestamp.filter(|_| is_serving(task));
+    time::to_std_or_zero(
+        since
+            .map(|since| time::between(&since, &time::now()))
+            .as_ref(),
+    )
+}

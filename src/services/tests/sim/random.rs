@@ -1,0 +1,335 @@
+//! Random scripts, and the shrinking of those that fail.
+//!
+//! A seed first picks a few services and a few kinds of event. Rare combinations are then far more
+//! likely than if every seed drew from everything.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::ops::Range;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::script::ScriptRunner;
+use super::{Rule, Violation};
+
+/// The services, as templates: `{a|b}` is a random choice, and `$node` a random node.
+const SERVICES: [(&str, &str); 8] = [
+    (
+        "db",
+        "volume=data {||affinity=require} {|||host-port=5432} {|||||on=$node|zone=a}",
+    ),
+    (
+        "db",
+        "volume=data {|affinity=require|container-affinity=require|affinity=prefer}",
+    ),
+    (
+        "files",
+        "volume=assets {|||read=data} {||affinity=require|affinity=prefer}",
+    ),
+    (
+        "shards",
+        "volume=shard@ replicas={2|3} {||affinity=require}",
+    ),
+    ("web", "replicas={1|2|3} {|||volume=assets|bind=srv}"),
+    ("agent", "mode=global"),
+    ("dump", "mode=1/1 every=30 {read|volume}=data"),
+    ("import", "mode=2/3 {|read=assets}"),
+];
+
+/// The settings of every service.
+const SETTINGS: &str = "{|stack=app} {||stop=4s|stop=20s} {|||cpus=1} {|||delay=0s}";
+
+/// The settings of every service that is not a job.
+const ROLLOUT_SETTINGS: &str = "monitor=5s {|||start=8s} {||order=start-first} \
+    {|failure=rollback|failure=continue} {||parallelism=0|parallelism=2}";
+
+/// The kinds of event. Within one, `$service` and `$node` keep their values. Commands after `then`
+/// run up to a few events later.
+const EVENTS: [&str; 31] = [
+    "update $service image={v1|v2|v3}",
+    "update $service image={missing|unhealthy|crashes|exits} then {rollback $service|update $service image=v4}",
+    "force $service",
+    "rollback $service",
+    "update $service replicas={0|1|1|2|3}",
+    "update $service replicas={1|2}; wait 25s; update $service replicas=0 then update $service replicas={1|2}",
+    "update $service {volume=assets|volume=assets|read=assets|volume=logs|unmount=assets|unmount=data}",
+    "update $service {on=$node|not-on=$node|zone=a} then {|update $service on=any}",
+    "update $service {affinity=require|affinity=prefer|affinity=none|order=start-first|order=stop-first}",
+    "remove $service then {restore $service|$deploy}",
+    "remove-stack app then restore-stack app",
+    "{restore $service|restore-stack app} ago={5s|30s|60s}",
+    "{crash|crash|exit} $service {|slot=1|slot=2}",
+    "remove-task web slot={1|2}",
+    "{drain|drain|pause} $node then {|activate $node|activate $node}",
+    "zone $node {a|b}",
+    "{power-off|shut-down} $node then boot $node",
+    "{power-off|shut-down} $node; wait {5s|30s|60s}; boot $node",
+    "unplug $node then plug-in $node",
+    "unplug $node; wait {12s|25s|25s|150s} then plug-in $node",
+    "{|unplug $node|power-off $node}; remove-node $node then {|restore-node $node}",
+    "destroy $node; wait {1s|25s}; {|remove-node $node}; join $new {|hostname=$node} then {|replace-node $node $new}",
+    "join $new",
+    "release {data|assets|shard1|shard2}",
+    "unplug $node; wait 25s; release {data|assets|shard1} then plug-in $node",
+    "take-port $node 5432",
+    "resize $node {0|1|2}",
+    "fail-over {0s|2s|2s|40s}",
+    "force $service; wait {5ms|30ms|200ms|1s}; fail-over 1s",
+    "power-cut 20s; boot $others; wait {1s|17s|60s} then boot $node",
+    "$deploy",
+];
+
+/// The time between two events. The values fall within a pass, and on both sides of the restart
+/// delay, the monitor period and the heartbeat deadline.
+const PAUSE: &str = "{|wait 5ms|wait 200ms|wait 1s|wait 3s|wait 7s|wait 12s|wait 25s}";
+
+const EVENTS_MAX: usize = 12;
+
+struct Generator {
+    rng: StdRng,
+    hosts: usize,
+    /// The name of each service, and the command that deploys it.
+    services: Vec<(&'static str, String)>,
+    script: Vec<String>,
+}
+
+impl Generator {
+    fn generate(seed: u64) -> Vec<String> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut generator = Generator {
+            hosts: rng.random_range(2..=4),
+            rng,
+            services: Vec::new(),
+            script: Vec::new(),
+        };
+        generator.set_up();
+        generator.add_events();
+        generator.add("check");
+        generator.script
+    }
+
+    fn set_up(&mut self) {
+        let settings = "{|history=0|history=1|history=2} {||commit=20ms|commit=100ms}";
+        self.add(&format!("cluster hosts={} {settings}", self.hosts));
+        self.add("zone $node a");
+        let count = self.rng.random_range(1..=3);
+        for &(name, template) in SERVICES.choose_multiple(&mut self.rng, count) {
+            let is_job = template.contains('/');
+            let rollout = if is_job { "" } else { ROLLOUT_SETTINGS };
+            let deploy = self.expand(&format!("deploy {name} {template} {SETTINGS} {rollout}"));
+            self.add(&deploy);
+            self.add(PAUSE);
+            self.services.push((name, deploy));
+        }
+    }
+
+    fn add_events(&mut self) {
+        let count = self.rng.random_range(2..=8);
+        let kinds: Vec<&str> = EVENTS
+            .choose_multiple(&mut self.rng, count)
+            .copied()
+            .collect();
+        let mut postponed = Vec::new();
+        // Vary the length: in a long run, later events can hide that a leader loop missed one.
+        for _ in 0..self.rng.random_range(1..=EVENTS_MAX) {
+            let kind = *kinds.choose(&mut self.rng).unwrap();
+            let event = self.expand(kind);
+            let mut parts = event.split(" then ");
+            self.add(parts.next().unwrap());
+            self.add(PAUSE);
+            postponed.extend(parts.map(str::to_owned));
+            while !postponed.is_empty() && self.rng.random_bool(0.6) {
+                self.add(&postponed.remove(0));
+                self.add(PAUSE);
+            }
+        }
+        self.add(&postponed.join(";"));
+    }
+
+    fn add(&mut self, template: &str) {
+        for command in self.expand(template).split(';') {
+            let words: Vec<&str> = command.split_whitespace().collect();
+            if !words.is_empty() {
+                self.script.push(words.join(" "));
+            }
+        }
+    }
+
+    fn expand(&mut self, template: &str) -> String {
+        let mut text = template.to_owned();
+        while let Some((before, rest)) = text.split_once('{') {
+            let (choices, after) = rest.split_once('}').expect("a closing brace");
+            let choices: Vec<&str> = choices.split('|').collect();
+            text = [before, choices.choose(&mut self.rng).unwrap(), after].concat();
+        }
+        if !text.contains('$') {
+            return text;
+        }
+        if let Some((name, deploy)) = self.services.choose(&mut self.rng) {
+            text = text.replace("$service", name).replace("$deploy", deploy);
+        }
+        let mut nodes: Vec<String> = (1..=self.hosts)
+            .map(|number| format!("n{number}"))
+            .collect();
+        let node = nodes.remove(self.rng.random_range(0..self.hosts));
+        if text.contains("$new") {
+            self.hosts += 1;
+            text = text.replace("$new", &format!("n{}", self.hosts));
+        }
+        text.replace("$node", &node)
+            .replace("$others", &nodes.join(" "))
+    }
+}
+
+fn run(script: &[String]) -> Result<(), Violation> {
+    ScriptRunner::new().execute(&script.join("\n"))
+}
+
+/// Removes the commands and settings without which a script still breaks `rule`.
+fn shrink(mut script: Vec<String>, rule: Rule) -> Vec<String> {
+    let fails = |script: &[String]| run(script).is_err_and(|violation| violation.rule == rule);
+    for length in [8, 3, 1, 1] {
+        // The first command creates the hosts.
+        let mut end = script.len();
+        while end > length {
+            let candidate = [&script[..end - length], &script[end..]].concat();
+            if fails(&candidate) {
+                script = candidate;
+            }
+            end -= length;
+        }
+    }
+    for (line, command) in script.clone().iter().enumerate() {
+        for setting in command.split(' ').filter(|word| word.contains('=')) {
+            let mut candidate = script.clone();
+            let words: Vec<&str> = script[line]
+                .split(' ')
+                .filter(|word| *word != setting)
+                .collect();
+            candidate[line] = words.join(" ");
+            if fails(&candidate) {
+                script = candidate;
+            }
+        }
+    }
+    script
+}
+
+/// Returns the seeds in `SWARM_TEST_SEED`, if it is set.
+fn selected_seeds() -> Option<Range<u64>> {
+    let text = std::env::var("SWARM_TEST_SEED").ok()?;
+    let parse = |text: &str| {
+        text.parse::<u64>()
+            .expect("SWARM_TEST_SEED is N or FROM..TO")
+    };
+    Some(match text.split_once("..") {
+        Some((from, to)) => parse(from)..parse(to),
+        None => parse(&text)..parse(&text) + 1,
+    })
+}
+
+/// Runs seeds, and fails with a short script for each rule that was broken.
+fn run_seeds(seeds: impl Iterator<Item = u64>) {
+    let mut failures = Vec::new();
+    for seed in seeds {
+        if let Err(violation) = run(&Generator::generate(seed)) {
+            println!("seed {seed}: {violation}");
+            failures.push((seed, violation.rule));
+        }
+    }
+    if failures.is_empty() {
+        return;
+    }
+    println!("{} seeds failed; shrinking", failures.len());
+    let mut rules = BTreeSet::new();
+    let mut report = String::new();
+    for (seed, rule) in failures {
+        if rules.insert(rule) {
+            let script = shrink(Generator::generate(seed), rule).join("\n");
+            writeln!(report, "# Seed {seed} breaks {rule:?}.\n{script}\n").unwrap();
+        }
+    }
+    panic!("save a script and replay it with SWARM_TEST_SCRIPT=FILE:\n\n{report}");
+}
+
+mod counted {
+    use std::time::Duration;
+
+    use super::super::host::Phase;
+    use super::super::live_containers;
+    use super::super::operator::Operator;
+    use super::*;
+    use crate::api::types::update_status::UpdateState;
+    use crate::services::testutil::scaled;
+
+    fn seeds() -> Range<u64> {
+        selected_seeds().unwrap_or(0..scaled(2_000) as u64)
+    }
+
+    #[test]
+    fn rules_hold_for_even_seeds() {
+        run_seeds(seeds().filter(|seed| seed.is_multiple_of(2)));
+    }
+
+    #[test]
+    fn rules_hold_for_odd_seeds() {
+        run_seeds(seeds().filter(|seed| !seed.is_multiple_of(2)));
+    }
+
+    /// Tasks that have outlasted the monitor period, and their replacements, fail at random while
+    /// leaders change. The release is good, so it completes.
+    #[test]
+    fn late_failures_never_fail_an_update() {
+        // The monitor period is raised to one second more than the delay.
+        const PASSED_AFTER: Duration = Duration::from_secs(23);
+        for seed in 0..scaled(100) as u64 {
+            let mut generator = Generator {
+                rng: StdRng::seed_from_u64(seed),
+                hosts: 3,
+                services: Vec::new(),
+                script: Vec::new(),
+            };
+            let mut execute = |runner: &mut ScriptRunner, template: &str| {
+                generator.add(template);
+                let verdict = runner.execute(&std::mem::take(&mut generator.script).join("\n"));
+                verdict.unwrap_or_else(|violation| panic!("{}{violation}", runner.trace()));
+            };
+            let runner = &mut ScriptRunner::new();
+            execute(runner, "cluster history={0|1|3}");
+            execute(
+                runner,
+                &format!("deploy web replicas=4 update.delay=20s {ROLLOUT_SETTINGS}"),
+            );
+            execute(runner, "wait 15s; update web image=v2");
+            let mut passed_slots = BTreeSet::new();
+            for _ in 0..30 {
+                let now = runner.now();
+                for container in live_containers(&runner.sim.model.lock().hosts) {
+                    if container.task.spec().container().image == "v2"
+                        && container.phase == Phase::Running
+                        && now - container.since > PASSED_AFTER
+                    {
+                        passed_slots.insert(container.task.slot);
+                    }
+                }
+                for slot in &passed_slots {
+                    execute(
+                        runner,
+                        &format!("{{||crash web slot={slot}}}; wait {{1ms|5ms|100ms}}"),
+                    );
+                }
+                execute(runner, "{|||||||||fail-over 0s}; wait 3s");
+            }
+            execute(runner, "wait 150s");
+            let service = Operator(&runner.sim).service("web").unwrap();
+            assert_eq!(
+                service.update_status().state(),
+                UpdateState::Completed,
+                "{}",
+                runner.trace()
+            );
+        }
+    }
+}

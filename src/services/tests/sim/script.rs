@@ -1,0 +1,458 @@
+//! The commands of the simulation, and the runner of the golden scripts in `scripts/`.
+//!
+//! | Command | Effect |
+//! |---|---|
+//! | `cluster [hosts=3] [history=N] [commit=TIME]` | adds the hosts `n1`, `n2`, … |
+//! | `wait TIME` | lets time pass |
+//! | `show` | prints the processes on the hosts, and the tasks that wait |
+//! | `check` | ends all faults and checks the end state; see [`super::recovery`] |
+//! | `deploy SERVICE [KEY=VALUE...]` | creates or updates a service; see [`configure`] |
+//! | `update SERVICE [KEY=VALUE...]` | updates a service |
+//! | `force`, `rollback`, `remove SERVICE` | as in `docker service` |
+//! | `remove-stack STACK` | removes the services of a stack |
+//! | `restore SERVICE`, `restore-stack STACK` `[ago=TIME]` | undoes a removal, or recent changes |
+//! | `crash`, `exit`, `remove-task SERVICE [slot=N]` | ends processes, or deletes their tasks |
+//! | `drain`, `pause`, `activate`, `remove-node`, `restore-node NODE` | as in `swarmctl node` |
+//! | `zone NODE ZONE` | sets the node's label `zone` |
+//! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
+//! | `join NODE [hostname=NAME]` | adds a host |
+//! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
+//! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
+//! | `fail-over TIME` | kills the leader; the election takes this long |
+//! | `power-cut TIME` | turns everything off; only the managers return, after this time |
+//!
+//! A refused request is output, not an error, so that any part of a script is a script too.
+
+use std::error::Error;
+use std::fmt::Write as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use goldenscript::{Argument, ArgumentConsumer, Command, Runner};
+use tokio::runtime::{Builder, Runtime};
+use tonic::Status;
+
+use super::host::{Host, SLOT_TEMPLATE, service_name, volume_mounts};
+use super::operator::{Operator, container_mut};
+use super::oracle::{AFFINITY, is_wanted};
+use super::{Rule, Simulation, Violation, live_containers, recovery};
+use crate::api::admin::{HistoryPoint, RestoreHistoryRequest};
+use crate::api::naming::STACK_LABEL;
+use crate::api::time;
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{ClusterSpec, Mount, NodeSpec, Service, Task, TaskState, mount};
+use crate::determinism::Determinism;
+use crate::services::testutil::START_UNIX_SECS;
+use crate::services::testutil::objects::{self, parse_duration, set_service_key};
+
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
+
+/// Virtual time after which a command is taken to hang.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
+
+/// A simulation with its runtime.
+pub(super) struct ScriptRunner {
+    pub sim: Simulation,
+    runtime: Runtime,
+    _determinism: Determinism,
+}
+
+impl ScriptRunner {
+    pub(super) fn new() -> ScriptRunner {
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .expect("build the runtime");
+        let origin = UNIX_EPOCH + Duration::from_secs(START_UNIX_SECS as u64);
+        let determinism = runtime.block_on(async { Determinism::enable(origin) });
+        ScriptRunner {
+            sim: runtime.block_on(Simulation::new()),
+            runtime,
+            _determinism: determinism,
+        }
+    }
+
+    /// Runs commands, one per line, up to the first violation.
+    pub(super) fn execute(&mut self, commands: &str) -> Result<(), Violation> {
+        let script = format!("{}\n---\n", commands.trim());
+        match catch_unwind(AssertUnwindSafe(|| goldenscript::generate(self, &script))) {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => self.sim.violate(Rule::NoCrash, error),
+            Err(_) => self.sim.violate(Rule::NoCrash, "panicked"),
+        }
+        self.sim.verdict()
+    }
+
+    pub(super) fn trace(&self) -> String {
+        self.sim.model.lock().trace.text.clone()
+    }
+
+    pub(super) fn now(&self) -> tokio::time::Instant {
+        self.runtime.block_on(async { tokio::time::Instant::now() })
+    }
+}
+
+impl Runner for ScriptRunner {
+    fn run(&mut self, command: &Command) -> ScriptResult<String> {
+        let sim = &mut self.sim;
+        self.runtime.block_on(async {
+            let mut line = command.name.clone();
+            for argument in &command.args {
+                match &argument.key {
+                    Some(key) => write!(line, " {key}={}", argument.value)?,
+                    None => write!(line, " {}", argument.value)?,
+                }
+            }
+            sim.log(line);
+            let running = Box::pin(run_command(sim, command));
+            let output = match tokio::time::timeout(COMMAND_TIMEOUT, running).await? {
+                Ok(output) => output,
+                Err(error) => format!("refused: {}", error.downcast::<Status>()?.message()),
+            };
+            output.lines().for_each(|line| sim.log(line));
+            sim.verdict()?;
+            Ok(output)
+        })
+    }
+}
+
+fn word<'a>(args: &mut ArgumentConsumer<'a>) -> ScriptResult<&'a str> {
+    Ok(&args.next_pos().ok_or("argument missing")?.value)
+}
+
+fn option<'a>(args: &mut ArgumentConsumer<'a>, key: &str) -> Option<&'a str> {
+    args.lookup(key).map(|argument| argument.value.as_str())
+}
+
+async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<String> {
+    let args = &mut command.consume_args();
+    match command.name.as_str() {
+        "show" => return Ok(show(sim)),
+        "check" => return Ok(recovery::check(sim).await),
+        "wait" => sim.wait(parse_duration(word(args)?)?).await,
+        "cluster" => set_up(sim, args).await?,
+        "join" => {
+            let id = word(args)?;
+            sim.join(id, option(args, "hostname").unwrap_or(id)).await;
+        }
+        "fail-over" => sim.managers.fail_over(parse_duration(word(args)?)?).await,
+        "power-cut" => {
+            sim.model
+                .lock()
+                .hosts
+                .values_mut()
+                .for_each(Host::power_off);
+            sim.managers.restart(parse_duration(word(args)?)?).await;
+        }
+        "unplug" => change_hosts(sim, args, Host::unplug),
+        "plug-in" => change_hosts(sim, args, Host::plug_in),
+        "power-off" => change_hosts(sim, args, Host::power_off),
+        "shut-down" => change_hosts(sim, args, Host::shut_down),
+        "boot" => change_hosts(sim, args, Host::boot),
+        "destroy" => change_hosts(sim, args, Host::destroy),
+        "take-port" => {
+            let (id, port) = (word(args)?, word(args)?.parse::<u32>()?);
+            change_host(sim, id, |host| host.foreign_ports.extend([port]));
+        }
+        "resize" => {
+            let (id, cpus) = (word(args)?, word(args)?.parse::<i64>()?);
+            change_host(sim, id, |host| host.resize(cpus));
+        }
+        verb @ ("crash" | "exit") => {
+            let state = if verb == "crash" {
+                TaskState::Failed
+            } else {
+                TaskState::Complete
+            };
+            let task_ids = live_task_ids(sim, word(args)?, args.lookup_parse("slot")?);
+            for host in sim.model.lock().hosts.values_mut() {
+                host.kill(state, |task| task_ids.contains(&task.id));
+            }
+        }
+        verb => send_request(Operator(sim), verb, args).await?,
+    }
+    args.reject_rest()?;
+    Ok(String::new())
+}
+
+async fn set_up(sim: &mut Simulation, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
+    if let Some(limit) = args.lookup_parse::<i64>("history")? {
+        let set_limit = |spec: &mut ClusterSpec| {
+            spec.orchestration
+                .get_or_insert_default()
+                .task_history_retention_limit = limit
+        };
+        Operator(sim).configure_cluster(set_limit).await;
+    }
+    for number in 1..=args.lookup_parse::<u32>("hosts")?.unwrap_or(3) {
+        let id = format!("n{number}");
+        sim.join(&id, &id).await;
+    }
+    sim.wait(Duration::from_secs(1)).await;
+    if let Some(text) = option(args, "commit") {
+        sim.managers.commit_time.send_replace(parse_duration(text)?);
+    }
+    Ok(())
+}
+
+fn change_host(sim: &Simulation, id: &str, change: impl FnOnce(&mut Host)) {
+    if let Some(host) = sim.model.lock().hosts.get_mut(id) {
+        change(host);
+    }
+}
+
+fn change_hosts(sim: &Simulation, args: &mut ArgumentConsumer<'_>, change: fn(&mut Host)) {
+    for id in args.rest_pos() {
+        change_host(sim, &id.value, change);
+    }
+}
+
+fn live_task_ids(sim: &Simulation, service: &str, slot: Option<u64>) -> Vec<String> {
+    let model = sim.model.lock();
+    live_containers(&model.hosts)
+        .map(|container| &container.task)
+        .filter(|task| service_name(task) == service && slot.is_none_or(|slot| slot == task.slot))
+        .map(|task| task.id.clone())
+        .collect()
+}
+
+async fn send_request(
+    operator: Operator<'_>,
+    verb: &str,
+    args: &mut ArgumentConsumer<'_>,
+) -> ScriptResult<()> {
+    let name = word(args)?;
+    match verb {
+        "deploy" if operator.service(name).is_err() => {
+            let mut service = objects::service(name);
+            for argument in args.rest_key() {
+                configure(&mut service, argument)?;
+            }
+            operator.create(service.spec.unwrap_or_default()).await?;
+        }
+        "deploy" | "update" => {
+            let mut service = Service::clone(&*operator.service(name)?);
+            for argument in args.rest_key() {
+                configure(&mut service, argument)?;
+            }
+            operator
+                .update(name, |spec| spec.clone_from(service.spec()))
+                .await?;
+        }
+        "force" => operator.force_update(name).await?,
+        "rollback" => operator.roll_back(name).await?,
+        "remove" => operator.remove(name).await?,
+        "remove-stack" => {
+            for service in operator.services() {
+                let annotations = service.spec().annotations();
+                if annotations
+                    .labels
+                    .get(STACK_LABEL)
+                    .is_some_and(|stack| stack == name)
+                {
+                    operator.remove(&annotations.name).await?;
+                }
+            }
+        }
+        "restore" | "restore-stack" => {
+            let mut request = RestoreHistoryRequest::default();
+            if verb == "restore" {
+                request.object = name.to_owned();
+            } else {
+                request.stack = name.to_owned();
+            }
+            if let Some(ago) = option(args, "ago") {
+                let at = time::from_system(time::system_now() - parse_duration(ago)?);
+                request.at = Some(HistoryPoint {
+                    index: 0,
+                    time: Some(at),
+                });
+            }
+            operator.restore(request).await?;
+        }
+        "remove-task" => {
+            for task_id in live_task_ids(operator.0, name, args.lookup_parse("slot")?) {
+                operator.remove_task(task_id).await?;
+            }
+        }
+        "drain" | "pause" | "activate" => {
+            let availability = match verb {
+                "drain" => Availability::Drain,
+                "pause" => Availability::Pause,
+                _ => Availability::Active,
+            };
+            operator
+                .update_node(name, |spec| spec.set_availability(availability))
+                .await?;
+        }
+        "zone" => {
+            let zone = word(args)?;
+            let set_zone = |spec: &mut NodeSpec| {
+                let labels = &mut spec.annotations.get_or_insert_default().labels;
+                labels.insert("zone".to_owned(), zone.to_owned());
+            };
+            operator.update_node(name, set_zone).await?;
+        }
+        "remove-node" => operator.remove_node(name).await?,
+        "restore-node" => operator.restore_node(name).await?,
+        "replace-node" => operator.replace_node(name, word(args)?).await?,
+        "release" => operator.release(name, option(args, "node")).await?,
+        _ => return Err(format!("unknown command: {verb}").into()),
+    }
+    Ok(())
+}
+
+/// Applies one setting to a service. The keys of [`objects`] are valid too.
+///
+/// | Key | Sets |
+/// |---|---|
+/// | `volume`, `read`, `bind`, `unmount` | a mount; `@` in a name stands for the slot |
+/// | `on`, `not-on`, `zone` | the only constraint; `on=any` removes it |
+/// | `start`, `stop` | the time that a container takes to become healthy, and to stop |
+/// | `order`, `failure`, `parallelism`, `monitor` | that setting of both updates and rollbacks |
+/// | `every` | a job's schedule, in seconds |
+/// | `image`, `host-port`, `stack`, `container-affinity` | what their names say |
+fn configure(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
+    let set = |service: &mut Service, key: &str, value: &str| {
+        let mut argument = argument.clone();
+        argument.key = Some(key.to_owned());
+        argument.value = value.to_owned();
+        set_service_key(service, &argument)
+    };
+    let (key, value) = (argument.name(), argument.value.as_str());
+    let spec = service.spec.get_or_insert_default();
+    match key {
+        "image" => container_mut(spec).image = value.to_owned(),
+        "volume" | "read" | "bind" | "unmount" => {
+            let target = format!("/{value}");
+            let mounts = &mut container_mut(spec).mounts;
+            mounts.retain(|mount| mount.target != target);
+            let (kind, source) = match key {
+                "unmount" => return Ok(()),
+                "bind" => (mount::Type::Bind, target.clone()),
+                _ => (mount::Type::Volume, value.replace('@', SLOT_TEMPLATE)),
+            };
+            mounts.push(Mount {
+                r#type: kind as i32,
+                source,
+                target,
+                readonly: key == "read",
+                ..Default::default()
+            });
+            // As `docker service update` does.
+            mounts.sort_by(|a, b| a.source.cmp(&b.source));
+        }
+        "on" | "not-on" | "zone" => {
+            let placement = spec
+                .task
+                .get_or_insert_default()
+                .placement
+                .get_or_insert_default();
+            placement.constraints = match (key, value) {
+                ("on", "any") => Vec::new(),
+                ("on", _) => vec![format!("node.hostname=={value}")],
+                ("not-on", _) => vec![format!("node.hostname!={value}")],
+                _ => vec![format!("node.labels.zone=={value}")],
+            };
+        }
+        "start" => {
+            let check = container_mut(spec).healthcheck.get_or_insert_default();
+            check.start_period = Some(time::from_std(parse_duration(value)?));
+        }
+        "stop" => {
+            container_mut(spec).stop_grace_period = Some(time::from_std(parse_duration(value)?))
+        }
+        "order" | "failure" | "parallelism" | "monitor" => {
+            set(service, &format!("update.{key}"), value)?;
+            if value != "rollback" {
+                set(service, &format!("rollback.{key}"), value)?;
+            }
+        }
+        "host-port" => {
+            spec.endpoint = None;
+            set(service, "port", &format!("host:{value}"))?;
+        }
+        "every" => {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(
+                "swarmmanager.schedule".to_owned(),
+                format!("*/{value} * * * * *"),
+            );
+        }
+        "stack" => {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(STACK_LABEL.to_owned(), value.to_owned());
+        }
+        "container-affinity" => {
+            container_mut(spec)
+                .labels
+                .insert(AFFINITY.to_owned(), value.to_owned());
+        }
+        _ => set_service_key(service, argument)?,
+    }
+    Ok(())
+}
+
+/// Lists each process with the number of tasks that have written to its volumes, and each task that
+/// has no node with the reason.
+fn show(sim: &Simulation) -> String {
+    let model = sim.model.lock();
+    let replica = |task: &Task| format!("{}.{}", service_name(task), task.slot);
+    let mut lines = Vec::new();
+    for container in live_containers(&model.hosts) {
+        let task = &container.task;
+        let mut line = format!(
+            "{} {:?} on {}",
+            replica(task),
+            container.phase,
+            task.node_id
+        );
+        for mount in volume_mounts(task.spec(), task.slot) {
+            let rows = model.hosts[&task.node_id].volumes.get(&mount.name);
+            write!(
+                line,
+                " {}={}",
+                mount.name,
+                rows.map_or(0, |rows| rows.len())
+            )
+            .unwrap();
+        }
+        lines.push(line);
+    }
+    for task in model.oracle.facts.tasks.values() {
+        if is_wanted(task) && task.status().state() < TaskState::Assigned {
+            lines.push(format!("{} waits: {}", replica(task), task.status().err));
+        }
+    }
+    if lines.is_empty() {
+        return "nothing runs".to_owned();
+    }
+    lines.sort();
+    lines.join("\n")
+}
+
+/// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
+#[test]
+fn golden_scripts() {
+    if let Some(path) = std::env::var_os("SWARM_TEST_SCRIPT") {
+        let mut runner = ScriptRunner::new();
+        let verdict = runner.execute(&std::fs::read_to_string(path).expect("read the script"));
+        println!("{}", runner.trace());
+        return verdict.unwrap();
+    }
+    // Read at run time, since the tests may have been built in another checkout.
+    let package = std::env::var("CARGO_MANIFEST_DIR");
+    let package = package.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
+    let directory = Path::new(&package).join("src/services/tests/sim/scripts");
+    let mut failures = String::new();
+    for entry in std::fs::read_dir(directory).expect("list the scripts") {
+        let path = entry.expect("list the scripts").path();
+        let mut runner = ScriptRunner::new();
+        if let Err(error) = goldenscript::run(&mut runner, &path) {
+            writeln!(failures, "{}{}: {error}", runner.trace(), path.display()).unwrap();
+        }
+    }
+    assert!(failures.is_empty(), "{failures}");
+}
