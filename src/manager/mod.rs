@@ -39,6 +39,7 @@ use crate::services::server::{self, Listener};
 use crate::storage::Store;
 use join::progress::JoinProgress;
 use recovery::monitor::PeerMonitor;
+use recovery::stored_fence::StoredFence;
 use startup::start_member;
 use wiring::Services;
 
@@ -110,7 +111,7 @@ impl Manager {
         let lookup = &services.admin.leader_lookup;
         let reader = DirectReader::new(services.control.clone(), lookup.clone());
         let proxy = Proxy::new(lookup.clone(), config.security.clone());
-        let failure_rx = watch_failures(&config, &member, directory, &mut tasks);
+        let failure_rx = watch_failures(&config, &member, directory, started.fence, &mut tasks);
         let serving = |service| {
             let health = HealthService::with_liveness(services.admin.liveness.clone());
             health.set_serving(service, true);
@@ -243,6 +244,7 @@ fn watch_failures(
     config: &ManagerConfig,
     member: &Handle,
     directory: Arc<PeerDirectory>,
+    fence: StoredFence,
     tasks: &mut TaskSet,
 ) -> mpsc::Receiver<ManagerError> {
     let update_address = join::update_address(
@@ -256,7 +258,8 @@ fn watch_failures(
         member: member.clone(),
         directory,
         managers: config.managers.clone(),
-        state_dir: config.state_dir.path().to_owned(),
+        state_dir: config.state_dir.clone(),
+        stored: fence,
     };
     let (sender, receiver) = mpsc::channel(1);
     let member = member.clone();

@@ -117,6 +117,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
             index: peer.last_index,
             term: peer.last_term,
         },
+        last_write_unix_s: peer.last_write_unix_s,
         peer_addrs: peer.peer_addrs.into_iter().take(PEER_ADDRS_MAX).collect(),
         leader: (peer.leader != 0).then_some(peer.leader),
         removal: if peer.caller_removed {

@@ -15,6 +15,7 @@ use super::error::ManagerError;
 use super::join::{self, ADMITTED_MARKER, Admission, Joiner};
 use super::probe::probe_all;
 use super::recovery::Preview;
+use super::recovery::stored_fence::StoredFence;
 use super::verify::verifier;
 use crate::api::admin::LogEnd;
 use crate::api::types::RaftMember;
@@ -22,7 +23,8 @@ use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::membership::recovery::members_at_end;
 use crate::raft::membership::start_mode::{
-    self, LocalLog, OpaquePeer, RaftData, RecoveryRequest, StartError, StartFacts, StartMode,
+    self, LocalLog, OpaquePeer, PeerReport, RaftData, RecoveryRequest, StartError, StartFacts,
+    StartMode,
 };
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
@@ -51,6 +53,7 @@ pub(crate) struct StartedMember {
     /// The spool for snapshots from other members.
     pub incoming: Arc<Incoming>,
     pub directory: Arc<PeerDirectory>,
+    pub fence: StoredFence,
     /// Whether the member has yet to catch up after a join.
     pub joined: bool,
 }
@@ -135,20 +138,21 @@ async fn choose_and_start(
         }
         (data, ..) => (data, Err(ManagerError::from(StartError::NothingToRecover))),
     };
-    let mode = match choose_mode(config, request, condition, &members, pending_join).await {
-        Ok(mode) => mode,
-        Err(refusal) => {
-            // The error from opening names the corrupt file.
-            let corruption = data
-                .err()
-                .filter(|_| matches!(refusal, StartError::Corrupt { .. }));
-            let error = corruption.unwrap_or_else(|| refusal.clone().into());
-            return Err(match refusal.remedy() {
-                Some(remedy) => error.advise(remedy, dir.path()),
-                None => error,
-            });
-        }
-    };
+    let (mode, mut peers) =
+        match choose_mode(config, request, condition, &members, pending_join).await {
+            Ok(choice) => choice,
+            Err(refusal) => {
+                // The error from opening names the corrupt file.
+                let corruption = data
+                    .err()
+                    .filter(|_| matches!(refusal, StartError::Corrupt { .. }));
+                let error = corruption.unwrap_or_else(|| refusal.clone().into());
+                return Err(match refusal.remedy() {
+                    Some(remedy) => error.advise(remedy, dir.path()),
+                    None => error,
+                });
+            }
+        };
     tracing::info!(?mode, "starting raft member");
     let is_forced = matches!(mode, StartMode::Force { .. });
     let data = match &mode {
@@ -157,8 +161,13 @@ async fn choose_and_start(
         StartMode::Force { detached } => {
             force_new_cluster(config, data?, preview?, *detached).await?
         }
-        StartMode::Resume { .. } | StartMode::Wait => data?,
+        StartMode::Resume | StartMode::Wait => data?,
     };
+    if mode != StartMode::Resume {
+        // This is a new member, which neither a damaged record nor the earlier probes may fence.
+        Marker::Fence.clear(dir)?;
+        peers.clear();
+    }
     // After a crash just before this, the flag acts again, on a group of one that has never served.
     if request == Some(RecoveryRequest::Flag) {
         Marker::ForceFlagUsed.set(dir, "")?;
@@ -172,7 +181,7 @@ async fn choose_and_start(
         log_ignored_bootstrap_flags(config);
     }
     ballast::reserve(dir);
-    let started = launch(config, data, mode == StartMode::Resume { fenced: true }).await?;
+    let started = launch(config, data, &peers).await?;
     if is_forced {
         await_leadership(&started.member).await?;
     }
@@ -257,14 +266,14 @@ fn describe_data(
 }
 
 /// Probes the known managers and chooses the start mode, for as long as the choice is to wait.
-/// `pending_join` is the text of [`Marker::JoinPending`].
+/// `pending_join` is the text of [`Marker::JoinPending`]. Also returns the last reports.
 async fn choose_mode(
     config: &ManagerConfig,
     request: Option<RecoveryRequest>,
     data: RaftData,
     members: &[RaftMember],
     pending_join: Option<String>,
-) -> Result<StartMode, StartError> {
+) -> Result<(StartMode, Vec<PeerReport>), StartError> {
     let rejoin_addr = pending_join.as_deref().filter(|addr| !addr.is_empty());
     let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
     addrs.extend(members.iter().map(|member| member.addr.clone()));
@@ -298,7 +307,7 @@ async fn choose_mode(
         };
         match start_mode::choose(&facts) {
             Ok(StartMode::Wait) => tokio::time::sleep(PROBE_INTERVAL).await,
-            result => return result,
+            result => return Ok((result?, responses.peers)),
         }
     }
 }
@@ -449,10 +458,11 @@ async fn force_new_cluster(
     .await
 }
 
+/// Starts the member, behind the fence if one is stored or if `peers` include a successor.
 async fn launch(
     config: &ManagerConfig,
     data: OpenData,
-    is_fenced: bool,
+    peers: &[PeerReport],
 ) -> Result<StartedMember, ManagerError> {
     let OpenData {
         log,
@@ -480,13 +490,17 @@ async fn launch(
             directory.record_address(peer, &addr);
         }
     }
+    let mut stored =
+        StoredFence::load(config.state_dir.clone(), directory.epoch().clone(), raft_id);
+    stored.fence.observe(false, peers);
+    stored.save().await;
     let joined = Marker::JoinPending.is_set(&config.state_dir)?;
     let incoming = Arc::new(Incoming::new(config.state_dir.clone(), store.clone()));
     let mut raft_config = raft::Config::new(raft_id, config.state_dir.path().to_owned());
     raft_config.tick = config.raft_tick;
     raft_config.heartbeat_ticks = config.heartbeat_ticks as usize;
     raft_config.election_ticks = config.election_ticks as usize;
-    raft_config.is_fenced = is_fenced;
+    raft_config.is_fenced = stored.fence.record().is_raised();
     raft_config.incoming = Some(incoming.clone());
     raft_config.verify = verifier(config, store.clone());
 
@@ -501,6 +515,7 @@ async fn launch(
         store,
         incoming,
         directory,
+        fence: stored,
         joined,
     })
 }

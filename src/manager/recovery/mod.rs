@@ -1,6 +1,7 @@
 //! Support for forced recovery: the dry run, the fence and split-brain detection.
 
 pub(super) mod monitor;
+pub(super) mod stored_fence;
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -22,6 +23,8 @@ use crate::storage::{Store, Table};
 pub struct Preview {
     pub(super) plan: ForcePlan,
     epoch: u64,
+    /// The address of the recovered manager that has fenced this one.
+    fenced_by: Option<String>,
     /// All members but this manager, with their hostnames where known.
     members_to_remove: Vec<(RaftMember, Option<String>)>,
     /// The approximate time of the last entry.
@@ -66,7 +69,9 @@ impl Preview {
         } else {
             last_write(dir)
         };
+        let fence = stored_fence::read(dir, plan.identity.raft_id);
         Ok(Preview {
+            fenced_by: fence.successor().map(|successor| successor.addr.clone()),
             epoch: log.epoch()?.id,
             members_to_remove: others
                 .map(|member| (member.clone(), hostname(member)))
@@ -93,6 +98,13 @@ impl fmt::Display for Preview {
             "\nOf the managers in one epoch, recover the one with the highest term, and among \
              those the highest index."
         )?;
+        if let Some(addr) = &self.fenced_by {
+            writeln!(
+                f,
+                "Warning: the cluster was already recovered at {addr}. Its writes are not in this \
+                 data, and its managers must rejoin before they start again."
+            )?;
+        }
         if let count @ 1.. = self.plan.uncertain_entries {
             writeln!(f, "Entries of unknown outcome, which are kept: {count}")?;
         }

@@ -2,21 +2,25 @@
 //!
 //! An epoch is one raft history of a cluster; a forced recovery starts a successor. The monitor
 //! probes the managers that raft has no contact with: unreachable members, members of earlier
-//! epochs and callers from other epochs. It never touches data.
+//! epochs and callers from other epochs. It never touches raft data.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::admin::SplitBrainPeer;
+use super::last_write;
+use super::stored_fence::StoredFence;
+use crate::api::admin::{KeepReason, SplitBrainPeer};
+use crate::api::time;
 use crate::identity::SecurityConfig;
 use crate::manager::probe::probe_all;
-use crate::raft::membership::fence::{Fence, find_successor};
+use crate::raft::membership::fence::Side;
 use crate::raft::membership::start_mode::{PeerReport, Removal, Responses, find_node_removal};
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Status};
+use crate::runtime::blocking;
 use crate::storage::dir::remedy::Remedy;
+use crate::storage::dir::state_dir::StateDir;
 
 /// The interval between probe rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,17 +38,23 @@ pub(crate) struct PeerMonitor {
     pub directory: Arc<PeerDirectory>,
     /// Addresses from `--join-addr` and `state.json`, probed while there is no leader.
     pub managers: Vec<String>,
-    pub state_dir: PathBuf,
+    pub state_dir: Arc<StateDir>,
+    pub stored: StoredFence,
 }
 
 impl PeerMonitor {
     /// Updates peer addresses, the fence and the split-brain alarm until a manager reports that the
     /// cluster has removed this node. Returns that manager's address.
-    pub(crate) async fn run(self) -> String {
-        let (mut round, mut fence) = (0, Fence::new(self.member.is_fenced()));
+    pub(crate) async fn run(mut self) -> String {
+        let mut round = 0;
+        self.directory.set_split_brain(self.other_epoch_peers(&[]));
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
         let mut reported_addrs = Vec::new();
         loop {
+            let dir = self.state_dir.view();
+            let written = blocking(move || last_write(&dir)).await;
+            let written = written.map(|at| time::from_system(at).seconds);
+            self.directory.set_last_write_unix_s(written);
             let targets = self.targets(round, std::mem::take(&mut reported_addrs));
             let hello = self.directory.hello();
             let Responses { peers, opaque, .. } =
@@ -59,24 +69,16 @@ impl PeerMonitor {
                 self.directory.record_address(peer.raft_id, &peer.addr);
                 reported_addrs.extend_from_slice(&peer.peer_addrs);
             }
-            // A peer that has removed this node reveals only the ID of its epoch.
-            let may_be_successor = |peer: &&PeerReport| {
-                peer.removal == Removal::Node
-                    && peer.epoch.id != epoch
-                    && !self.directory.epoch().succeeds(peer.epoch.id)
-            };
-            let successor = find_successor(epoch, &peers).or(peers.iter().find(may_be_successor));
-            fence.observe(has_leader(&self.member.status()), successor.is_some());
+            let fence = &mut self.stored.fence;
+            fence.observe(has_leader(&self.member.status()), &peers);
             if fence.is_leaderless()
                 && let Some(peer) = find_node_removal(Some(epoch), &peers)
             {
                 return peer.addr.clone();
             }
-            self.member.set_fenced(fence.is_raised());
-            // The alarm names the successor for as long as the fence stands.
-            if successor.is_some() || !fence.is_raised() {
-                self.update_alarm(&peers, round);
-            }
+            self.member.set_fenced(fence.record().is_raised());
+            self.stored.save().await;
+            self.update_alarm(&peers, round);
             round += 1;
             tokio::time::sleep(INTERVAL).await;
         }
@@ -112,7 +114,9 @@ impl PeerMonitor {
         targets
     }
 
-    fn update_alarm(&self, peers: &[PeerReport], round: u64) {
+    /// Describes the managers in other epochs. A fence names its successor even while that is down.
+    fn other_epoch_peers(&self, peers: &[PeerReport]) -> Vec<SplitBrainPeer> {
+        let fence = &self.stored.fence;
         let own = self.directory.epoch();
         let mut others: Vec<_> = peers
             .iter()
@@ -120,17 +124,58 @@ impl PeerMonitor {
             .collect();
         // The first one is the manager to rejoin through.
         others.sort_by_key(|peer| (peer.leader.is_none(), !peer.epoch.succeeds(own.id)));
-        let other_epoch_peers = Vec::from_iter(others.into_iter().map(|peer| SplitBrainPeer {
-            addr: peer.addr.clone(),
-            epoch: peer.epoch.id,
-            left_behind: peer.leader.is_none() && own.succeeds(peer.epoch.id),
-        }));
+        let is_led = |epoch: u64| {
+            let mut members = peers.iter().filter(|peer| peer.epoch.id == epoch);
+            members.any(|peer| peer.leader.is_some())
+        };
+        let own_side = Side {
+            epoch: own,
+            has_leader: !fence.is_leaderless() || is_led(own.id),
+        };
+        let describe = |peer: &PeerReport| {
+            let side = Side {
+                epoch: &peer.epoch,
+                has_leader: is_led(peer.epoch.id),
+            };
+            let mut described = SplitBrainPeer {
+                addr: peer.addr.clone(),
+                epoch: peer.epoch.id,
+                last_write_unix_s: peer.last_write_unix_s,
+                keep_reason: KeepReason::Unknown.into(),
+                ..SplitBrainPeer::default()
+            };
+            if peer.removal != Removal::Node {
+                let (order, reason) = side.compare(own_side);
+                described.keep = order.is_gt();
+                described.set_keep_reason(reason);
+                described.left_behind = !side.has_leader && own.succeeds(peer.epoch.id);
+            }
+            described
+        };
+        let mut others = Vec::from_iter(others.into_iter().map(describe));
+        if let Some(successor) = fence.record().successor()
+            && others.iter().all(|peer| peer.epoch != successor.epoch)
+        {
+            others.push(SplitBrainPeer {
+                addr: successor.addr.clone(),
+                epoch: successor.epoch,
+                last_write_unix_s: successor.last_write_unix_s,
+                unreachable: true,
+                ..SplitBrainPeer::default()
+            });
+        }
+        others
+    }
+
+    fn update_alarm(&self, peers: &[PeerReport], round: u64) {
+        let other_epoch_peers = self.other_epoch_peers(peers);
         let previous = self.directory.split_brain();
         for peer in &other_epoch_peers {
-            if !previous.contains(peer) || round.is_multiple_of(ALARM_LOG_ROUNDS) {
+            let is_new = previous.iter().all(|known| known.addr != peer.addr);
+            if is_new || round.is_multiple_of(ALARM_LOG_ROUNDS) {
                 let fenced = self.member.is_fenced();
                 let remedy = if fenced && !peer.left_behind {
-                    Remedy::Rejoin(Some(&peer.addr)).advice(&self.state_dir)
+                    Remedy::Rejoin(Some(&peer.addr)).advice(self.state_dir.path())
                 } else {
                     "run `swarmctl cluster status`".to_owned()
                 };

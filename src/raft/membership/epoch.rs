@@ -46,6 +46,11 @@ impl Epoch {
         }
     }
 
+    /// Returns whether this epoch is a backup that was started beside its live cluster.
+    pub(crate) fn is_detached(&self) -> bool {
+        self.predecessors.is_empty() && !self.former_members.is_empty()
+    }
+
     /// Returns whether one or more forced recoveries lead from `epoch` to this one.
     pub(crate) fn succeeds(&self, epoch: u64) -> bool {
         self.predecessors.iter().any(|earlier| earlier.id == epoch)

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use super::epoch::Epoch;
-use super::fence::find_successor;
 use super::quorum;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::log::LogPosition;
@@ -67,6 +66,8 @@ pub(crate) struct PeerReport {
     pub raft_id: u64,
     /// The last entry of the peer's log.
     pub last: LogPosition,
+    /// The approximate time of that entry, if the peer tells it.
+    pub last_write_unix_s: Option<i64>,
     /// The leader that the peer is in contact with.
     pub leader: Option<u64>,
     /// Whether the peer knows that the probing manager was removed.
@@ -145,8 +146,8 @@ pub(crate) enum StartMode {
     Bootstrap,
     /// Join with an empty log, through the manager at this address or else any known one.
     Join(Option<String>),
-    /// Continue with the local data, behind the [fence](super::fence) if a successor responds.
-    Resume { fenced: bool },
+    /// Continue with the local data.
+    Resume,
     /// Start a new epoch as its only member.
     Force {
         /// Set for a backup that is started at a new address beside its live cluster, as in a
@@ -315,10 +316,14 @@ fn resume(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError>
     };
     match peers.iter().find(has_outgrown) {
         Some(peer) if log.other_members == 0 => Err(StartError::LeftBehind(peer.addr.clone())),
-        _ => Ok(StartMode::Resume {
-            fenced: find_successor(log.epoch, peers).is_some(),
-        }),
+        _ => Ok(StartMode::Resume),
     }
+}
+
+/// Returns a peer in a successor of `epoch`, preferably one that has a leader.
+fn find_successor(epoch: u64, peers: &[PeerReport]) -> Option<&PeerReport> {
+    let successors = peers.iter().filter(|peer| peer.epoch.succeeds(epoch));
+    successors.min_by_key(|peer| peer.leader.is_none())
 }
 
 fn force(
@@ -428,7 +433,7 @@ mod tests {
 
         let (plain, flag, command) = (None, Some(RecoveryRequest::Flag), Some(RecoveryRequest::Command));
         let force = |detached| Ok(StartMode::Force { detached });
-        let resume = |fenced| Ok(StartMode::Resume { fenced });
+        let resume = || Ok(StartMode::Resume);
         let error = |error: fn(String) -> StartError| Err(error(addr()));
         // Local data, request, responses, the election timeouts for which the start waits, result.
         let table = [
@@ -439,20 +444,20 @@ mod tests {
             (Empty,    flag,    peers(&[]),                         0, Err(StartError::NothingToRecover)),
             (Corrupt,  plain,   peers(&[&live]),                    0, Err(StartError::Corrupt { has_peers: true })),
             (Corrupt,  flag,    peers(&[]),                         0, Err(StartError::Corrupt { has_peers: false })),
-            (member,   plain,   peers(&[]),                         0, resume(false)),
+            (member,   plain,   peers(&[]),                         0, resume()),
             (member,   plain,   peers(&[&copy]),                    0, error(StartError::Duplicate)),
-            (member,   plain,   peers(&[&successor, &idle]),        0, resume(true)),
-            (member,   plain,   peers(&[&idle_successor]),          0, resume(true)),
-            (member,   plain,   peers(&[&unrelated]),               0, resume(false)),
+            (member,   plain,   peers(&[&successor, &idle]),        0, resume()),
+            (member,   plain,   peers(&[&idle_successor]),          0, resume()),
+            (member,   plain,   peers(&[&unrelated]),               0, resume()),
             (member,   plain,   peers(&[&denies]),                  0, error(StartError::NodeRemoved)),
-            (member,   plain,   peers(&[&denies, &live]),           0, resume(false)),
-            (member,   plain,   peers(&[&foreign_denies]),          0, resume(false)),
-            (member,   plain,   rival(11, 2),                       0, resume(false)),
+            (member,   plain,   peers(&[&denies, &live]),           0, resume()),
+            (member,   plain,   peers(&[&foreign_denies]),          0, resume()),
+            (member,   plain,   rival(11, 2),                       0, resume()),
             (member,   flag,    peers(&[]),                         2, force(false)),
             (member,   flag,    peers(&[&idle, &stale]),            4, force(false)),
             (member,   flag,    peers(&[&longer]),                  2, error(StartError::Outdated)),
             (member,   flag,    peers(&[&later_term]),              2, error(StartError::Outdated)),
-            (member,   flag,    peers(&[&live]),                    2, resume(false)),
+            (member,   flag,    peers(&[&live]),                    2, resume()),
             (member,   command, peers(&[&live]),                    2, error(StartError::ClusterAlive)),
             (member,   flag,    peers(&[&copy]),                    2, error(StartError::Duplicate)),
             (member,   flag,    peers(&[&successor]),               2, error(StartError::LeftBehind)),
@@ -471,10 +476,10 @@ mod tests {
             (member,   flag,    opaque(OpaquePeer::DiskFull, &[]),  2, error(StartError::PeerDiskFull)),
             (member,   flag,    opaque(OpaquePeer::Untrusted, &[]), 2, error(StartError::PeerUntrusted)),
             (sole,     command, peers(&[]),                         0, force(false)),
-            (sole,     plain,   peers(&[&successor]),               0, resume(true)),
+            (sole,     plain,   peers(&[&successor]),               0, resume()),
             (sole,     plain,   peers(&[&grown]),                   0, error(StartError::LeftBehind)),
             (sole,     flag,    peers(&[&grown]),                   2, error(StartError::LeftBehind)),
-            (sole,     plain,   peers(&[&live, &longer]),           0, resume(false)),
+            (sole,     plain,   peers(&[&live, &longer]),           0, resume()),
             (restored, plain,   peers(&[]),                         0, Err(StartError::Restored)),
             (restored, flag,    peers(&[]),                         2, force(false)),
             (restored, flag,    peers(&[&live]),                    2, error(StartError::LeftBehind)),

@@ -119,6 +119,7 @@ pub(crate) struct PeerDirectory {
     /// Addresses of callers from other epochs that have not been probed yet.
     other_epoch_addrs: Mutex<BTreeSet<String>>,
     split_brain: Mutex<Vec<SplitBrainPeer>>,
+    last_write_unix_s: Mutex<Option<i64>>,
     opaque_peers: Mutex<BTreeMap<String, OpaquePeer>>,
 }
 
@@ -229,6 +230,15 @@ impl PeerDirectory {
 
     pub(crate) fn set_opaque_peers(&self, peers: BTreeMap<String, OpaquePeer>) {
         *self.opaque_peers.lock() = peers;
+    }
+
+    /// Returns the approximate time of the last local log entry.
+    pub(crate) fn last_write_unix_s(&self) -> Option<i64> {
+        *self.last_write_unix_s.lock()
+    }
+
+    pub(crate) fn set_last_write_unix_s(&self, time: Option<i64>) {
+        *self.last_write_unix_s.lock() = time;
     }
 
     /// Returns the managers that are known to run in another epoch.

@@ -422,6 +422,7 @@ impl Peer for PeerService {
         let mut capabilities = (self.capabilities)();
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
+            capabilities.last_write_unix_s = raft.directory.last_write_unix_s();
             capabilities.fault = raft.storage_error();
             capabilities.allows_engine_managers = raft.allow_engine_managers;
             capabilities.peer_addrs = raft.directory.addresses();

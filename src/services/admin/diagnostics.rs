@@ -56,6 +56,7 @@ impl Diagnostics {
             split_brain: self.peers.split_brain(),
             untrusted_addrs: opaque_peers.into_keys().collect(),
             autolock: cluster.is_some_and(|cluster| autolock_enabled(&cluster)),
+            last_write_unix_s: self.peers.last_write_unix_s(),
             fenced: self.member.is_fenced(),
             state_dir: self.state_dir.display().to_string(),
             systemd_unit: is_systemd_unit(&self.state_dir),

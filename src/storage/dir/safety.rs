@@ -17,6 +17,8 @@ pub(crate) enum Marker {
     JoinPending,
     /// `--backup-command` has yet to succeed. The text is the path of the backup.
     BackupCommand,
+    /// The manager has met a successor of its epoch. The text is the record of its fence.
+    Fence,
 }
 
 impl Marker {
@@ -51,6 +53,7 @@ impl Marker {
             Marker::ForceFlagUsed => "force-new-cluster",
             Marker::JoinPending => "join-pending",
             Marker::BackupCommand => "backup-command",
+            Marker::Fence => "fence",
         })
     }
 }

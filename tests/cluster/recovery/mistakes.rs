@@ -105,20 +105,29 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     // Removing a node in the forced group must not affect the original group.
     nodes[2].ctl(&["node", "rm", "--force", &id_of(&nodes[1])]);
     nodes[..2].iter().for_each(Swarmd::thaw);
-    for node in &nodes {
-        assert_contains(&wait_status(node, "split brain"), "swarm-db rejoin");
-    }
     wait_config(&nodes[0], "acknowledged");
+    // Both sides name the same one. The removed node is told too little to compare them.
+    let reason = "because it was recovered from the other";
+    wait_status(&nodes[2], &format!("keep this side, {reason}"));
+    let advice = format!("keep the side at {}, {reason}", nodes[2].remote());
+    assert_contains(&wait_status(&nodes[0], &advice), "swarm-db rejoin");
+    wait_status(&nodes[1], "has removed this node");
 
-    // After a restart, the majority keeps its data. It is fenced until the other side goes away.
-    kill_together(&mut nodes[..2]);
-    for node in &mut nodes[..2] {
-        node.start_and_wait_for_socket();
-        assert!(!wait_status(node, "fenced").contains("cluster recover"));
+    // The majority has served beside the other side, which does not fence it after a restart.
+    for node in &nodes[..2] {
+        wait_for("the meeting is stored", TIMEOUT, || {
+            let record = std::fs::read_to_string(node.state_dir().join("safety/fence"));
+            let record = record.unwrap_or_default();
+            record.find("Lifted").ok_or(record)
+        });
     }
-    nodes[2].kill();
+    kill_together(&mut nodes[..2]);
+    nodes[..2]
+        .iter_mut()
+        .for_each(Swarmd::start_and_wait_for_socket);
     wait_config(&nodes[1], "acknowledged");
 
+    nodes[2].kill();
     rejoin(&nodes[2], Some(&nodes[0]));
     nodes[2].start_and_wait_for_socket();
     wait_converged(&nodes);

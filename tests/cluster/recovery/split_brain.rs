@@ -59,9 +59,53 @@ async fn other_epoch_cannot_demote_through_a_certificate_renewal() {
     node.set_clock(0);
 
     drop(forced_manager);
-    majority[1].start_and_wait_for_socket();
+    wait_status(node, "fenced");
+    node.ctl(&["cluster", "recover"]);
     wait_config(&majority[0], "acknowledged");
     assert!(quarantined_copies(&majority[0]).is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fence_outlasts_restarts_and_damage_until_a_recovery() {
+    let (mut majority, mut successor) = split_cluster().await;
+    for node in &mut majority {
+        node.start_and_wait_for_socket();
+        wait_status(node, "is fenced");
+    }
+    let term = status(&majority[0])["term"].clone();
+    successor.kill();
+    kill_together(&mut majority);
+    std::fs::write(majority[1].state_dir().join("safety/fence"), [0xff]).unwrap();
+    majority
+        .iter_mut()
+        .for_each(Swarmd::start_and_wait_for_socket);
+
+    let advice = wait_status(&majority[0], &format!("--join-addr {}", successor.remote()));
+    for part in [
+        "does not respond",
+        "last write here: 2",
+        "there: 2",
+        "cluster recover`",
+    ] {
+        assert_contains(&advice, part);
+    }
+    wait_status(&majority[1], "safety/fence is damaged");
+    // This waits for a leader for several election timeouts.
+    assert!(!majority[0].ctl_output(&["config", "ls"]).status.success());
+    assert_eq!(status(&majority[0])["term"], term);
+    let preview = majority[0].ctl(&["cluster", "recover", "--dry-run"]);
+    assert_contains(&preview, "already recovered at");
+
+    majority[0].kill();
+    majority[1].ctl(&["cluster", "recover"]);
+    majority[1].kill();
+    majority[1].start_and_wait_for_socket();
+    wait_config(&majority[1], "acknowledged");
+    majority[0].start_and_wait_for_socket();
+    wait_status(
+        &majority[0],
+        &format!("--join-addr {}", majority[1].remote()),
+    );
 }
 
 #[test]

@@ -22,7 +22,7 @@ use crate::raft::error::Fatal;
 use crate::raft::inbox::Request;
 use crate::raft::membership::bootstrap::initial_log;
 use crate::raft::membership::conf_change::{Change, ChangeResult};
-use crate::raft::membership::fence::{Fence, find_successor};
+use crate::raft::membership::fence::{Fence, FenceRecord};
 use crate::raft::membership::recovery::fork_entries;
 use crate::raft::membership::start_mode::{
     self, LocalLog, PeerReport, RaftData, RecoveryRequest, Responses, StartError, StartFacts,
@@ -46,6 +46,8 @@ const STEPS_PER_TICK: u64 = 4;
 const ELECTION_TICKS: usize = 5;
 /// The seconds for which a leaderless member may reach a successor before it must be fenced.
 const FENCE_SECONDS: u64 = 5;
+/// The seconds for which a fence outlasts its successor without [`Mechanism::StoredFence`].
+const UNSTORED_FENCE_SECONDS: u64 = 10;
 /// The number of steps within which a connected majority must commit a write.
 const LIVENESS_TIMEOUT: u64 = 40 * SECOND;
 
@@ -58,6 +60,8 @@ pub(crate) enum Mechanism {
     Handshake,
     /// A member that has no leader and reaches a successor epoch neither campaigns nor votes.
     Fence,
+    /// The fence outlasts a restart of the member, and any absence of the successor.
+    StoredFence,
     /// A host records that its flag has acted.
     FlagMarker,
     /// After a start, a member supports only a candidate whose log is as up-to-date as that of
@@ -74,7 +78,7 @@ pub(crate) enum Violation {
     Diverged { host: String, index: u64 },
     #[error("the connected majority around {0} commits nothing")]
     NoProgress(String),
-    #[error("{0} was elected although it had no leader and reached a successor")]
+    #[error("{0} was elected although it had reached a successor while it had no leader")]
     ElectedBesideSuccessor(String),
     #[error("{0} forced a new cluster beside another that it reached")]
     ForcedBesideSuccessor(String),
@@ -120,6 +124,7 @@ struct Member {
     /// How long the member has had no leader while it reached a successor. The simulator counts
     /// this itself, so that it notices if `fence` is wrong.
     seconds_beside_successor: u64,
+    seconds_without_successor: u64,
 }
 
 /// A manager that is calling `Join`.
@@ -173,6 +178,8 @@ pub(crate) struct Host {
     demoted: bool,
     process: Process,
     flag: Option<UnitFlag>,
+    /// The stored record of the fence.
+    fence: Option<String>,
     /// The host that `swarm-db rejoin --join-addr` named, until this one has caught up.
     rejoin_via: Option<usize>,
     /// The writes in each quarantined copy, oldest first.
@@ -224,6 +231,10 @@ pub(crate) struct Cluster {
     hashes: BTreeMap<(u64, u64), u64>,
     /// The raft IDs of members that have applied the entry that added them.
     caught_up: BTreeSet<u64>,
+    /// The raft IDs of members that must not be elected until they have followed a leader.
+    left_behind: BTreeSet<u64>,
+    /// Each raft ID with the successor epochs that it has reached while it had a leader.
+    served_beside: BTreeSet<(u64, u64)>,
 }
 
 impl Cluster {
@@ -249,6 +260,8 @@ impl Cluster {
             discarded_writes: BTreeSet::new(),
             hashes: BTreeMap::new(),
             caught_up: BTreeSet::new(),
+            left_behind: BTreeSet::new(),
+            served_beside: BTreeSet::new(),
         }
     }
 
@@ -538,16 +551,19 @@ impl Cluster {
         responses
     }
 
-    /// Returns whether `host` has the address of a running member of an epoch forked from its own.
-    fn reaches_successor(&self, host: usize) -> bool {
+    /// Returns the epochs forked from that of `host` in which it has a running member's address.
+    fn reached_successors(&self, host: usize) -> Vec<u64> {
         let is_successor = |peer: usize| {
             let parent = |epoch: &u64| self.parent_epochs.get(epoch).copied();
             std::iter::successors(parent(&self.epoch(peer)), parent)
                 .any(|epoch| epoch == self.epoch(host))
         };
         let has_entries = |peer: usize| self.hosts[peer].disk.lock().data.last().index > 0;
-        let mut known = self.known_hosts(host).into_iter();
-        known.any(|peer| self.member(peer).is_some() && has_entries(peer) && is_successor(peer))
+        let known = self.known_hosts(host).into_iter();
+        known
+            .filter(|&peer| self.member(peer).is_some() && has_entries(peer) && is_successor(peer))
+            .map(|peer| self.epoch(peer))
+            .collect()
     }
 
     fn choose_start_mode(
@@ -591,7 +607,7 @@ impl Cluster {
 
         let disk = self.hosts[host].disk.clone();
         match mode {
-            StartMode::Resume { .. } | StartMode::Wait => {}
+            StartMode::Resume | StartMode::Wait => {}
             StartMode::Bootstrap => {
                 let data = &mut disk.lock().data;
                 let (hard_state, entries) = initial_log(&[own_record]);
@@ -600,7 +616,7 @@ impl Cluster {
                 (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));
             }
             StartMode::Force { .. } => {
-                if self.reaches_successor(host) {
+                if !self.reached_successors(host).is_empty() {
                     return Err(Violation::ForcedBesideSuccessor(name(host)));
                 }
                 let data = &mut disk.lock().data;
@@ -627,7 +643,12 @@ impl Cluster {
                 return Ok(());
             }
         }
-        self.launch(host, *mode == StartMode::Resume { fenced: true })
+        self.launch(host)?;
+        if *mode == StartMode::Resume {
+            // A member that starts gets no time for an election.
+            self.update_fence(host, false, FENCE_SECONDS);
+        }
+        Ok(())
     }
 
     /// Sends one `Join` request, and returns the membership changes that the leader plans for it.
@@ -681,7 +702,7 @@ impl Cluster {
             self.crash(host, Crash::ProcessExit);
             return Ok(());
         }
-        self.launch(host, false)?;
+        self.launch(host)?;
         for peer in self.handle(leader).unwrap().configuration().members() {
             self.member(host)
                 .unwrap()
@@ -704,8 +725,7 @@ impl Cluster {
     }
 
     /// Starts the raft member on the host's current data.
-    fn launch(&mut self, host: usize, is_fenced: bool) -> Result {
-        let is_fenced = is_fenced && self.disabled != Some(Mechanism::Fence);
+    fn launch(&mut self, host: usize) -> Result {
         let disk = self.hosts[host].disk.clone();
         let Data {
             raft_id,
@@ -713,10 +733,11 @@ impl Cluster {
             state,
             ..
         } = disk.lock().data.clone();
+        let record = FenceRecord::decode(raft_id, self.hosts[host].fence.as_deref());
         let config = Config {
             tick: STEP * STEPS_PER_TICK as u32,
             election_ticks: ELECTION_TICKS,
-            is_fenced,
+            is_fenced: record.is_raised(),
             seed: self.rng.random(),
             reserve_bytes: 0,
             learner_timeout: Duration::from_secs(10),
@@ -738,15 +759,15 @@ impl Cluster {
             self.now(),
         )
         .map_err(|error| Violation::Failed(error.to_string()))?;
-        let seconds_beside_successor = FENCE_SECONDS * u64::from(self.reaches_successor(host));
         self.hosts[host].process = Process::Running(Box::new(Member {
             handle: node.handle(),
             node,
             applier,
             outbox,
+            fence: Fence::new(epoch.clone(), record),
             directory: PeerDirectory::new(epoch, raft_id, self.hosts[host].addr.clone()),
-            fence: Fence::new(is_fenced),
-            seconds_beside_successor,
+            seconds_beside_successor: 0,
+            seconds_without_successor: 0,
         }));
         Ok(())
     }
@@ -758,19 +779,10 @@ impl Cluster {
         };
         let (status, hello) = (member.handle.status(), member.directory.hello().clone());
         let has_leader = status.leader.is_some();
-        let (mut finds_successor, mut is_beside_successor) = (false, false);
         if !has_leader {
             self.probe_peers(host, &hello);
-            finds_successor = self.disabled != Some(Mechanism::Fence)
-                && find_successor(hello.epoch, &self.probe_all(host).peers).is_some();
-            is_beside_successor = self.reaches_successor(host);
         }
-        if let Process::Running(member) = &mut self.hosts[host].process {
-            member.fence.observe(has_leader, finds_successor);
-            member.handle.set_fenced(member.fence.is_raised());
-            member.seconds_beside_successor =
-                (member.seconds_beside_successor + 1) * u64::from(is_beside_successor);
-        }
+        self.update_fence(host, has_leader, 1);
         if self.caught_up.contains(&hello.raft_id) {
             self.hosts[host].rejoin_via = None;
         }
@@ -782,6 +794,45 @@ impl Cluster {
         {
             self.call_join(host, leader, hello.raft_id, status.last);
         }
+    }
+
+    /// Gives a round of probes to a member's fence, and notes whether it ought to be raised. The
+    /// round counts as `seconds`.
+    fn update_fence(&mut self, host: usize, has_leader: bool, seconds: u64) {
+        let (peers, successors) = (self.probe_all(host).peers, self.reached_successors(host));
+        let Host { process, fence, .. } = &mut self.hosts[host];
+        let Process::Running(member) = process else {
+            return;
+        };
+        let raft_id = member.handle.raft_id();
+        let mut meetings = successors.iter().map(|epoch| (raft_id, *epoch));
+        if has_leader {
+            self.served_beside.extend(meetings.clone());
+        }
+        if meetings.all(|meeting| self.served_beside.contains(&meeting)) {
+            member.seconds_beside_successor = 0;
+            member.seconds_without_successor += 1;
+        } else {
+            member.seconds_beside_successor += seconds;
+            member.seconds_without_successor = 0;
+        }
+        if member.seconds_beside_successor >= FENCE_SECONDS {
+            self.left_behind.insert(raft_id);
+        }
+
+        member.fence.observe(has_leader, &peers);
+        let record = member.fence.record();
+        let is_enforced = match self.disabled {
+            Some(Mechanism::Fence) => false,
+            Some(Mechanism::StoredFence) => {
+                member.seconds_without_successor < UNSTORED_FENCE_SECONDS
+            }
+            _ => {
+                *fence = Some(record.encode());
+                true
+            }
+        };
+        member.handle.set_fenced(is_enforced && record.is_raised());
     }
 
     /// Exchanges handshakes with the known peers, and with the peers that those report.
@@ -985,11 +1036,11 @@ impl Cluster {
             && applier.step().unwrap() == ApplyStep::Progressed
         {}
         let leader = handle.shared.status.lock().leader;
-        if leader.is_some()
-            && std::mem::take(seconds_beside_successor) >= FENCE_SECONDS
-            && leader == Some(handle.raft_id())
-        {
-            return Err(Violation::ElectedBesideSuccessor(name(host)));
+        if let Some(leader) = leader {
+            *seconds_beside_successor = 0;
+            if self.left_behind.remove(&handle.raft_id()) && leader == handle.raft_id() {
+                return Err(Violation::ElectedBesideSuccessor(name(host)));
+            }
         }
         let messages = std::mem::take(&mut *outbox.messages.lock());
         for message in messages {

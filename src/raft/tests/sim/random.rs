@@ -33,6 +33,8 @@ enum Action {
     /// Cut the power everywhere, and start all hosts with `--force-new-cluster`.
     ForceAll,
     Reboot,
+    /// Keep the managers of the newest epoch down for a while, if an earlier epoch is running.
+    RebootSuccessor,
     InterruptJoin,
     CheckLiveness,
 }
@@ -44,7 +46,7 @@ const BASE_ACTIONS: [(Action, u32); 3] = [
     (Action::CheckLiveness, 5),
 ];
 /// Each seed uses a random subset of these, so that frequent faults do not mask rare ones.
-const FAULT_ACTIONS: [(Action, u32); 17] = [
+const FAULT_ACTIONS: [(Action, u32); 18] = [
     (Action::Kill, 4),
     (Action::CutPower, 4),
     (Action::Disk(Fault::PowerLoss), 2),
@@ -61,6 +63,7 @@ const FAULT_ACTIONS: [(Action, u32); 17] = [
     (Action::ForceAll, 1),
     (Action::Rejoin, 2),
     (Action::Reboot, 3),
+    (Action::RebootSuccessor, 3),
     (Action::InterruptJoin, 2),
 ];
 
@@ -97,10 +100,29 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
             }
         }
         Action::Reboot => cluster.reboot(host)?,
+        Action::RebootSuccessor => reboot_successor(cluster)?,
         Action::InterruptJoin => cluster.hosts[host].interrupt_join = true,
         Action::CheckLiveness => cluster.check_liveness()?,
     }
     Ok(())
+}
+
+fn reboot_successor(cluster: &mut Cluster) -> Result {
+    let running = (0..HOSTS).filter(|host| cluster.handle(*host).is_some());
+    let newest = running.clone().map(|host| cluster.epoch(host)).max();
+    let (successors, others): (Vec<_>, Vec<_>) =
+        running.partition(|host| Some(cluster.epoch(*host)) == newest);
+    if others.is_empty() {
+        return Ok(());
+    }
+    for host in &successors {
+        cluster.crash(*host, Crash::PowerLoss);
+    }
+    let steps = cluster.rng.random_range(0..30 * SECOND);
+    cluster.run(steps)?;
+    successors
+        .into_iter()
+        .try_for_each(|host| cluster.reboot(host))
 }
 
 /// Starts a cluster, performs random actions under a write load, and then repairs it.
@@ -241,6 +263,14 @@ fn majority_elects_no_leader_without_the_handshake() {
 fn former_members_form_a_second_cluster_without_the_fence() {
     assert!(
         violations_without(Mechanism::Fence)
+            .any(|violation| matches!(violation, Violation::ElectedBesideSuccessor(_)))
+    );
+}
+
+#[test]
+fn former_members_form_a_second_cluster_if_the_fence_is_not_stored() {
+    assert!(
+        violations_without(Mechanism::StoredFence)
             .any(|violation| matches!(violation, Violation::ElectedBesideSuccessor(_)))
     );
 }
