@@ -125,6 +125,7 @@ pub fn salvage(
     let result =
         rebuild(copy.as_ref().unwrap_or(&dir), &staging, keys, passphrases).and_then(|report| {
             let salvaged = StateDir::open(&staging)?;
+            verify(&salvaged, keys)?;
             let preview = preview(&salvaged, keys)?;
             Marker::ForceFlagUsed.clear(&dir)?;
             let replaced = quarantine::replace(&dir, &salvaged)?;
@@ -140,6 +141,18 @@ pub fn salvage(
         });
     remove_staging()?;
     result
+}
+
+/// Checks every checksum and index of salvaged data.
+fn verify(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<()> {
+    let options = RaftStoreOptions::default();
+    let inspection = Inspection::open(dir.view(), &data_keys(dir, keys)?, &options)?;
+    ensure!(
+        inspection.verify(&mut |_, _, _| {})?.is_clean() && inspection.check()?.is_clean(),
+        "the salvaged data fails verification (raft data unchanged); copy the state directory to \
+         another disk, and salvage it there"
+    );
+    Ok(())
 }
 
 fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<DekRing> {

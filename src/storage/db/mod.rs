@@ -19,6 +19,8 @@ pub(super) mod active;
 mod error;
 mod lease;
 mod options;
+pub(super) mod record_file;
+pub(super) mod repair;
 pub(super) mod table_file;
 #[cfg(test)]
 mod tests;
@@ -78,6 +80,10 @@ pub(super) const ROCKSDB_VERSION: &str = "11.8.1";
 /// The row and index format version, also called the *layout*. Increment it on every incompatible
 /// change.
 const SCHEMA_VERSION: u32 = 3;
+
+/// A file with a copy of [`meta::SALT`]. Otherwise the loss of the one table file that holds the
+/// salt would make every row unreadable.
+const SALT_FILE: &str = "SALT";
 
 /// The associated data of the sealed [`meta::INDEX_KEY`].
 const INDEX_KEY_CONTEXT: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
@@ -193,6 +199,20 @@ impl Settings {
             hasher: IndexHasher::new(&index_key),
         })
     }
+
+    /// Returns settings that open the rows of a database which has lost its own. They do not match
+    /// its indexes.
+    fn from_salt_file(path: &Path, ring: &DekRing) -> Option<Settings> {
+        let salt = std::fs::read(path.join(SALT_FILE)).ok()?;
+        Some(Settings {
+            schema: Schema {
+                version: SCHEMA_VERSION,
+                created_by: "unknown".to_owned(),
+            },
+            sealer: rows_sealer(path, ring, &salt).ok()?,
+            hasher: IndexHasher::new(&[0; IndexHasher::KEY_BYTES]),
+        })
+    }
 }
 
 /// A guard that removes a directory on drop, if one was set.
@@ -234,6 +254,7 @@ impl Db {
         changes.put_record(meta::SCHEMA, db.schema())?;
         changes.put_record(meta::APPLIED, &LogPosition::default())?;
         changes.commit_synced()?;
+        db.write_salt_file()?;
         Ok(db)
     }
 
@@ -242,7 +263,50 @@ impl Db {
         let settings = |db: &DB| Settings::read(db, path, ring);
         let db = Db::open_in(OpenMode::ReadWrite, path, options, settings)?;
         *db.last_batch.lock() = db.check_batches()?;
+        db.write_salt_file()?;
         Ok(db)
+    }
+
+    /// Returns the last applied entry of a database, or the reason why it does not open, without
+    /// changing it. [`Db::open`] deletes the files that a damaged manifest or WAL does not lead to.
+    pub(super) fn probe(
+        path: &Path,
+        ring: &DekRing,
+        options: &DbOptions,
+    ) -> Result<LogPosition, DbError> {
+        let _lease = PathLease::acquire(path);
+        let db = Db::open_read_only(path, ring, options)?;
+        db.check_batches()?;
+        db.applied()
+    }
+
+    /// Opens the result of [`repair::repair_copy`], in which any record may be missing or outdated.
+    pub(super) fn open_repaired(path: &Path, ring: &DekRing) -> Result<Db, DbError> {
+        let settings = |db: &DB| match Settings::read(db, path, ring) {
+            Err(error) if error.kind() == FailureKind::Corruption => {
+                Settings::from_salt_file(path, ring).ok_or(error)
+            }
+            settings => settings,
+        };
+        let db = Db::open_in(OpenMode::ReadWrite, path, &DbOptions::default(), settings)?;
+        if db.applied().is_err() {
+            let mut changes = db.changes();
+            changes.put_record(meta::APPLIED, &LogPosition::default())?;
+            changes.commit()?;
+        }
+        Ok(db)
+    }
+
+    /// Writes [`SALT_FILE`], unless it is intact. The database works without it.
+    fn write_salt_file(&self) -> Result<(), DbError> {
+        let salt = required_meta(&self.db, &self.path, meta::SALT)?;
+        let file = self.path.join(SALT_FILE);
+        if !std::fs::read(&file).is_ok_and(|stored| stored == salt)
+            && let Err(error) = state_dir::write_atomic(&file, &salt, state_dir::FILE_MODE)
+        {
+            tracing::warn!(%error, "cannot store a copy of the database's salt");
+        }
+        Ok(())
     }
 
     /// Opens a database without modifying its directory, even on a read-only mount.

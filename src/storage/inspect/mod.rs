@@ -19,11 +19,14 @@ pub mod verify;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
+use tempfile::TempDir;
+
 use super::crypto::seal::DekRing;
 use super::db::{Db, View};
-use super::dir::state_dir::StateDir;
+use super::dir::state_dir::{StateDir, StateDirError};
 use super::log::{Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
+use super::recovery::damaged::{self, Condition};
 use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot::{self, OutgoingSnapshot};
 use super::tables::diff::diff_table;
@@ -45,6 +48,9 @@ pub use stats::Stats;
 pub struct Inspection {
     dir: StateDir,
     stores: ReadOnlyStores,
+    ring: DekRing,
+    /// Holds a repaired copy of the database. Declared after `stores`, which has it open.
+    scratch: Option<TempDir>,
 }
 
 impl Inspection {
@@ -55,7 +61,38 @@ impl Inspection {
         options: &RaftStoreOptions,
     ) -> Result<Inspection, OpenError> {
         let stores = ReadOnlyStores::open(&dir, ring, options)?;
-        Ok(Inspection { dir, stores })
+        Ok(Inspection {
+            dir,
+            stores,
+            ring: ring.clone(),
+            scratch: None,
+        })
+    }
+
+    /// If a manager cannot start because the database is damaged, reads from a temporary, repaired
+    /// copy from now on. Returns warnings that name the damaged files.
+    pub fn read_past_damage(&mut self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let Err(refusal) = self.stores.status.as_ref().map_err(ToString::to_string) else {
+            return warnings;
+        };
+        if let Err(error) = self.open_repaired(&mut warnings) {
+            warnings.push(error.to_string());
+        }
+        warnings.retain(|warning| *warning != refusal);
+        warnings
+    }
+
+    fn open_repaired(&mut self, warnings: &mut Vec<String>) -> Result<(), OpenError> {
+        let scratch = TempDir::with_prefix("swarm-db-")
+            .map_err(|error| StateDirError::io("write to", &std::env::temp_dir(), error))?;
+        let path = self.scratch.insert(scratch).path().join("repaired");
+        let (db, condition) = damaged::open(&self.dir, &path, &self.ring, warnings)?;
+        if condition == Condition::Incomplete {
+            warnings.push("the objects shown may be incomplete or outdated".to_owned());
+        }
+        self.stores.db = Ok(db);
+        Ok(())
     }
 
     pub fn report(&self) -> Report {

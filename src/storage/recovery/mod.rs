@@ -5,6 +5,7 @@
 //! durable end of the log), and verifies every unapplied entry before raft starts. A mismatch is
 //! reported with the file and index; it never causes a panic. [`salvage`] rebuilds what is left.
 
+pub(super) mod damaged;
 mod read_only;
 pub(crate) mod salvage;
 #[cfg(test)]
@@ -31,7 +32,7 @@ use super::log::{
 };
 use super::snapshot::{self, SnapshotError};
 use crate::storage::failure::FailureKind;
-use validate::{DiskState, RecoveryAction, validate};
+use validate::{DiskState, RecoveryAction, check_database_reaches_log, validate};
 
 pub(crate) use read_only::ReadOnlyStores;
 pub(crate) use read_only::missing_log_reason;
@@ -118,11 +119,18 @@ impl RaftStores {
         require_space(dir)?;
         prepare_raft_dir(dir)?;
         snapshot::install_at_startup(dir, ring, &options.db)?;
-        let db = open_db(dir, ring, &options.db)?;
-        let applied = applied_position(db.as_ref())?;
+        let applied = match active_database(dir)? {
+            Some(path) => Db::probe(&path, ring, &options.db)?,
+            None => LogPosition::default(),
+        };
         prepare_log_files(dir, applied.index)?;
         let (mut log, watermark) = open_log(dir, ring, options, applied)?;
-        let db = match db {
+        // A refusal for lost writes comes before RocksDB can delete the files that hold them.
+        if dir.raft_active().exists() {
+            check_database_reaches_log(applied, log.last_compacted())
+                .map_err(|rejection| validation_error(dir, rejection))?;
+        }
+        let db = match open_db(dir, ring, &options.db)? {
             Some(db) => db,
             // The watermark is created after the database, so it proves that a database existed.
             // That database's files must not be overwritten.

@@ -73,7 +73,7 @@ impl ReadOnlyStores {
     }
 }
 
-pub(super) fn open_db(
+fn open_db(
     dir: &StateDir,
     ring: &DekRing,
     options: &RaftStoreOptions,

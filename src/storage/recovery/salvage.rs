@@ -1,9 +1,13 @@
 //! Rebuilding raft data from the readable parts of a corrupt copy.
 //!
-//! The source is only read. Its readable objects are loaded into a new database, and the readable
-//! entries after them are replayed. The result may lack acknowledged writes and votes, so it is
-//! marked as restored: it can start a new epoch, but never resume as a member.
+//! The source is only read. Its readable objects are loaded into a new database, which rebuilds the
+//! indexes, and the readable entries after them are replayed. A log entry holds whole objects, so
+//! even the applied entries make up for damage to the database.
+//!
+//! The result may lack acknowledged writes and votes, so it is marked as restored: it can start a
+//! new epoch, but never resume as a member.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, OpenOptions};
 use std::path::Path;
 use std::sync::Arc;
@@ -11,33 +15,56 @@ use std::{fmt, io};
 
 use prost::Message as _;
 use prost::bytes::Bytes;
+use raft::eraftpb::EntryType;
 
-use super::read_only;
+use super::damaged::{self, Condition};
 use super::{OpenError, RaftStoreOptions, RaftStores};
 use crate::api::admin::Epoch;
-use crate::api::types::{Node, NodeRole};
+use crate::api::naming::lower;
+use crate::api::types::{Annotations, Extension, Node, NodeRole};
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::db::{Db, View, meta};
+use crate::storage::db::{ColumnFamily, Db, DbError, DbOptions, View, meta};
 use crate::storage::dir::files::{if_exists, remove_directory};
 use crate::storage::dir::quarantine::copy_files;
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::failure::FailureKind;
 use crate::storage::log::scan::{self, Corruption};
 use crate::storage::log::{Identity, LogError, LogOptions, LogPosition, Overlay, RaftLog};
 use crate::storage::snapshot::load_objects;
+use crate::storage::store::proposal;
 use crate::storage::tables::counts::TableCounts;
-use crate::storage::tables::rows;
-use crate::storage::{Action, Store, StoreError, Table};
+use crate::storage::tables::{keys, records, rows};
+use crate::storage::{Action, AnyObject, Store, StoreError, Table};
 
 /// The most times that the log is cut short in search of a prefix that opens.
 const TRUNCATIONS_MAX: usize = 1000;
 /// The size above which loaded objects are written.
 const BATCH_BYTES: usize = 1 << 20;
+/// The most objects that one line of the report names.
+const NAMES_MAX: usize = 1000;
 
 /// The findings of a salvage.
 #[derive(Debug, Default)]
 pub struct Report {
     faults: Vec<String>,
     losses: Vec<String>,
+    /// Possible losses, which only the operator can confirm.
+    doubts: Vec<String>,
+}
+
+impl Report {
+    /// Adds a doubt about the named objects, if there are any.
+    fn doubt_objects(&mut self, table: Table, doubt: &str, mut names: Vec<String>) {
+        if names.len() > NAMES_MAX {
+            let more = format!("and {} more", names.len() - NAMES_MAX);
+            names.splice(NAMES_MAX.., [more]);
+        }
+        if !names.is_empty() {
+            let (table, names) = (table.name(), names.join(", "));
+            self.doubts
+                .push(format!("{table} objects that {doubt}: {names}"));
+        }
+    }
 }
 
 impl fmt::Display for Report {
@@ -45,12 +72,16 @@ impl fmt::Display for Report {
         for fault in &self.faults {
             writeln!(f, "Found: {fault}")?;
         }
-        if self.losses.is_empty() {
+        for loss in &self.losses {
+            writeln!(f, "Lost: {loss}")?;
+        }
+        for doubt in &self.doubts {
+            writeln!(f, "Check: {doubt}")?;
+        }
+        if self.losses.is_empty() && self.doubts.is_empty() {
             writeln!(f, "Nothing is known to be lost.")?;
         }
-        self.losses
-            .iter()
-            .try_for_each(|loss| writeln!(f, "Lost: {loss}"))
+        Ok(())
     }
 }
 
@@ -62,12 +93,13 @@ pub(crate) enum SalvageError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
+    Db(#[from] DbError),
+    #[error(transparent)]
     Log(#[from] LogError),
     #[error("cannot replay the raft log: {0}")]
     Replay(String),
     #[error(
-        "the cluster's keys or this node's record are lost ({}); restore a backup with `swarm-db \
-         restore`",
+        "the cluster's keys are lost ({}); restore a backup with `swarm-db restore`",
         .0.faults.join("; ")
     )]
     Unusable(Report),
@@ -85,12 +117,18 @@ pub(crate) fn salvage(
     replay: impl FnOnce(&RaftLog<Overlay>, &Store, u64) -> Result<u64, String>,
 ) -> Result<Report, SalvageError> {
     let mut report = Report::default();
-    let old_db = read_only::open_db(source, ring, &RaftStoreOptions::default());
-    let old_db = old_db.and_then(|db| Ok((db.applied()?, db)));
-    let old_db = old_db.inspect_err(|error| report.faults.push(error.to_string()));
-    let applied = old_db.as_ref().map_or(LogPosition::default(), |db| db.0);
-    let scratch = target.path().join("log");
-    let old_log = open_log_prefix(source, &scratch, ring, applied, &mut report);
+    let scratch = target.path().join("scratch");
+    let opened = damaged::open(source, &scratch.join("db"), ring, &mut report.faults);
+    let (old_db, condition) = match opened {
+        Err(error) if error.kind() == FailureKind::Corruption => {
+            report.faults.push(error.to_string());
+            let empty = Db::create(&scratch.join("empty"), ring, &DbOptions::default())?;
+            (Arc::new(empty), Condition::Incomplete)
+        }
+        opened => opened?,
+    };
+    let applied = old_db.applied()?;
+    let old_log = open_log_prefix(source, &scratch.join("log"), ring, applied, &mut report);
     let old_log = old_log.inspect_err(|error| report.faults.push(error.to_string()));
 
     let RaftStores { db, mut log, .. } =
@@ -100,14 +138,27 @@ pub(crate) fn salvage(
         log.term(applied.index)
             .is_ok_and(|term| term != applied.term)
     };
-    // A log that was never compacted makes up for any damage to the database.
-    let is_log_complete =
-        |log: &RaftLog<Overlay>| !is_foreign(log) && readable_end(log, 0) >= applied.index;
-    if let Ok((_, old_db)) = &old_db
-        && !old_log.as_ref().is_ok_and(is_log_complete)
-    {
-        copy_objects(&old_db.view(), &db, applied, &mut report)?;
+    let whole_log = old_log.as_ref().ok().filter(|log| {
+        let start = log.last_compacted().index;
+        !is_foreign(log) && readable_end(log, start) >= applied.index.max(start + 1)
+    });
+    match whole_log {
+        // A log that was never compacted makes up for any damage to the database.
+        Some(log) if log.last_compacted().index == 0 => {}
+        Some(log)
+            if condition == Condition::Incomplete
+                || (condition == Condition::Repaired
+                    && applied.index < log.last_compacted().index) =>
+        {
+            rewrite_from_log(&old_db, log, &mut report)?;
+            copy_objects(&old_db.view(), &db, log.first_index(), &mut report)?;
+        }
+        None if condition == Condition::Incomplete => {
+            copy_objects(&old_db.view(), &db, u64::MAX, &mut report)?;
+        }
+        _ => copy_objects(&old_db.view(), &db, 0, &mut report)?,
     }
+    drop(old_db);
     let store = Store::open(db.clone())?;
     let watermark = super::read_watermark(source).unwrap_or_default();
     let mut last = watermark.last.index;
@@ -137,12 +188,13 @@ pub(crate) fn salvage(
             .losses
             .push(format!("{count} writes that depend on lost objects"));
     }
-    if store.len(Table::Cluster) == 0 || !keep_manager_role(&store, &identity.node_id)? {
+    if store.len(Table::Cluster) == 0 {
         return Err(SalvageError::Unusable(report));
     }
+    keep_manager_role(&store, &identity.node_id, &mut report)?;
     store.sync()?;
     store.close();
-    let at = db.applied().map_err(OpenError::from)?;
+    let at = db.applied()?;
     log.claim_restored(identity, at, at.term, "salvaged data")?;
     log.set_epoch(&epoch)?;
     log.close()?;
@@ -210,30 +262,83 @@ fn readable_end(log: &RaftLog<Overlay>, after: u64) -> u64 {
     }
 }
 
-/// Loads the readable objects of `view`, which is at entry `applied`, into the empty database `db`.
+/// Writes the objects of all readable entries over the rows of the repaired copy `db`. Unlike a
+/// replay, this needs no earlier version of an object.
+fn rewrite_from_log(
+    db: &Arc<Db>,
+    log: &RaftLog<Overlay>,
+    report: &mut Report,
+) -> Result<(), SalvageError> {
+    let applied = db.applied()?.index;
+    let start = log.last_compacted().index;
+    let discarded = records::read_discarded_indexes(&db.view())?.0;
+    let mut counts: TableCounts = db.record(meta::COUNTS)?.unwrap_or_default();
+    if applied < start {
+        let first = applied + 1;
+        let doubt = format!("the writes in log entries {first} to {start} may be lost");
+        report.doubts.push(doubt);
+        counts = TableCounts::default();
+    }
+    for (index, entry) in log.read_each(start + 1..=readable_end(log, start)) {
+        let entry = entry?;
+        let mut actions = Vec::new();
+        if entry.entry_type == EntryType::EntryNormal && !discarded.contains(&index) {
+            actions = proposal::decode(entry.data).unwrap_or_default().actions;
+        }
+        let mut changes = db.changes();
+        for (action, (table, payload)) in actions
+            .into_iter()
+            .filter_map(|raw| raw.action.zip(raw.target))
+        {
+            let Ok(object) = AnyObject::decode(table, &payload) else {
+                continue;
+            };
+            let key = keys::row(table, object.id());
+            if action == Action::Remove {
+                changes.delete(rows::family_of(table), &key);
+                records::put_names(&mut changes, &records::names_key(&object), &[])?;
+            } else {
+                rows::put(&mut changes, &key, index, &payload)?;
+            }
+            let count = counts.of_mut(table);
+            match action {
+                Action::Create if index > applied => *count += 1,
+                Action::Remove if index > applied => *count = count.saturating_sub(1),
+                _ => {}
+            }
+        }
+        changes.put_record(meta::COUNTS, &counts)?;
+        changes.put_record(
+            meta::APPLIED,
+            &LogPosition {
+                index,
+                term: entry.term,
+            },
+        )?;
+        changes.commit()?;
+    }
+    Ok(())
+}
+
+/// Loads the readable objects of `view` into the empty database `db`. Only rows that were written
+/// by entry `current_from` or later are known to be current.
 fn copy_objects(
     view: &View,
     db: &Arc<Db>,
-    applied: LogPosition,
+    current_from: u64,
     report: &mut Report,
 ) -> Result<(), StoreError> {
-    let faults = [
-        view.db().verify_tables().err(),
-        view.db().check_batches().err(),
-    ];
-    report
-        .faults
-        .extend(faults.into_iter().flatten().map(|error| error.to_string()));
-    let counts = view.record::<TableCounts>(meta::COUNTS).ok().flatten();
+    let counts: TableCounts = view.record(meta::COUNTS)?.unwrap_or_default();
     let store = Store::open(db.clone())?;
     for table in Table::ALL {
-        copy_table(view, table, &store, applied.term)?;
-        let stored = counts.as_ref().map_or(0, |counts| counts.of(table));
+        copy_table(view, table, &store)?;
+        let stored = counts.of(table);
         if let lost @ 1.. = stored.saturating_sub(store.len(table)) {
             report
                 .losses
                 .push(format!("{lost} of {stored} {} objects", table.name()));
         }
+        report_doubts(view, table, current_from, report)?;
     }
     store.close();
     let mut changes = db.changes();
@@ -242,33 +347,166 @@ fn copy_objects(
         &mut changes,
         &rows::read_membership(view).unwrap_or_default(),
     )?;
-    changes.put_record(meta::APPLIED, &applied)?;
+    changes.delete(ColumnFamily::Meta, meta::DISCARDED);
+    changes.put_record(meta::APPLIED, &view.db().applied()?)?;
     Ok(changes.commit_synced()?)
 }
 
-fn copy_table(view: &View, table: Table, store: &Store, term: u64) -> Result<(), StoreError> {
-    let (mut batch, mut bytes) = (Vec::<(Table, Bytes)>::new(), 0);
-    view.each_readable::<StoreError>(rows::family_of(table), &[table as u8], |row| {
+/// Calls `visit` with each readable row of a table, and its object.
+fn each_object(
+    view: &View,
+    table: Table,
+    mut visit: impl FnMut(rows::DecryptedRow, AnyObject) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    view.each_readable(rows::family_of(table), &[table as u8], |row| {
         if let Ok((key, sealed)) = row
             && let Ok(row) = rows::open(view.db(), key, sealed)
+            && let Ok(object) = row.decode(key)
         {
+            visit(row, object)?;
+        }
+        Ok(())
+    })
+}
+
+/// Returns the name of an object, if no other may have it.
+fn unique_name(object: &AnyObject) -> Option<String> {
+    let is_unique = object.table().has_unique_names() && !object.is_history();
+    let name = object.name().filter(|_| is_unique)?;
+    Some(lower(&name).to_string())
+}
+
+fn copy_table(view: &View, table: Table, store: &Store) -> Result<(), StoreError> {
+    // A deleted object that has returned must not take the name of a later one.
+    let mut latest_by_name = HashMap::<String, u64>::new();
+    let mut kinds = BTreeSet::new();
+    each_object(view, table, |row, object| {
+        if let Some(name) = unique_name(&object) {
+            let latest = latest_by_name.entry(name).or_default();
+            *latest = row.index.max(*latest);
+        }
+        // The history cannot be searched without the salt in its own extension.
+        if !object.is_history() {
+            kinds.extend(object.kind().map(str::to_owned));
+        }
+        Ok(())
+    })?;
+    restore_extensions(view, store, kinds)?;
+
+    let (mut batch, mut bytes) = (Vec::<(Table, Bytes)>::new(), 0);
+    each_object(view, table, |row, object| {
+        let latest = unique_name(&object).and_then(|name| latest_by_name.get(&name));
+        if latest.is_none_or(|latest| *latest == row.index) {
             bytes += row.payload.len();
             batch.push((table, row.payload.into()));
         }
         if bytes > BATCH_BYTES {
-            load_objects(store, Action::Create, term, &std::mem::take(&mut batch))?;
+            create_objects(store, table, &std::mem::take(&mut batch))?;
             bytes = 0;
         }
         Ok(())
     })?;
-    load_objects(store, Action::Create, term, &batch)
+    create_objects(store, table, &batch)
+}
+
+/// Creates the lost extensions among `kinds`, without which the store takes no such resources.
+fn restore_extensions(
+    view: &View,
+    store: &Store,
+    mut kinds: BTreeSet<String>,
+) -> Result<(), StoreError> {
+    each_object(view, Table::Extension, |_, extension| {
+        kinds.remove(&*extension.name().unwrap_or_default());
+        Ok(())
+    })?;
+    let extensions = kinds.into_iter().map(|name| {
+        let extension = Extension {
+            id: name.clone(),
+            annotations: Some(Annotations {
+                name,
+                ..Annotations::default()
+            }),
+            ..Extension::default()
+        };
+        (Table::Extension, Bytes::from(extension.encode_to_vec()))
+    });
+    create_objects(store, Table::Extension, &Vec::from_iter(extensions))
+}
+
+/// Creates those of the objects that the store accepts.
+fn create_objects(
+    store: &Store,
+    table: Table,
+    objects: &[(Table, Bytes)],
+) -> Result<(), StoreError> {
+    // The position of the source replaces that of these entries.
+    let create = |objects| load_objects(store, Action::Create, 1, objects);
+    let before = store.len(table);
+    create(objects)?;
+    // The store discards a whole entry for one invalid object.
+    if store.len(table) == before {
+        objects.chunks(1).try_for_each(create)?;
+    }
+    Ok(())
+}
+
+/// Reports the rows from before entry `current_from`, and compares the rows with the name records.
+/// Those are in other files, so they reveal the creations and deletions that the rows have lost.
+fn report_doubts(
+    view: &View,
+    table: Table,
+    current_from: u64,
+    report: &mut Report,
+) -> Result<(), StoreError> {
+    let has_names = !matches!(table, Table::Task | Table::Resource);
+    let mut indexed = BTreeMap::new();
+    if has_names {
+        let read = records::each_name_record(view, table, |id, keys| {
+            let prefix = [table as u8, keys::Index::Name as u8];
+            let name = keys
+                .iter()
+                .find_map(|key| Some(keys::take_text(key.strip_prefix(&prefix)?)?.0));
+            indexed.insert(id.to_owned(), name.unwrap_or_else(|| id.to_owned()));
+        });
+        report
+            .faults
+            .extend(read.err().map(|error| error.to_string()));
+    }
+    let (mut unconfirmed, mut unindexed) = (0_u64, Vec::new());
+    each_object(view, table, |row, object| {
+        let is_indexed = indexed.remove(object.id()).is_some();
+        if row.index < current_from {
+            unconfirmed += 1;
+            if has_names && !is_indexed {
+                let name = object.name().unwrap_or_default();
+                unindexed.push(format!("{} ({})", name.escape_debug(), object.id()));
+            }
+        }
+        Ok(())
+    })?;
+    let missing = indexed.values().map(|name| name.escape_debug().to_string());
+    report.doubt_objects(
+        table,
+        "are lost, unless they had been deleted",
+        missing.collect(),
+    );
+    report.doubt_objects(table, "may have been deleted, and have returned", unindexed);
+    if unconfirmed > 0 {
+        report.doubts.push(format!(
+            "{unconfirmed} {} objects are older than the raft log, and may be outdated or have been \
+             deleted",
+            table.name()
+        ));
+    }
+    Ok(())
 }
 
 /// Undoes a demotion of the node, which would stop the only manager of the recovered cluster.
-/// Returns false if there is no such node.
-fn keep_manager_role(store: &Store, node_id: &str) -> Result<bool, StoreError> {
+fn keep_manager_role(store: &Store, node_id: &str, report: &mut Report) -> Result<(), StoreError> {
     let Some(stored) = store.view(|view| view.get::<Node>(node_id))? else {
-        return Ok(false);
+        let loss = "this node's record, which the manager creates again without its labels";
+        report.losses.push(loss.to_owned());
+        return Ok(());
     };
     let mut node = Node::clone(&stored);
     node.set_role(NodeRole::Manager);
@@ -278,5 +516,5 @@ fn keep_manager_role(store: &Store, node_id: &str) -> Result<bool, StoreError> {
         let update = [(Table::Node, node.encode_to_vec().into())];
         load_objects(store, Action::Update, store.db().applied()?.term, &update)?;
     }
-    Ok(true)
+    Ok(())
 }

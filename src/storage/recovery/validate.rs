@@ -105,13 +105,24 @@ pub enum ValidationError {
     UnsupportedVersion { found: u32, supported: u32 },
 }
 
+/// Fails if the database lacks entries that the log no longer holds.
+pub(crate) fn check_database_reaches_log(
+    applied: LogPosition,
+    truncated: LogPosition,
+) -> Result<(), ValidationError> {
+    if applied.index < truncated.index {
+        return Err(ValidationError::DatabaseBehind {
+            applied: applied.index,
+            truncated: truncated.index,
+        });
+    }
+    Ok(())
+}
+
 /// Chooses the startup action.
 pub(crate) fn validate(disk: &DiskState) -> RecoveryAction {
-    if disk.applied.index < disk.truncated.index {
-        return RecoveryAction::Refuse(ValidationError::DatabaseBehind {
-            applied: disk.applied.index,
-            truncated: disk.truncated.index,
-        });
+    if let Err(rejection) = check_database_reaches_log(disk.applied, disk.truncated) {
+        return RecoveryAction::Refuse(rejection);
     }
     if disk.installing == Some(disk.applied) && disk.truncated != disk.applied {
         return RecoveryAction::FinishInstall { at: disk.applied };

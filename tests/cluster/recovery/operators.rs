@@ -17,6 +17,9 @@ use crate::recovery::mistakes::{
     wait_config, wait_status,
 };
 use swarm_manager::api::types::CreateConfigRequest;
+use swarm_manager::identity::NodeKey;
+use swarm_manager::storage::RaftStores;
+use swarm_manager::storage::dir::state_dir::StateDir;
 
 const FIRST_LOG_FILE: &str = "raft/log/0000000000000001.raftlog";
 
@@ -273,6 +276,48 @@ async fn salvage_says_what_is_lost_and_keeps_the_original() {
     assert!(lost < 35, "{report}");
     node.start_and_wait_ready();
     assert_eq!(config_count(&node).await, 35 - lost);
+    let joiner = join(&node, "manager");
+    wait_converged(&[node, joiner]);
+}
+
+/// The second half of the table file holds the node's own record, but not the cluster's keys.
+#[tokio::test(flavor = "multi_thread")]
+async fn manager_runs_again_after_its_only_table_of_objects_is_halved() {
+    let mut node = Swarmd::start(&[]);
+    node.compact_often().await;
+    for number in 0..5 {
+        create_large_config(&node, &format!("large-{number}"));
+    }
+    for number in 0..30 {
+        create_config(&node, &format!("small-{number}")).await;
+    }
+    node.stop();
+    // Opening the stores moves the WAL into table files, and writes no object.
+    {
+        let dir = StateDir::open(node.state_dir()).unwrap();
+        let ring = NodeKey::read(&dir, &[]).unwrap().ring().unwrap();
+        RaftStores::open(&dir, &ring, &Default::default()).unwrap();
+    }
+    let files = read_files(&node.state_dir().join("raft/db/1"));
+    let (table, content) = files
+        .iter()
+        .max_by_key(|(_, content)| content.len())
+        .unwrap();
+    std::fs::write(table, &content[..content.len() / 2]).unwrap();
+
+    let refusal = node.start_expecting_failure();
+    let shown = output_text(&swarm_db("inspect", &[&node.state_dir()]));
+    assert_contains(&shown, &format!("{} is damaged", table.display()));
+    assert_contains(&shown, "large-");
+    let report = follow(&node, &refusal, "swarm-db salvage");
+    assert_contains(&report, "this node's record");
+    set_flags(&mut node, &[FORCE]);
+    node.start_and_wait_ready();
+    create_config(&node, "after").await;
+    let configs = node.ctl(&["config", "ls"]);
+    for name in (0..5).map(|number| format!("large-{number}")) {
+        assert_ne!(configs.contains(&name), report.contains(&name), "{report}");
+    }
     let joiner = join(&node, "manager");
     wait_converged(&[node, joiner]);
 }

@@ -27,7 +27,8 @@ pub struct Args {
 /// Prints the report. Succeeds if a manager can start from the directory.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
-    let inspection = Directory::open(&args.read.dir, &keys)?;
+    let mut inspection = Directory::open(&args.read.dir, &keys)?;
+    let damage = inspection.inspection.read_past_damage();
     let mut report = inspection.report();
     if let Some(docker) = &inspection.docker {
         describe_docker_source(&mut report, &args.read.dir, &docker.summary);
@@ -38,7 +39,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         report.startup.text = error_chain(&error);
     }
     inspection.warn_if_incomplete();
-    for warning in inspection.warnings() {
+    for warning in damage.into_iter().chain(inspection.warnings()) {
         report.startup.text += &format!("; warning: {warning}");
     }
     let limit = match args.limit {

@@ -3,6 +3,7 @@
 mod corruption;
 mod database;
 mod power;
+mod salvaging;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

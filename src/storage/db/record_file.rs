@@ -1,4 +1,4 @@
-//! A verifier for RocksDB's log format, used by WALs and the manifest.
+//! A verifier and a writer for RocksDB's log format, used by WALs and the manifest.
 //!
 //! RocksDB has no call to verify these files, and treats a corrupt record as their end; this parser
 //! searches past it. A file consists of 32 KiB blocks, and a record never spans two. With sizes in
@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
@@ -28,6 +28,45 @@ pub(crate) struct RecordReport {
     pub torn_tail: Option<u64>,
 }
 
+/// Returns the manifest that the file `CURRENT` of a database names.
+pub(crate) fn current_manifest(database: &Path) -> io::Result<PathBuf> {
+    let text = std::fs::read_to_string(database.join("CURRENT"))?;
+    let digits = text
+        .strip_prefix("MANIFEST-")
+        .and_then(|rest| rest.strip_suffix('\n'));
+    if digits.is_none_or(|digits| digits.parse::<u64>().is_err()) {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "invalid manifest name",
+        ));
+    }
+    Ok(database.join(text.trim_end()))
+}
+
+/// Appends one write to the content of a file.
+pub(super) fn append(file: &mut Vec<u8>, mut write: &[u8]) {
+    let mut is_first = true;
+    while !write.is_empty() {
+        let Some(room) = (BLOCK_BYTES - file.len() % BLOCK_BYTES).checked_sub(HEADER_BYTES) else {
+            file.resize(file.len().next_multiple_of(BLOCK_BYTES), 0);
+            continue;
+        };
+        let (data, rest) = write.split_at(room.min(write.len()));
+        let kind = match (is_first, rest.is_empty()) {
+            (true, true) => 1,
+            (true, false) => 2,
+            (false, false) => 3,
+            (false, true) => 4,
+        };
+        file.extend(checksum(kind, data).to_le_bytes());
+        file.extend((data.len() as u16).to_le_bytes());
+        file.push(kind);
+        file.extend(data);
+        write = rest;
+        is_first = false;
+    }
+}
+
 /// Verifies a file one block at a time.
 pub(crate) fn verify(path: &Path) -> io::Result<RecordReport> {
     let mut file = File::open(path)?;
@@ -47,6 +86,10 @@ pub(crate) fn verify(path: &Path) -> io::Result<RecordReport> {
 }
 
 impl RecordReport {
+    pub(super) fn is_intact(&self) -> bool {
+        self.corruptions.is_empty() && self.torn_tail.is_none()
+    }
+
     fn verify_block(&mut self, block: &[u8]) {
         let mut offset = 0;
         while offset + HEADER_BYTES <= block.len() {
@@ -80,8 +123,11 @@ fn intact_record_len(bytes: &[u8]) -> Option<usize> {
     let [c0, c1, c2, c3, low, high, kind] = *header;
     let length = usize::from(u16::from_le_bytes([low, high]));
     let data = rest.get(..length).filter(|_| TYPES.contains(&kind))?;
+    (u32::from_le_bytes([c0, c1, c2, c3]) == checksum(kind, data)).then_some(HEADER_BYTES + length)
+}
+
+fn checksum(kind: u8, data: &[u8]) -> u32 {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), data);
     // RocksDB masks the CRC, which keeps checksums over embedded CRCs strong.
-    let masked = crc.rotate_right(15).wrapping_add(0xa282_ead8);
-    (u32::from_le_bytes([c0, c1, c2, c3]) == masked).then_some(HEADER_BYTES + length)
+    crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }

@@ -5,8 +5,6 @@
 //! records after a corrupt one. It continues past errors, modifies nothing and holds at most one
 //! raft log file in memory. [`super::check`] compares indexes with objects.
 
-mod record_file;
-
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +12,9 @@ use std::{fs, io};
 
 use serde::Serialize;
 
-use crate::storage::db::{ColumnFamily, Db, DbError, TableFile, View, meta, table_file};
+use crate::storage::db::{
+    ColumnFamily, Db, DbError, TableFile, View, meta, record_file, table_file,
+};
 use crate::storage::dir::files::{children, total_file_bytes};
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::log::{LogPosition, WatermarkFile, scan};
@@ -301,23 +301,13 @@ fn verify_wals(
 
 /// Verifies RocksDB's current manifest. A torn tail is a fault here, because it loses SST files.
 fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
-    let current = path.join("CURRENT");
-    let name = match fs::read_to_string(&current) {
-        Ok(name) => name,
+    let manifest = match record_file::current_manifest(path) {
+        Ok(manifest) => manifest,
         Err(error) => {
-            report.add_fault(Part::Manifest, &current, None, error);
+            report.add_fault(Part::Manifest, &path.join("CURRENT"), None, error);
             return Ok(());
         }
     };
-    let name = name.trim_end();
-    let is_valid_name = name.strip_prefix("MANIFEST-").is_some_and(|digits| {
-        !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
-    });
-    if !is_valid_name {
-        report.add_fault(Part::Manifest, &current, Some(0), "invalid manifest name");
-        return Ok(());
-    }
-    let manifest = path.join(name);
     match record_file::verify(&manifest) {
         Ok(findings) => {
             report.add_part(Part::Manifest, findings.records, findings.bytes);
