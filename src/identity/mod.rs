@@ -38,6 +38,7 @@ pub use clock::Clock;
 pub use enroll::token::JoinToken;
 pub use keys::ca_key::CaPassphrases;
 pub use keys::dek::{Dek, DekHeaders};
+pub use keys::handover::KeyHandover;
 pub use keys::key_file::{CertAndKey, Kek, KeyFile, ParsedKeyFile};
 pub use keys::node_key::NodeKey;
 pub use keys::unlock_key::UnlockKey;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::agent::exec::Executor;
 use crate::api::network::NetworkConfig;
 use crate::api::types::node_spec::Availability;
-use crate::identity::{CaPassphrases, UnlockKey};
+use crate::identity::{CaPassphrases, KeyHandover, UnlockKey};
 use crate::services::admin::backups::BackupOptions;
 
 /// The configuration of a node.
@@ -61,6 +61,8 @@ pub struct NodeKeys {
     pub autolock: bool,
     /// The key that decrypts the TLS key and data key of a manager with autolock.
     pub unlock_key: Option<UnlockKey>,
+    /// Passes the unlock key to the next process, if a service manager runs this one.
+    pub handover: Option<Arc<KeyHandover>>,
     /// The passphrases of the root CA key in the cluster object.
     pub ca_passphrases: Arc<CaPassphrases>,
 }

@@ -51,14 +51,23 @@ pub(super) fn is_locked(dir: &StateDir) -> bool {
     find_kek(dir.path(), &[]).is_err()
 }
 
-/// Sets the unlock key in `config`. Calls `provide` only for a locked node or a new cluster with
-/// autolock. Fails if keys are provided and none unlocks the node.
+/// Sets the unlock key in `config`. Calls `provide` only for a locked node whose previous process
+/// has not handed over the key, or a new cluster with autolock.
+/// Fails if keys are provided and none unlocks the node.
 pub(super) fn resolve_key(
     config: &mut NodeConfig,
     dir: &StateDir,
     provide: impl FnOnce() -> anyhow::Result<Vec<UnlockKey>>,
 ) -> Result<(), NodeError> {
-    if is_locked(dir) {
+    let handed_over = config
+        .keys
+        .handover
+        .as_ref()
+        .map(|handover| handover.keys());
+    if let Some(key) = handed_over.and_then(|keys| select_key(dir.path(), &keys).ok()) {
+        tracing::info!("unlocked by the previous process");
+        config.keys.unlock_key = Some(key);
+    } else if is_locked(dir) {
         let keys = provide().map_err(NodeError::UnlockKey)?;
         if !keys.is_empty() {
             config.keys.unlock_key = Some(select_key(dir.path(), &keys)?);

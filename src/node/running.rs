@@ -64,6 +64,9 @@ impl Node {
         if is_new_identity {
             Marker::JoinPending.clear(&state_dir)?;
         }
+        if let Some(handover) = &config.keys.handover {
+            handover.follow(security.key_file());
+        }
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new_identity, request)?;
 

@@ -240,6 +240,38 @@ outages() {
     prints 1/1 docker -H "$(socket_of web)" service ls
 }
 
+autolock() {
+    install
+    swarmd-pair enable >/dev/null
+    docker swarm init --autolock >/dev/null
+    create web
+    container=$(docker ps -q)
+
+    step "a restart, a crash and an upgrade need no unlock, also after a rotation"
+    for command in "systemctl restart swarmd" "systemctl kill --signal=KILL swarmd" install; do
+        key=$(docker swarm unlock-key -q --rotate)
+        manager=$(property swarmd MainPID)
+        $command
+        prints "" fails kill -0 "$manager"
+        prints 1/1 docker service ls
+    done
+    [ "$(docker ps -q)" = "$container" ]
+    fails grep -rsF -D skip "$key" /run/{systemd,swarmd} /var/{log,lib/swarmd} /etc /tmp \
+        "/proc/$(property swarmd MainPID)"/{environ,cmdline} | fails grep .
+
+    step "a stop locks, and an upgrade then says so"
+    systemctl stop swarmd
+    systemctl start swarmd
+    says Locked property swarmd StatusText
+    says "swarmd is locked" install
+
+    step "an unlock does not wait for an Engine that waits for the manager"
+    systemctl --quiet stop docker
+    systemctl start --no-block docker
+    timeout 10 docker swarm unlock <<<"$key"
+    prints 1/1 docker service ls
+}
+
 advice() {
     install
     step "a metrics port that is taken stops init before anything changes"

@@ -88,7 +88,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             manager,
         }) => {
             start_logging(LogLevel::default(), /* json */ false)?;
-            let socket = settings::api_socket(listen.into(), None)?;
+            let mut socket = settings::api_socket(listen.into(), None)?;
+            socket.inherited = notify::Inherited::take()?.socket;
             // One thread is enough to copy bytes, and keeps the process small.
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -117,7 +118,12 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     if cli.check_config {
         return Ok(configs.map_or_else(usage_error, |_| ExitCode::SUCCESS));
     }
-    let (daemon, config) = configs?;
+    let (mut daemon, mut config) = configs?;
+    let inherited = notify::Inherited::take()?;
+    if let Some(first) = daemon.api_sockets.first_mut() {
+        first.inherited = inherited.socket;
+    }
+    config.keys.handover = notify::key_handover(inherited.key_memory).map(Into::into);
     build_runtime()?.block_on(run_node(daemon, config, request, cli.keys))
 }
 

@@ -18,7 +18,7 @@ use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Builds the configuration of the daemon and its node, without opening the state directory or any
-/// socket. See [`api_socket`] for when this may be called.
+/// socket.
 pub fn load(
     flags: NodeFlags,
     backups: BackupFlags,
@@ -39,8 +39,7 @@ pub fn load(
     Ok((daemon, node))
 }
 
-/// Describes a Docker API socket. Must run before any thread is started, because taking the socket
-/// that systemd has passed in modifies the environment. Only the first call gets that socket.
+/// Describes a Docker API socket.
 pub fn api_socket(setting: ListenerSetting, group: Option<&str>) -> anyhow::Result<ApiSocket> {
     if let ListenAddress::Tcp(_, files) = &setting.address {
         files.check()?;
@@ -51,11 +50,10 @@ pub fn api_socket(setting: ListenerSetting, group: Option<&str>) -> anyhow::Resu
         None if rustix::process::geteuid().is_root() => group_id("docker").unwrap_or(own_group),
         None => own_group,
     };
-    let inherited = listenfd::ListenFd::from_env().take_unix_listener(0);
     Ok(ApiSocket {
         setting,
         group,
-        inherited: inherited.context("cannot use the inherited socket")?,
+        inherited: None,
     })
 }
 

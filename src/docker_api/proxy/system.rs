@@ -13,14 +13,33 @@ use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
 use crate::docker_api::routes::response::json;
-use crate::docker_api::{Error, Result};
+use crate::docker_api::{Error, NodeState, Result};
 
 /// Every CLI command starts with a ping, so a hung Engine must not block it for long.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// An Engine that starts serves nothing while it waits for its manager, which may be waiting for
+/// `docker swarm unlock`. That command sends two of these requests first.
+const LOCKED_TIMEOUT: Duration = Duration::from_millis(750);
+
+/// Awaits a call to the Engine, but only briefly while this node is locked.
+async fn ask_engine<T>(backends: &Backends, call: impl Future<Output = Result<T>>) -> Result<T> {
+    if !matches!(backends.api.state(), NodeState::Locked) {
+        return call.await;
+    }
+    let result = tokio::time::timeout(LOCKED_TIMEOUT, call).await;
+    result.map_err(|_| {
+        backends
+            .engine
+            .unreachable("it may be waiting for `docker swarm unlock`")
+    })?
+}
 
 pub(crate) async fn ping(backends: &Backends, request: Request) -> Result<Response> {
     let method = request.method().clone();
-    let forwarded = tokio::time::timeout(PING_TIMEOUT, backends.engine.forward(request));
+    let forwarded = tokio::time::timeout(
+        PING_TIMEOUT,
+        ask_engine(backends, backends.engine.forward(request)),
+    );
     let Ok(Ok(mut response)) = forwarded.await else {
         // A client keeps the version that it negotiates, so the Engine must accept it later.
         let mut response = backends.swarm_request(method, "/_ping").await?;
@@ -36,7 +55,7 @@ pub(crate) async fn ping(backends: &Backends, request: Request) -> Result<Respon
 }
 
 pub(crate) async fn version(backends: &Backends, uri: &str) -> Result<Response> {
-    let version = match backends.engine.get(uri).await {
+    let version = match ask_engine(backends, backends.engine.get(uri)).await {
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
             backends.swarm_get(uri).await?
         }
@@ -46,8 +65,10 @@ pub(crate) async fn version(backends: &Backends, uri: &str) -> Result<Response> 
 }
 
 pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
-    let (swarmd_info, engine_info) =
-        tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
+    let (swarmd_info, engine_info) = tokio::join!(
+        backends.swarm_get(uri),
+        ask_engine(backends, backends.engine.get(uri))
+    );
     let swarmd_info = swarmd_info?;
     let swarm = swarmd_info["Swarm"].clone();
     let (mut info, extra_warnings) = match engine_info {

@@ -718,6 +718,9 @@ impl Daemon {
 
     /// Answers a `leave`.
     fn finish_leave(&self, reply: Reply, result: anyhow::Result<()>) -> anyhow::Result<Phase> {
+        if let Some(handover) = &self.config.keys.handover {
+            handover.hold(&[]);
+        }
         let node_id = self.status.send_replace(LocalNode::default()).id;
         let outcome = result.as_ref().map(|()| Outcome {
             node_id,

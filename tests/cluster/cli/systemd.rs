@@ -1,14 +1,17 @@
 //! Integration with systemd: readiness notifications, socket activation and exit codes.
 //! `scripts/compat/systemd` runs the units under systemd itself.
 
-use std::io::{Read as _, Write as _};
+use std::io::{IoSliceMut, Read as _, Write as _};
+use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 
-use crate::harness::TIMEOUT;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+
 use crate::harness::members::{kill_together, start_managers, status};
 use crate::harness::pair::{api_socket, configure_wait_for_init};
 use crate::harness::swarmd::Swarmd;
+use crate::harness::{TIMEOUT, assert_contains};
 
 /// Starts a node and returns the text after `READY=1` in its first readiness notification.
 fn start_and_wait_notified(node: &mut Swarmd) -> String {
@@ -45,6 +48,68 @@ fn locked_manager_reports_readiness() {
     node.kill();
     assert!(start_and_wait_notified(&mut node).contains("swarmctl unlock"));
     assert_eq!(status(&node)["locked"], true);
+}
+
+#[test]
+fn stored_descriptor_unlocks_the_next_process() {
+    let mut node = Swarmd::prepare(&[]);
+    let path = node.dir.path().join("notify.sock");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    node.env
+        .push(("NOTIFY_SOCKET".into(), path.display().to_string()));
+    node.start_and_wait_ready();
+    crate::security::autolock::enable_autolock(std::slice::from_ref(&node));
+    let memory = loop {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+        let mut text = [0; 4096];
+        let data = &mut [IoSliceMut::new(&mut text)];
+        recvmsg(&socket, data, &mut ancillary, RecvFlags::empty()).unwrap();
+        if let Some(RecvAncillaryMessage::ScmRights(mut fds)) = ancillary.drain().next() {
+            break fds.next().unwrap();
+        }
+    };
+    drop(socket);
+    node.env.extend([
+        ("LISTEN_FDS".into(), "1".into()),
+        ("LISTEN_FDNAMES".into(), "unlock-key".into()),
+        ("LISTEN_FDS_FIRST_FD".into(), memory.as_raw_fd().to_string()),
+    ]);
+    for _ in 0..2 {
+        node.ctl(&["unlock-key", "--rotate"]);
+        node.kill();
+        node.start_and_wait_ready();
+    }
+
+    // A key that does not fit is no error.
+    node.kill();
+    rustix::io::pwrite(&memory, format!("{:512}", "SWMKEY-1-AAAA").as_bytes(), 0).unwrap();
+    node.spawn();
+    node.wait_line("node is locked");
+}
+
+#[test]
+fn locked_manager_answers_for_an_engine_that_waits_for_it() {
+    let mut node = Swarmd::start(&[]);
+    crate::security::autolock::enable_autolock(std::slice::from_ref(&node));
+    node.kill();
+    let engine = node.dir.path().join("engine.sock");
+    let _silent_engine = UnixListener::bind(&engine).unwrap();
+    configure_wait_for_init(&mut node);
+    node.flags
+        .push(format!("--pair-engine={}", engine.display()));
+    node.spawn();
+    node.wait_line("node is locked");
+    for (path, expected) in [
+        ("_ping", "Swarm: locked"),
+        ("info", "it may be waiting for"),
+    ] {
+        let mut client = UnixStream::connect(api_socket(&node)).unwrap();
+        write!(client, "GET /{path} HTTP/1.0\r\n\r\n").unwrap();
+        let response = std::io::read_to_string(client).unwrap();
+        assert_contains(&response, expected);
+    }
 }
 
 #[test]

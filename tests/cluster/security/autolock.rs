@@ -78,7 +78,7 @@ fn unlock(node: &Swarmd, text: &str) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_swarmctl"))
         .arg("--socket")
         .arg(node.socket())
-        .args(["unlock", "--unlock-key-file", "-"])
+        .arg("unlock")
         .env_remove("SWARM_UNLOCK_KEY")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -3,6 +3,8 @@
 //! These commands manage the two key encryption keys (KEKs): the unlock key, which with autolock
 //! protects each manager's keys on disk, and the optional passphrase of the root CA key.
 
+use std::io::IsTerminal as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -39,8 +41,12 @@ pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<
     if !status.locked {
         bail!("this manager is not locked; it needs no unlock key");
     }
+    let mut keys = args.read()?;
+    if keys.is_empty() && !std::io::stdin().is_terminal() {
+        keys = swarm_manager::cli::unlock::read(Path::new("-"))?;
+    }
     let mut unlock_key = String::new();
-    for key in args.read()? {
+    for key in keys {
         unlock_key.push_str(&key.text());
         unlock_key.push('\n');
     }
