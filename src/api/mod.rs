@@ -30,6 +30,7 @@ pub mod list;
 pub mod naming;
 pub mod network;
 pub mod pair;
+pub(crate) mod presence;
 pub mod roles;
 pub mod task;
 pub mod template;

@@ -25,6 +25,7 @@ use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
+use crate::api::presence;
 use crate::api::task::{is_completed_job_task, is_runnable, is_terminal};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
@@ -169,14 +170,15 @@ impl AssignmentSet {
             previous => (MessageType::Incremental, previous.to_string()),
         };
         self.sequence += 1;
+        let pending = std::mem::take(&mut self.pending).into_iter();
+        let changes = pending.map(|(key, pending)| to_wire_change(key, pending));
+        let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
+        changes.iter_mut().for_each(presence::fill_assignment);
         Ok(AssignmentsMessage {
             r#type: kind as i32,
             applies_to,
             results_in: self.sequence.to_string(),
-            changes: std::mem::take(&mut self.pending)
-                .into_iter()
-                .map(|(key, pending)| to_wire_change(key, pending))
-                .collect::<Result<_, _>>()?,
+            changes,
         })
     }
 

@@ -23,6 +23,7 @@ use super::registry::duplicate_node::MESSAGE_DUPLICATE;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
 use super::settings::{AGENT_TIMEOUT, QUEUE_AGE_MAX, RECONNECT_TIME};
 use super::writes::{NodeUpdate, updated_node};
+use crate::api::presence;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, SessionMessage, WeightedPeer};
 use crate::identity::Caller;
@@ -127,9 +128,11 @@ impl SessionStream {
         if let Some(path) = LocalPath::of(&self.node) {
             path.apply(&mut managers);
         }
+        let mut node = Node::clone(&self.node);
+        presence::fill_node(&mut node);
         SessionMessage {
             session_id: self.session_id.clone(),
-            node: Some(Node::clone(&self.node)),
+            node: Some(node),
             managers,
             network_bootstrap_keys: self.cluster.network_keys.clone(),
             root_ca: self.cluster.root_ca.clone(),

@@ -15,6 +15,7 @@ use super::error::DispatcherError;
 use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::settings::ASSIGNMENT_EVENTS_MAX;
+use crate::api::presence;
 use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
@@ -66,9 +67,9 @@ impl TaskStream {
             .iter()
             .map(|task| (task.id.clone(), fingerprint(&task.encode_to_vec())))
             .collect();
-        Ok(TasksMessage {
-            tasks: tasks.into_iter().map(Arc::unwrap_or_clone).collect(),
-        })
+        let mut tasks = Vec::from_iter(tasks.into_iter().map(Arc::unwrap_or_clone));
+        tasks.iter_mut().for_each(presence::fill_task);
+        Ok(TasksMessage { tasks })
     }
 
     async fn send_updates(
