@@ -225,8 +225,14 @@ outages() {
     systemctl start swarmd
     restarts install
 
+    step "a restart of the proxy"
+    proxy=$(pgrep --parent "$(property swarmd-proxy MainPID)")
+    systemctl restart swarmd-proxy
+    says 1/1 docker -H "$mounted" service ls
+
     step "exec, logs -f, build and ps were not affected"
     finish_streams
+    prints "" fails kill -0 "$proxy"
 
     step "a task with a dead socket is replaced if its policy allows, and otherwise reported"
     create once --restart-condition none "${mount_socket[@]}"

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 pub use setting::{ListenAddress, ListenerSetting};
 pub use tls::TlsFiles;
@@ -40,6 +43,20 @@ const MAX_BUFFER_BYTES: usize = 1 << 20;
 /// connections are not affected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Time for which a listener that has stopped accepting serves the requests in progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+/// Time for a client that has just connected to a draining listener to send its request.
+const DRAIN_DELAY: Duration = Duration::from_secs(1);
+
+/// The routes of a listener, and the state that its connections share.
+#[derive(Clone, Default)]
+struct Server {
+    router: Router,
+    /// Closes each connection after its current request.
+    draining: CancellationToken,
+    /// Runs the upgraded connections. Handlers find it in the extensions of a request.
+    tunnels: TaskTracker,
+}
 
 /// A listening socket. Its file is never removed: if a container mounts the path while it is
 /// missing, the Engine creates a directory there.
@@ -80,11 +97,52 @@ impl Listener {
 
     /// Serves HTTP/1.1 until the future is dropped. `name` is the listener's name in the history.
     pub(crate) async fn serve(self, name: String, router: Router) -> Infallible {
+        let server = Server {
+            router,
+            ..Server::default()
+        };
+        self.accept_all(&name, &server, &mut JoinSet::new()).await
+    }
+
+    /// Like [`Listener::serve`], until `stop` completes. If systemd holds the socket, leaves new
+    /// clients to the next process, and lets open requests and streams finish.
+    pub(crate) async fn serve_until(self, name: String, router: Router, stop: impl Future) {
+        let server = Server {
+            router,
+            ..Server::default()
+        };
         let mut connections = JoinSet::new();
+        tokio::select! {
+            never = self.accept_all(&name, &server, &mut connections) => match never {},
+            _ = stop => {}
+        }
+        let Socket::Inherited(socket) = self.0 else {
+            return;
+        };
+        drop(socket);
+        tracing::info!("waiting for open streams to finish");
+        let drained = async {
+            tokio::time::sleep(DRAIN_DELAY).await;
+            server.draining.cancel();
+            while connections.join_next().await.is_some() {}
+            server.tunnels.close();
+            server.tunnels.wait().await;
+        };
+        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+            tracing::warn!("closing streams that have not finished");
+        }
+    }
+
+    async fn accept_all(
+        &self,
+        name: &str,
+        server: &Server,
+        connections: &mut JoinSet<()>,
+    ) -> Infallible {
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
-                served = self.accept(&name, &router), if connections.len() < MAX_CONNECTIONS => {
+                served = self.accept(name, server), if connections.len() < MAX_CONNECTIONS => {
                     connections.spawn(served);
                 }
             }
@@ -92,14 +150,14 @@ impl Listener {
     }
 
     /// Waits for a connection, and returns the future that serves it.
-    async fn accept(&self, name: &str, router: &Router) -> BoxFuture<'static, ()> {
-        let unix = |stream| serve_peer(stream, name.to_owned(), router.clone()).boxed();
+    async fn accept(&self, name: &str, server: &Server) -> BoxFuture<'static, ()> {
+        let unix = |stream| serve_peer(stream, name.to_owned(), server.clone()).boxed();
         loop {
             let accepted = match &self.0 {
                 Socket::Bound(socket) => socket.accept().await.map(unix),
                 Socket::Inherited(socket) => socket.accept().await.map(|(stream, _)| unix(stream)),
                 Socket::Tls(socket, acceptor) => socket.accept().await.map(|(stream, _)| {
-                    serve_tls(stream, acceptor.clone(), name.to_owned(), router.clone()).boxed()
+                    serve_tls(stream, acceptor.clone(), name.to_owned(), server.clone()).boxed()
                 }),
             };
             match accepted {
@@ -111,19 +169,19 @@ impl Listener {
     }
 }
 
-async fn serve_peer(stream: UnixStream, listener: String, router: Router) {
+async fn serve_peer(stream: UnixStream, listener: String, server: Server) {
     match Origin::of_peer(&stream, &listener).await {
-        Ok(origin) => serve_connection(stream, origin, router).await,
+        Ok(origin) => serve_connection(stream, origin, server).await,
         Err(error) => tracing::warn!(%error, "cannot identify Docker API client"),
     }
 }
 
-async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, listener: String, router: Router) {
+async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, listener: String, server: Server) {
     match tls.accept(stream).await {
         Ok((stream, user)) => {
             let mut origin = Origin::default();
             (origin.actor.user, origin.actor.listener) = (user, listener);
-            serve_connection(stream, origin, router).await;
+            serve_connection(stream, origin, server).await;
         }
         // Any host can cause this, so it must not fill the log.
         Err(error) => tracing::debug!(%error, listener, "Docker API handshake failed"),
@@ -133,10 +191,16 @@ async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, listener: String,
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     origin: Origin,
-    router: Router,
+    server: Server,
 ) {
+    let Server {
+        router,
+        draining,
+        tunnels,
+    } = server;
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(origin.clone());
+        request.extensions_mut().insert(tunnels.clone());
         metrics::observe(router.clone(), request.map(Body::new))
     });
     let connection = http1::Builder::new()
@@ -145,7 +209,15 @@ async fn serve_connection(
         .title_case_headers(true)
         .max_buf_size(MAX_BUFFER_BYTES)
         .serve_connection(TokioIo::new(escape::request_lines(stream)), service);
-    if let Err(error) = connection.with_upgrades().await {
+    let mut connection = pin!(connection.with_upgrades());
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
+        () = draining.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = result {
         tracing::debug!(%error, "Docker API connection failed");
     }
 }
@@ -173,7 +245,10 @@ mod tests {
             tokio::spawn(serve_connection(
                 server,
                 Origin::default(),
-                axum::Router::new().fallback(slow),
+                Server {
+                    router: Router::new().fallback(slow),
+                    ..Server::default()
+                },
             ));
             client.write_all(request.as_bytes()).await.unwrap();
             let mut response = String::new();

@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
+use tokio_util::task::TaskTracker;
 
 use crate::docker_api::error::{Error, Result};
 
@@ -116,6 +117,7 @@ impl Upstream {
         let (mut sender, connection) = handshake.await.map_err(|e| self.unreachable(e))?;
         tokio::spawn(connection.with_upgrades());
 
+        let tunnels: TaskTracker = request.extensions_mut().remove().unwrap_or_default();
         let client = hyper::upgrade::on(&mut request);
         // Older clients send the socket path as `Host`, which the Engine's HTTP server rejects.
         request
@@ -126,7 +128,7 @@ impl Upstream {
             .await
             .map_err(|e| self.unreachable(e))?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            tokio::spawn(tunnel(client, hyper::upgrade::on(&mut response)));
+            tunnels.spawn(tunnel(client, hyper::upgrade::on(&mut response)));
         }
         Ok(response.map(Body::new))
     }

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use http::StatusCode;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -773,7 +774,11 @@ impl Daemon {
 pub async fn run_proxy(socket: ApiSocket, engine: PathBuf, manager: PathBuf) -> anyhow::Result<()> {
     let listener = listen(socket, [engine.as_path(), manager.as_path()])?;
     let router = proxy::standalone::router(engine, manager);
-    match listener.serve(MAIN_LISTENER.into(), router).await {}
+    let mut terminate = signal(SignalKind::terminate())?;
+    listener
+        .serve_until(MAIN_LISTENER.into(), router, terminate.recv())
+        .await;
+    Ok(())
 }
 
 /// Opens the socket. Fails if it is one of the `upstreams` that requests are forwarded to.

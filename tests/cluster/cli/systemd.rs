@@ -141,6 +141,42 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
 }
 
 #[test]
+fn terminated_proxy_lets_an_exec_finish() {
+    let dir = tempfile::tempdir().unwrap();
+    let [public, engine] =
+        ["public", "engine"].map(|name| UnixListener::bind(dir.path().join(name)).unwrap());
+    rustix::io::fcntl_setfd(&public, rustix::io::FdFlags::empty()).unwrap();
+    let mut proxy = std::process::Command::new(crate::harness::swarmd::program())
+        .args([
+            "proxy",
+            "--listen=public",
+            "--engine=engine",
+            "--manager=none",
+        ])
+        .current_dir(dir.path())
+        .env("LISTEN_FDS", "1")
+        .env("LISTEN_FDS_FIRST_FD", public.as_raw_fd().to_string())
+        .spawn()
+        .unwrap();
+    let [mut idle, mut client] =
+        [(); 2].map(|()| UnixStream::connect(dir.path().join("public")).unwrap());
+    let upgrade = "Connection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
+    write!(client, "POST /exec/1/start HTTP/1.1\r\n{upgrade}").unwrap();
+    let (mut exec, _) = engine.accept().unwrap();
+    assert!(exec.read(&mut [0; 4096]).unwrap() > 0);
+    write!(exec, "HTTP/1.1 101 UPGRADED\r\n{upgrade}first").unwrap();
+    client.read_exact(&mut [0; 12]).unwrap();
+
+    let pid = rustix::process::Pid::from_child(&proxy);
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    assert_eq!(idle.read(&mut [0]).unwrap(), 0);
+    write!(exec, " last").unwrap();
+    drop(exec);
+    assert_contains(&std::io::read_to_string(client).unwrap(), "first last");
+    assert!(proxy.wait().unwrap().success());
+}
+
+#[test]
 fn check_config_changes_nothing() {
     let mut node = Swarmd::prepare(&["--check-config"]);
     assert!(node.command().status().unwrap().success());
