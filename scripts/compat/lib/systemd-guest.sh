@@ -98,7 +98,8 @@ installation() {
     docker service rm viewer >/dev/null
 
     step "unpairing is reversible, and neither step restarts the Engine"
-    says web.1 swarmd-pair disable
+    says "demote --wait $(docker node ls -q)" fails swarmd-pair disable
+    says web.1 swarmd-pair disable --force
     prints false docker info -f '{{.Swarm.ControlAvailable}}'
     swarmd-pair enable >/dev/null
     prints web docker service ls
@@ -116,6 +117,9 @@ installation() {
     prints web.1 docker ps
 
     step "removal restores Docker and keeps the state"
+    says "no quorum without it" fails dpkg --remove swarmd
+    says web docker service ls
+    systemctl stop swarmd
     dpkg --purge swarmd >/dev/null
     systemctl restart docker
     says plain docker ps -a
