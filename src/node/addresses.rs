@@ -73,6 +73,34 @@ pub(crate) fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
         .collect())
 }
 
+/// Chooses among several usable addresses as Docker does, and returns the interface: the only real
+/// device that is up or, on a host without any, the only interface that is none of the `bridges`.
+pub(super) fn preferred_interface(bridges: &[String]) -> Option<String> {
+    let all = if_addrs::get_if_addrs().ok()?;
+    let find = |address: &InterfaceAddress| all.iter().find(|each| each.name == address.interface);
+    let mut candidates = usable_addresses().ok()?;
+    candidates.retain(|address| {
+        find(address).is_some_and(|each| each.is_oper_up() && !bridges.contains(&each.name))
+    });
+    let is_on_device = |address: &InterfaceAddress| find(address).is_some_and(is_device);
+    if candidates.iter().any(is_on_device) {
+        candidates.retain(is_on_device);
+    }
+    let ip = only_address(&candidates).ok()?;
+    let chosen = candidates.into_iter().find(|address| address.ip == ip)?;
+    Some(chosen.interface)
+}
+
+/// Returns whether an interface has hardware, real or emulated, unlike a bridge or a tunnel.
+fn is_device(interface: &if_addrs::Interface) -> bool {
+    // The label of an address may have a suffix, as in `eth0:1`.
+    let name = interface.name.split(':').next().unwrap_or_default();
+    let dir = std::path::Path::new("/sys/class/net").join(name);
+    // `/sys` may show another network namespace.
+    let index = std::fs::read_to_string(dir.join("ifindex")).unwrap_or_default();
+    index.trim().parse::<u32>().ok() == interface.index && dir.join("device").exists()
+}
+
 fn is_container_interface(name: &str) -> bool {
     name == "docker0"
         || name == "docker_gwbridge"

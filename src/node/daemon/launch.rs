@@ -52,9 +52,25 @@ impl Launch {
         self
     }
 
-    /// Applies the options of `docker swarm init`.
-    pub(crate) fn init(mut self, node: NodeOptions, cluster: ClusterOptions) -> Result<Launch> {
+    /// Advertises `addr`, unless an address has been chosen.
+    pub(crate) fn advertise_by_default(&mut self, addr: Option<String>) {
+        if self.settings.advertise_addr(&self.config).is_none() {
+            self.settings.advertise_addr = addr;
+        }
+    }
+
+    /// Applies the options of `docker swarm init`. `bridges` are interfaces of the Engine.
+    pub(crate) fn init(
+        mut self,
+        node: NodeOptions,
+        cluster: ClusterOptions,
+        bridges: &[String],
+    ) -> Result<Launch> {
         self.set_node_options(node)?;
+        if self.check_advertise_addr().is_err() {
+            // Unlike its address, the name still holds after the host is renumbered.
+            self.advertise_by_default(addresses::preferred_interface(bridges));
+        }
         self.check_advertise_addr()?;
         self.check_monitoring_ports()?;
         self.config.keys.autolock |= cluster.autolock;

@@ -10,6 +10,7 @@
 //! `leave` returns to `Inactive` from any phase, or exits if there is no Docker API. The daemon
 //! holds the state directory's lock throughout and executes one command at a time.
 
+pub mod engine_config;
 mod launch;
 mod mounts;
 mod pairing;
@@ -316,10 +317,13 @@ impl Daemon {
         }
         match command {
             Command::Init(node, cluster) => {
+                let mut bridges = Vec::new();
                 if let Some(pairing) = &self.pairing {
                     pairing.check_inactive().await.map_err(unavailable)?;
+                    launch.advertise_by_default(pairing.default_advertise_addr().await);
+                    bridges = pairing.named_bridges().await;
                 }
-                let launch = launch.init(node, cluster)?;
+                let launch = launch.init(node, cluster, &bridges)?;
                 // This marker keeps a removed node from creating a cluster by accident. `init` asks
                 // for one explicitly.
                 Marker::JoinPending
@@ -334,6 +338,7 @@ impl Daemon {
             } => {
                 if let Some(pairing) = &self.pairing {
                     pairing.check_reachable().await.map_err(unavailable)?;
+                    launch.advertise_by_default(pairing.default_advertise_addr().await);
                 }
                 let launch = launch.join(node, &managers, token).await?;
                 if let Some(pairing) = &self.pairing

@@ -20,6 +20,7 @@ use time::format_description::well_known::Rfc3339;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::engine_config::EngineConfig;
 use super::launch::{Launch, find_manager};
 use super::mounts;
 use super::settings::Settings;
@@ -114,6 +115,22 @@ impl Pairing {
     /// An Engine leader cannot record the pair, and erases the record when it updates either node.
     pub(crate) fn is_migrating(&self) -> bool {
         self.migrating.load(Ordering::Relaxed)
+    }
+
+    /// Returns the Engine's `--swarm-default-advertise-addr`.
+    pub(crate) async fn default_advertise_addr(&self) -> Option<String> {
+        EngineConfig::read(self.engine.socket())
+            .await?
+            .default_advertise_addr()
+    }
+
+    /// Returns the interfaces of the Engine's networks that were given a name.
+    pub(crate) async fn named_bridges(&self) -> Vec<String> {
+        let networks = self.engine.get("/networks").await.unwrap_or_default();
+        let networks = networks.as_array().into_iter().flatten();
+        let names = networks
+            .filter_map(|network| network["Options"]["com.docker.network.bridge.name"].as_str());
+        names.map(str::to_owned).collect()
     }
 
     /// Fails unless the Engine can join a new cluster.

@@ -19,6 +19,7 @@ use swarm_manager::api::types::{
 };
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
+use swarm_manager::node::daemon::engine_config::{EngineConfig, flag_values};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
@@ -122,15 +123,8 @@ impl Client {
     /// Lists the TCP listeners in the flags and the `daemon.json` of this host's Engine, which its
     /// API does not report. Returns `None` if that Engine is not a manager.
     async fn tcp_listeners(&self) -> Option<Vec<String>> {
-        let socket = tokio::net::UnixStream::connect(&self.engine_socket)
-            .await
-            .ok()?;
-        let process = format!("/proc/{}", socket.peer_cred().ok()?.pid()?);
-        let flags = std::fs::read_to_string(format!("{process}/cmdline")).ok()?;
-        let path = flag_values(&flags, "--config-file").last();
-        let config = std::fs::read(path.unwrap_or("/etc/docker/daemon.json")).unwrap_or_default();
-        let config = serde_json::from_slice(&config).unwrap_or_default();
-        Some(listener_settings(&flags, &config))
+        let config = EngineConfig::read(self.engine_socket.as_ref()).await?;
+        Some(listener_settings(&config.flags, &config.file))
     }
 
     /// Lists the IDs of removed nodes, or returns `None` if an Engine serves the request or leads.
@@ -211,16 +205,6 @@ impl Client {
         self.control().update_node(request).await?;
         Ok(())
     }
-}
-
-/// Returns the values of a flag in a command line whose arguments end with NUL.
-fn flag_values<'a>(flags: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
-    let words = flags.split(['\0', '=']);
-    let pairs = words.clone().zip(words.skip(1));
-    pairs.filter_map(move |(flag, next)| match flag.strip_prefix(name)? {
-        "" => Some(next),
-        attached => (name == "-H").then_some(attached),
-    })
 }
 
 /// Returns the values of `--listen-docker-api` that replace the TCP listeners of an Engine with this
