@@ -30,7 +30,6 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use http::HeaderValue;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -48,6 +47,7 @@ use lifecycle::Lifecycle;
 use proxy::Upstream;
 use request::Call;
 use routes::Context;
+use routes::response::with_version_headers;
 
 /// The request header in which `swarmd proxy` names its client's user.
 const USER_HEADER: &str = "swarm-user";
@@ -123,16 +123,10 @@ impl Api {
 
     /// Serves one request. Failures become Docker's JSON error responses.
     pub async fn handle(&self, request: Request) -> Response {
-        let mut response = match Call::read(request).await {
+        let response = match Call::read(request).await {
             Ok(call) => routes::dispatch(&self.context, &call).await.into_response(),
             Err(error) => error.into_response(),
         };
-        let headers = response.headers_mut();
-        if let Ok(version) = ApiVersion::MAX.to_string().try_into() {
-            headers.insert("api-version", version);
-        }
-        headers.insert("ostype", HeaderValue::from_static("linux"));
-        headers.insert("docker-experimental", HeaderValue::from_static("false"));
-        response
+        with_version_headers(response)
     }
 }

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -28,6 +28,7 @@ use tokio_util::task::TaskTracker;
 pub use setting::{ListenAddress, ListenerSetting};
 pub use tls::TlsFiles;
 
+use super::routes::response::with_version_headers;
 use super::{escape, metrics};
 use crate::identity::files::{PUBLIC_DIR_MODE, ensure_dir};
 use crate::identity::origin::Origin;
@@ -201,7 +202,7 @@ async fn serve_connection(
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(origin.clone());
         request.extensions_mut().insert(tunnels.clone());
-        metrics::observe(router.clone(), request.map(Body::new))
+        metrics::observe(router.clone(), request.map(Body::new)).map_ok(with_version_headers)
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

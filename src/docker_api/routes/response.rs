@@ -11,12 +11,29 @@ use http::header::CONTENT_TYPE;
 use crate::api::list::Pages;
 use crate::docker_api::error::Result;
 use crate::docker_api::models::ToJson;
-use crate::docker_api::request::Call;
+use crate::docker_api::request::{ApiVersion, Call};
 
 const JSON: &str = "application/json";
 const JSON_LINES: &str = "application/jsonl";
 /// RFC 7464: each line begins with a record separator.
 const JSON_SEQUENCE: &str = "application/json-seq";
+
+/// Adds the headers that every response of Docker has, unless the Engine has set them.
+pub(crate) fn with_version_headers(mut response: Response) -> Response {
+    let server = concat!("Docker/", env!("CARGO_PKG_VERSION"), " (linux)");
+    let version = ApiVersion::MAX.to_string();
+    for (name, value) in [
+        ("api-version", version.as_str()),
+        ("server", server),
+        ("ostype", "linux"),
+        ("docker-experimental", "false"),
+    ] {
+        if let Ok(value) = http::HeaderValue::from_str(value) {
+            response.headers_mut().entry(name).or_insert(value);
+        }
+    }
+    response
+}
 
 /// Returns status 200 without a body.
 pub(crate) fn empty() -> Response {

@@ -64,9 +64,9 @@ impl StatusTask<'_> {
                     Some(running.advertise()),
                     running.reader.clone(),
                 ),
-                // Like Docker, a worker stays active while it is being promoted.
+                // Like Docker, a node stays active while it is being promoted or demoted.
                 (None, Role::Manager)
-                    if !matches!(self.status.borrow().state, NodeState::Worker) =>
+                    if matches!(self.status.borrow().state, NodeState::Pending) =>
                 {
                     (NodeState::Pending, advertise, Weak::new())
                 }

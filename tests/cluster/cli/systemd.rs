@@ -108,7 +108,14 @@ fn locked_manager_answers_for_an_engine_that_waits_for_it() {
         let mut client = UnixStream::connect(api_socket(&node)).unwrap();
         write!(client, "GET /{path} HTTP/1.0\r\n\r\n").unwrap();
         let response = std::io::read_to_string(client).unwrap();
-        assert_contains(&response, expected);
+        for part in [
+            expected,
+            "Api-Version: 1.",
+            "Server: Docker/",
+            "Ostype: linux",
+        ] {
+            assert_contains(&response, part);
+        }
     }
 }
 
