@@ -71,6 +71,30 @@ fn engine_routes_do_not_depend_on_the_manager() {
     assert_eq!(exec.wait().unwrap().code(), Some(7));
 }
 
+#[test]
+fn bare_init_chooses_the_address_that_docker_would() {
+    if !engine_available() {
+        return;
+    }
+    let mut machine = Machine::start(&Lan::new(), Setup::Pair);
+    machine.sh(
+        "docker network create -o com.docker.network.bridge.name=custom net
+        docker run -d --network net --stop-timeout 0 $IMAGE sleep 1000",
+    );
+    assert_contains(&machine.sh("docker swarm init"), "192.0.2.1:2377");
+    machine.sh("docker swarm leave --force");
+
+    // No interface has this address, as behind NAT.
+    machine
+        .engine
+        .reconfigure(r#"{"swarm-default-advertise-addr": "192.0.2.200"}"#);
+    assert_contains(&machine.sh("docker swarm init"), "192.0.2.200:2377");
+    assert_eq!(
+        machine.sh("docker node inspect self -f {{.Status.Addr}}"),
+        "192.0.2.200"
+    );
+}
+
 /// Creates a swarm of one machine with `docker swarm init {flags}`, and reboots it elsewhere.
 fn reboot_at_a_new_address(setup: Setup, flags: &str) -> Machine {
     let mut machine = Machine::start(&Lan::new(), setup);

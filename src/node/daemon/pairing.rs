@@ -218,6 +218,7 @@ impl Pairing {
             join_addr: join_addr.unwrap_or_default(),
             initial_availability: settings.initial_availability.unwrap_or_default(),
             local_addr: local_addr.to_string(),
+            advertised_ip: advertise.ip().to_string(),
         });
         request.set_timeout(RPC_TIMEOUT);
         self.migrating

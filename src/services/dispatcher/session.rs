@@ -240,8 +240,8 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
-    /// Bounds a request. A caller without a remote address is a manager's own agent, or the
-    /// Engine that is paired with `manager_id`, so its host comes from `managers`.
+    /// Bounds a request. The Engine that is paired with `manager_id` has the host that this manager
+    /// advertises. So has a caller without a remote address, which is a manager's own agent.
     pub(crate) fn new(
         caller: &Caller,
         manager_id: Option<&str>,
@@ -249,10 +249,10 @@ impl Registration {
         mut description: Option<NodeDescription>,
         managers: &[WeightedPeer],
     ) -> Registration {
-        let host = match caller.remote_addr {
-            Some(addr) => Some(addr.ip().to_canonical().to_string()),
-            None => advertised_host(manager_id.unwrap_or(&caller.node_id), managers),
-        };
+        let host = manager_id
+            .and_then(|id| advertised_host(id, managers))
+            .or_else(|| Some(caller.remote_addr?.ip().to_canonical().to_string()))
+            .or_else(|| advertised_host(&caller.node_id, managers));
         Registration {
             node_id: caller.node_id.clone(),
             session_id,

@@ -29,14 +29,19 @@ pub(super) fn create(
         addr => Some(addr),
     };
     let local_addr = Some(request.local_addr.as_str()).filter(|addr| !addr.is_empty());
+    let stored = engine.clone();
+    // Until it is paired, an Engine has the source address of its session, which may be private.
+    if !request.advertised_ip.is_empty() && is_worker(&engine) {
+        let status = engine.status.get_or_insert_default();
+        status.addr.clone_from(&request.advertised_ip);
+    }
     // If they are already paired, only update the addresses. Each node stores its partner's ID.
     // Check both, because a Docker Engine that leads the cluster erases that ID from any node that
     // it updates.
     if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
     {
-        let stored = engine.spec.clone();
         pair::set_addresses(&mut engine, join_addr, local_addr);
-        if engine.spec != stored {
+        if engine != stored {
             tx.update(engine)?;
         }
         return Ok(());
