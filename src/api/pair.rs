@@ -38,6 +38,19 @@ pub fn merged<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
     request
 }
 
+/// Returns the command that gives a container the current Docker socket. A task's container, which
+/// is named `SERVICE.SLOT.TASK`, must be replaced: after a restart it would run on as an orphan, with
+/// an address that is given out again.
+pub fn stale_mount_command(container: &str) -> String {
+    const TASK_ID_CHARS: usize = 25;
+    match Vec::from_iter(container.rsplitn(3, '.'))[..] {
+        [task, _, service] if task.len() == TASK_ID_CHARS => {
+            format!("docker service update --force {service}")
+        }
+        _ => format!("docker restart {container}"),
+    }
+}
+
 /// Returns the ID of the Engine that a `swarmd` node is paired with.
 pub fn engine_id(node: &Node) -> Option<&str> {
     entry_value(node, ENGINE_KEY)

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::response::{json, json_stream, line};
 use super::{Context, with_deadline};
 use crate::agent::host;
-use crate::api::time;
 use crate::api::types::{Cluster, Node, Peer};
+use crate::api::{pair, time};
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
 use crate::docker_api::models::{Fields, Writer};
@@ -137,7 +137,8 @@ impl Fields for Info {
         let warnings: Vec<String> = pairing_error
             .map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
             .chain(self.local.stale_mounts.iter().map(|name| {
-                format!("WARNING: container {name} mounts a former Docker socket; restart it")
+                let command = pair::stale_mount_command(name);
+                format!("WARNING: container {name} mounts a former Docker socket; run `{command}`")
             }))
             .chain(
                 (self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS_WARNING.into()),

@@ -124,6 +124,12 @@ impl Pairing {
             .default_advertise_addr()
     }
 
+    /// Returns the Engine's authorization plugins, unless it does not respond.
+    pub(crate) async fn authorization_plugins(&self) -> Option<Vec<String>> {
+        let info = self.engine.get("/info").await.ok()?;
+        Some(Vec::deserialize(&info["Plugins"]["Authorization"]).unwrap_or_default())
+    }
+
     /// Returns the interfaces of the Engine's networks that were given a name.
     pub(crate) async fn named_bridges(&self) -> Vec<String> {
         let networks = self.engine.get("/networks").await.unwrap_or_default();

@@ -109,6 +109,7 @@ impl StatusTask<'_> {
             return pending().await;
         };
         let (mut manager, mut failures) = (self.node.watch_manager(), 0);
+        let mut bypassed_plugins = Vec::new();
         loop {
             // A manager may take long to start, which is not a failure to pair.
             while manager.borrow_and_update().is_none()
@@ -117,12 +118,24 @@ impl StatusTask<'_> {
                 tokio::time::sleep(START_POLL_INTERVAL).await;
             }
             let paired = self.pair(pairing).await;
+            if paired.is_ok()
+                && let Some(plugins) = pairing.authorization_plugins().await
+            {
+                if !plugins.is_empty() && plugins != bypassed_plugins {
+                    tracing::warn!(
+                        ?plugins,
+                        "swarm commands bypass the Engine's authorization plugins"
+                    );
+                }
+                bypassed_plugins = plugins;
+            }
             let error = paired.err().map(|error| format!("{error:#}"));
             self.update_silently(|status| status.pairing_error.clone_from(&error));
             if let Some(running) = self.node.manager() {
                 *running.host_facts.lock() = HostFacts {
                     pairing_error: error.clone().unwrap_or_default(),
                     stale_mounts: self.status.borrow().stale_mounts.clone(),
+                    bypassed_plugins: bypassed_plugins.clone(),
                 };
             }
             if let Some(error) = error {

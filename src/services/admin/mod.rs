@@ -284,6 +284,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         error,
         error_unix_seconds,
         next_unix_seconds: state.next_unix_s.unwrap_or_default(),
+        unprotected: state.unprotected,
         outdated: backups.is_outdated(),
     }
 }

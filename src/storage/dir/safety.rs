@@ -17,6 +17,8 @@ pub(crate) enum Marker {
     JoinPending,
     /// `--backup-command` has yet to succeed. The text is the path of the backup.
     BackupCommand,
+    /// The directories that backups were written to, one per line.
+    BackupDirectories,
     /// The manager has met a successor of its epoch. The text is the record of its fence.
     Fence,
 }
@@ -53,6 +55,7 @@ impl Marker {
             Marker::ForceFlagUsed => "force-new-cluster",
             Marker::JoinPending => "join-pending",
             Marker::BackupCommand => "backup-command",
+            Marker::BackupDirectories => "backup-directories",
             Marker::Fence => "fence",
         })
     }

@@ -503,6 +503,9 @@ async fn print_update(
             return print_json(&add_tokens(unlock::key_json(key), tokens));
         }
         unlock::print_key(context.format, key)?;
+        if args.autolock == Some(true) {
+            unlock::warn_of_unprotected_backups(context).await;
+        }
     }
     if args.rotate_join_token.is_some() {
         print_tokens(context).await?;

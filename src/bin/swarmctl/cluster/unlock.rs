@@ -127,6 +127,23 @@ pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> anyhow::Resu
     )))
 }
 
+/// Names the backups on this host that autolock does not cover.
+pub async fn warn_of_unprotected_backups(context: &mut Context) {
+    let backups = context
+        .status()
+        .await
+        .ok()
+        .and_then(|status| status.backups);
+    let paths = backups.unwrap_or_default().unprotected;
+    if !paths.is_empty() {
+        eprintln!(
+            "Warning: these backups give away every secret without the unlock key. `swarmctl \
+             doctor` lists those of all managers, with the remedy.\n  {}",
+            paths.join("\n  ")
+        );
+    }
+}
+
 /// Asks the leader to re-encrypt the root CA key with the leader's current passphrase.
 pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
     let mut client = RootKeyClient::new(context.channel.clone());

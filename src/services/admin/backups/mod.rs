@@ -15,6 +15,7 @@
 mod command;
 mod schedule;
 mod stopped;
+mod unprotected;
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -47,6 +48,8 @@ pub use stopped::{OfflineBackupOptions, back_up_stopped};
 const STAGING_DIR: &str = "backup";
 /// Interval for noticing the end of a join, a change of the wall clock, or a key rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for noticing that unprotected backups were removed.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
 /// The backup settings of a manager.
@@ -100,6 +103,8 @@ pub(crate) struct BackupState {
     pub error: Option<(String, i64)>,
     /// Unix time of the next scheduled backup.
     pub next_unix_s: Option<i64>,
+    /// The paths of the backups that need neither an unlock key nor a passphrase.
+    pub unprotected: Vec<String>,
 }
 
 /// The dependencies of [`Backups`].
@@ -124,6 +129,8 @@ pub(crate) struct Backups {
     /// Held while a backup is written.
     backup_lock: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<BackupState>,
+    /// Notified after a backup was written or removed.
+    changed: tokio::sync::Notify,
     stop: CancellationToken,
 }
 
@@ -135,13 +142,13 @@ impl Backups {
             parts,
             backup_lock: Arc::default(),
             state: Mutex::default(),
+            changed: tokio::sync::Notify::new(),
             stop: tasks.stop_token(),
         });
         let service = backups.clone();
         tasks.spawn("backups", |stop| async move {
-            stop.run_until_cancelled(service.run_schedule()).await;
-            // Without a schedule, backups are still made on demand.
-            stop.cancelled().await;
+            let run = futures::future::join(service.run_schedule(), service.watch_unprotected());
+            stop.run_until_cancelled(run).await;
             drop(service.backup_lock.lock().await);
         });
         backups
@@ -216,6 +223,9 @@ impl Backups {
                 // The checkpoint shares its files with the live database, which must report this too.
                 let _ = backups.parts.store.db().verify_tables();
             }
+            if result.is_ok() {
+                unprotected::remember(&backups.parts.state_dir, &directory);
+            }
             backups.record_result(&directory, &result);
             (result, backup_lock)
         });
@@ -224,6 +234,7 @@ impl Backups {
         let (written, backups) = (written?, self.clone());
         // The command continues if the client disconnects. The lock keeps two from overlapping.
         let finished = tokio::spawn(async move {
+            backups.changed.notify_one();
             let result = backups.run_command(&written.path).await;
             drop(backup_lock);
             result.map(|()| written)
@@ -298,6 +309,7 @@ impl Backups {
                 Ok(Backup { path, .. }) | Err(BackupFailure::Command { path, .. }) => {
                     failures = 0;
                     self.prune(directory.clone(), path).await;
+                    self.changed.notify_one();
                 }
                 // Check again shortly: the backup in progress may make this one unnecessary.
                 Err(BackupFailure::Busy) => sleep(POLL_INTERVAL).await,
@@ -306,6 +318,30 @@ impl Backups {
                     failures += 1;
                     tracing::error!(%error, failures, "scheduled backup failed; will retry");
                 }
+            }
+        }
+    }
+
+    /// Keeps the list of unprotected backups current. Never returns. No request waits for this,
+    /// because a directory may be on a network file system that has gone away.
+    async fn watch_unprotected(&self) {
+        loop {
+            let dir = self.parts.state_dir.view();
+            let configured = self.parts.options.directory.clone();
+            let cluster_id = self.parts.cluster_id.clone();
+            let paths = blocking(move || unprotected::find(&dir, configured, &cluster_id)).await;
+            let has_any = !paths.is_empty();
+            self.state.lock().unprotected = paths;
+            // Their removal matters only with autolock.
+            let rescan_due = async {
+                sleep(RESCAN_INTERVAL).await;
+                while self.unlock_key_fingerprint().is_none() {
+                    sleep(RESCAN_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = self.changed.notified() => {}
+                () = rescan_due, if has_any => {}
             }
         }
     }

@@ -1,0 +1,58 @@
+//! Backups that need neither an unlock key nor a passphrase. Turning autolock on does not change
+//! them, so they still give the cluster's secrets to anyone with the disk. All functions block.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use crate::storage::backup::{self, BackupStatus};
+use crate::storage::dir::safety::Marker;
+use crate::storage::dir::state_dir::StateDir;
+
+/// The directory that the guides name. Release 0.2.0 did not remember where it wrote backups.
+const USUAL_DIRECTORY: &str = "/var/backups/swarmd";
+/// The most directories that are remembered. The least recently used are dropped.
+const DIRECTORIES_MAX: usize = 32;
+/// The most backups that are reported at a time.
+const BACKUPS_MAX: usize = 100;
+
+fn remembered(dir: &StateDir) -> String {
+    Marker::BackupDirectories
+        .read(dir)
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+}
+
+/// Remembers that a backup was written to `directory`.
+pub(super) fn remember(dir: &StateDir, directory: &Path) {
+    let (text, directory) = (remembered(dir), directory.to_string_lossy());
+    let mut lines = vec![&*directory];
+    lines.extend(text.lines().filter(|line| *line != directory));
+    lines.truncate(DIRECTORIES_MAX);
+    if let Err(error) = Marker::BackupDirectories.set(dir, &lines.join("\n")) {
+        tracing::warn!(%error, "cannot remember the backup directory");
+    }
+}
+
+/// Returns the paths of the cluster's unprotected backups in all known directories.
+pub(super) fn find(dir: &StateDir, configured: Option<PathBuf>, cluster_id: &str) -> Vec<String> {
+    let mut directories = BTreeSet::from_iter(configured);
+    directories.extend(
+        remembered(dir)
+            .lines()
+            .chain([USUAL_DIRECTORY])
+            .map(PathBuf::from),
+    );
+    let backups = directories
+        .iter()
+        .flat_map(|path| backup::list(path).unwrap_or_default());
+    let unprotected = backups.filter(|backup| match &backup.status {
+        BackupStatus::Complete {
+            header,
+            manifest: Some(manifest),
+        } => header.cluster_id == cluster_id && !manifest.locked,
+        _ => false,
+    });
+    let paths = unprotected.map(|backup| backup.path.display().to_string());
+    paths.take(BACKUPS_MAX).collect()
+}
