@@ -1,10 +1,14 @@
 //! Calls to the control API of the local manager.
 
+use std::time::Duration;
+
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::{GetNodeRequest, Node, UpdateNodeRequest};
+
+pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn get_node(manager: &Channel, id: &str) -> Result<Node, Status> {
     let mut control = ControlClient::new(manager.clone());

@@ -23,9 +23,8 @@ use super::error::{LeaveError, NodeError, WrongKey};
 use super::interim::{refuse_calls, refuse_peers, serve_control_socket};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
-use crate::identity::enroll::start::{certificates_dir, has_certificate};
+use crate::identity::enroll::start::{certificates_dir, has_certificate, read_subject};
 use crate::identity::keys::key_file::NoMatchingKey;
-use crate::identity::pki::cert::{Certificate, Subject};
 use crate::identity::tls::connect::NotServing;
 use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::runtime::blocking;
@@ -102,13 +101,6 @@ pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError
     }
     quarantine::erase_node(dir)?;
     Ok(path)
-}
-
-/// Reads the node's identity from its certificate, which is never encrypted.
-pub(super) fn subject(dir: &Path) -> Option<Subject> {
-    let path = KeyFile::new(&certificates_dir(dir), Kek::default()).certificate_path();
-    let bundle = Certificate::parse_bundle(&std::fs::read(path).ok()?).ok()?;
-    bundle.first()?.node_subject().ok()
 }
 
 fn key_path(dir: &Path) -> PathBuf {
@@ -201,7 +193,7 @@ fn locked_error() -> Status {
 
 /// Returns the part of a locked node's status that does not change.
 fn static_status(dir: &Path) -> StatusResponse {
-    let (node_id, cluster_id) = subject(dir).map_or_else(Default::default, |subject| {
+    let (node_id, cluster_id) = read_subject(dir).map_or_else(Default::default, |subject| {
         (subject.node_id, subject.organization)
     });
     StatusResponse {

@@ -9,9 +9,10 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, bail, ensure};
 
-use super::{addresses, locked, preflight};
+use super::{addresses, preflight};
 use crate::agent::remotes;
 use crate::api::roles::Role;
+use crate::identity::enroll::start::read_subject;
 use crate::identity::pki::cert::Subject;
 use crate::identity::{CaPassphrases, Clock, NodeKey, UnlockKey};
 use crate::manager::offline_renewal::renew_certificate;
@@ -168,7 +169,7 @@ fn open(path: &Path) -> anyhow::Result<(StateDir, Option<Subject>)> {
     );
     let dir = StateDir::open_existing(path)?;
     quarantine::resume(&dir)?;
-    Ok((dir, locked::subject(path)))
+    Ok((dir, read_subject(path)))
 }
 
 /// Returns whether `dir` has raft data, corrupt or not, that is more than the start of a join.
@@ -193,7 +194,7 @@ fn newest_copy(
     keys: &[UnlockKey],
 ) -> anyhow::Result<StateDir> {
     for path in quarantine::list(&dir.quarantine())? {
-        let node = locked::subject(&path).map(|subject| subject.node_id);
+        let node = read_subject(&path).map(|subject| subject.node_id);
         let copy = StateDir::open_shared(&path)?;
         if own.is_none_or(|own| node.as_ref() == Some(&own.node_id))
             && has_whole_history(&copy, keys)?
@@ -215,7 +216,7 @@ fn rebuild(
     keys: &[UnlockKey],
     passphrases: &CaPassphrases,
 ) -> anyhow::Result<Report> {
-    let own = locked::subject(source.path())
+    let own = read_subject(source.path())
         .context("cannot read the node's certificate; run `swarm-db renew-certs` first")?;
     let ring = data_keys(source, keys)?;
     create_dir(staging)?;

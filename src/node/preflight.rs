@@ -11,6 +11,7 @@ use crate::api::types::HeartbeatRequest;
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::enroll::join::download_root;
+use crate::identity::enroll::start::read_subject;
 use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::manager::ManagerError;
@@ -77,7 +78,7 @@ pub(crate) fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
 /// Fails unless the node is a manager, which alone can be recovered.
 pub(crate) fn check_recoverable(dir: &StateDir) -> Result<(), PreflightError> {
     let has_copy = dir.has_raft_data() || !quarantine::list(&dir.quarantine())?.is_empty();
-    match super::locked::subject(dir.path()) {
+    match read_subject(dir.path()) {
         None if !dir.has_raft_data() => Err(PreflightError::NoIdentity(dir.path().to_owned())),
         Some(subject) if subject.role == Some(Role::Worker) => {
             Err(PreflightError::Worker(if has_copy {

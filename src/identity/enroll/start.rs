@@ -19,7 +19,7 @@ use crate::identity::keys::ca_key::CaPassphrases;
 use crate::identity::keys::dek::{self, Dek};
 use crate::identity::keys::key_file::{CertAndKey, Kek, KeyFile, KeyFileError};
 use crate::identity::keys::unlock_key::UnlockKey;
-use crate::identity::pki::cert::{CertError, Expiry};
+use crate::identity::pki::cert::{CertError, Certificate, Expiry, Subject};
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::pki::root_ca::{RootCa, RootCaError};
 use crate::identity::tls::connect::Address;
@@ -150,6 +150,13 @@ impl StartOptions {
 
 pub fn certificates_dir(state_dir: &Path) -> PathBuf {
     state_dir.join(CERTIFICATES_DIR)
+}
+
+/// Reads the node's identity from its certificate, which is never encrypted.
+pub(crate) fn read_subject(state_dir: &Path) -> Option<Subject> {
+    let path = KeyFile::new(&certificates_dir(state_dir), Kek::default()).certificate_path();
+    let bundle = Certificate::parse_bundle(&std::fs::read(path).ok()?).ok()?;
+    bundle.first()?.node_subject().ok()
 }
 
 /// Returns whether a node certificate exists, valid or not.

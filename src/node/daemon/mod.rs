@@ -46,7 +46,7 @@ use crate::docker_api::{
 };
 use crate::identity::UnlockKey;
 use crate::identity::enroll::join::JoinError;
-use crate::identity::enroll::start::StartError;
+use crate::identity::enroll::start::{StartError, read_subject};
 use crate::node::preflight::open_state_dir;
 use crate::raft::RecoveryRequest;
 use crate::runtime::blocking;
@@ -712,7 +712,7 @@ impl Daemon {
     }
 
     async fn leave_while_stopped(&self, reply: Reply) -> anyhow::Result<Phase> {
-        if let Some(subject) = locked::subject(self.state_dir.path()) {
+        if let Some(subject) = read_subject(self.state_dir.path()) {
             self.status
                 .send_modify(|status| status.id = subject.node_id);
         }

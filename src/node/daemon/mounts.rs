@@ -10,12 +10,12 @@ use serde_json::Value;
 use tokio::net::UnixStream;
 use tonic::transport::Channel;
 
-use super::pairing::{RPC_TIMEOUT, text};
 use crate::api::task::restart_condition;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{GetTaskRequest, Task};
 use crate::docker_api::proxy::Upstream;
+use crate::node::control::RPC_TIMEOUT;
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
@@ -70,6 +70,11 @@ pub(crate) async fn check(
         }
     }
     Ok(names)
+}
+
+/// Returns a JSON string from the Engine, or an empty one for any other value.
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }
 
 async fn get_task(manager: Option<Channel>, id: &str) -> Option<Task> {

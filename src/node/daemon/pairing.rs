@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
@@ -22,7 +21,7 @@ use tonic::{Code, Status};
 
 use super::engine_config::EngineConfig;
 use super::launch::{Launch, find_manager};
-use super::mounts;
+use super::mounts::{self, text};
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
@@ -35,7 +34,7 @@ use crate::docker_api::proxy::Upstream;
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;
 use crate::identity::{SecurityConfig, UnlockKey};
-use crate::node::control::{get_node, update_node};
+use crate::node::control::{RPC_TIMEOUT, get_node, update_node};
 use crate::node::{NodeConfig, addresses};
 use crate::services::server::bind_remote;
 use crate::storage::dir::state_dir::StateDir;
@@ -43,7 +42,6 @@ use crate::storage::dir::state_dir::StateDir;
 /// An event stream that is held open only to notice the Engine's exit. The filter selects the rare
 /// `daemon` events.
 const QUIET_EVENTS_URI: &str = "/events?filters=%7B%22type%22:%5B%22daemon%22%5D%7D";
-pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The `Swarm` object of the Engine's `/info`.
 #[derive(Deserialize)]
@@ -483,8 +481,4 @@ async fn engine_token(
         Err(status) if status.code() == Code::InvalidArgument => Ok(token.into()),
         Err(status) => bail!("{}", status.message()),
     }
-}
-
-pub(super) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
