@@ -2,10 +2,14 @@
 
 use std::sync::Arc;
 
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::service::TowerToHyperService;
+use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handshake::PeerDirectory;
@@ -17,9 +21,6 @@ use crate::api::types::{
     ResolveAddressResponse, StreamRaftMessageRequest, StreamRaftMessageResponse,
 };
 use crate::identity::SecurityConfig;
-use crate::identity::auth::authorize::Authorizer;
-use crate::services::server::health::{HealthService, RAFT};
-use crate::services::server::{self, bind_remote};
 
 pub(crate) struct FakePeer {
     pub messages: mpsc::UnboundedSender<raftpb::Message>,
@@ -34,20 +35,23 @@ impl FakePeer {
         security: Arc<SecurityConfig>,
         stop: &CancellationToken,
     ) -> (String, JoinHandle<()>) {
-        let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let raft = RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let health = HealthService::default();
-        health.set_serving(RAFT, true);
-        let serving = tokio::spawn(server::serve(
-            listener,
-            security.clone(),
-            // No caller counts as a removed node.
-            Arc::new(Authorizer::new(security, |_| Ok(false))),
-            None,
-            Routes::new(raft).add_service(health.server()),
-            stop.clone(),
-        ));
+        let stop = stop.clone();
+        let serving = tokio::spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+                let (stream, _) = accepted.unwrap();
+                let handshake = TlsAcceptor::from(security.server_config()).accept(stream);
+                let service = TowerToHyperService::new(raft.clone());
+                connections.spawn(async move {
+                    let stream = TokioIo::new(handshake.await.unwrap());
+                    let server = http2::Builder::new(TokioExecutor::new());
+                    let _ = server.serve_connection(stream, service).await;
+                });
+            }
+        });
         (addr, serving)
     }
 }
