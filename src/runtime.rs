@@ -1,8 +1,11 @@
 //! Small additions to tokio that all modules share.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use futures::FutureExt as _;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -47,6 +50,8 @@ pub(crate) async fn sleep_until(deadline: Option<Instant>) {
 pub(crate) struct TaskSet {
     stop: CancellationToken,
     tasks: Vec<(&'static str, JoinHandle<()>)>,
+    /// The name of the first task that panicked.
+    first_panic: watch::Sender<Option<&'static str>>,
 }
 
 impl TaskSet {
@@ -55,7 +60,21 @@ impl TaskSet {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let handle = tokio::spawn(task(self.stop.clone()));
+        // Boxed, because each enclosing future would otherwise reserve space for a copy.
+        let task = Box::pin(task(self.stop.clone()));
+        let first_panic = self.first_panic.clone();
+        let handle = tokio::spawn(async move {
+            let run = async move {
+                fail::fail_point!(&format!("task::{name}"));
+                task.await;
+            };
+            if let Err(panic) = AssertUnwindSafe(run).catch_unwind().await {
+                let formatted = panic.downcast_ref::<String>().map(String::as_str);
+                let reason = formatted.or(panic.downcast_ref::<&str>().copied());
+                tracing::error!(task = name, reason, "background task panicked");
+                first_panic.send_modify(|first| *first = first.or(Some(name)));
+            }
+        });
         self.tasks.push((name, handle));
     }
 
@@ -70,6 +89,14 @@ impl TaskSet {
         });
     }
 
+    /// Waits until a task has panicked, and returns its name. Cancel-safe.
+    pub(crate) async fn panicked(&self) -> &'static str {
+        let mut receiver = self.first_panic.subscribe();
+        let first = receiver.wait_for(Option::is_some).await;
+        // The wait cannot fail, because this set holds a sender.
+        first.ok().and_then(|name| *name).unwrap_or_default()
+    }
+
     /// Returns the token that the tasks get.
     pub(crate) fn stop_token(&self) -> CancellationToken {
         self.stop.clone()
@@ -80,7 +107,7 @@ impl TaskSet {
         self.stop.cancel();
     }
 
-    /// Tells the tasks to stop, and waits for all of them. A panic is logged.
+    /// Tells the tasks to stop, and waits for all of them.
     pub(crate) async fn shutdown(self) {
         self.cancel();
         for (task, handle) in self.tasks {
@@ -122,6 +149,16 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn panic_is_reported_before_shutdown_and_a_normal_end_is_not() {
+        let mut tasks = TaskSet::default();
+        tasks.spawn("ends", |_| async {});
+        let early = tokio::time::timeout(Duration::from_secs(1), tasks.panicked()).await;
+        assert!(early.is_err());
+        tasks.spawn("panics", |_| async { panic!("injected") });
+        assert_eq!(tasks.panicked().await, "panics");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn shutdown_waits_for_every_task_even_after_a_panic() {

@@ -179,10 +179,18 @@ impl Manager {
         &self.member
     }
 
-    /// Waits until a component fails, and returns the reason, once. Cancel-safe.
+    /// Waits until a component fails or panics, and returns the reason, once. Cancel-safe.
     pub async fn ended(&self) -> ManagerError {
-        let failure = self.failure_rx.lock().await.recv().await;
-        failure.unwrap_or_else(|| ended("all tasks exited"))
+        let mut failure_rx = self.failure_rx.lock().await;
+        let task = tokio::select! {
+            biased;
+            failure = failure_rx.recv() => {
+                return failure.unwrap_or_else(|| ended("all tasks exited"));
+            }
+            task = self.tasks.panicked() => task,
+            task = self.slow_tasks.panicked() => task,
+        };
+        ended(format!("the background task {task:?} panicked"))
     }
 
     /// Transfers leadership, if there is another voter, to spare the group an election timeout.

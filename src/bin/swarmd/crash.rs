@@ -1,4 +1,4 @@
-//! Failpoints that kill or block the process, configured through the environment. Test builds only.
+//! Failpoints that kill, fail or block the process, configured through the environment. Test builds only.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,6 +8,8 @@ use std::time::Duration;
 const KILL_VARIABLE: &str = "SWARM_TEST_KILL_AT";
 /// `POINT:PATH` blocks any thread at the failpoint while the file exists.
 const HOLD_VARIABLE: &str = "SWARM_TEST_HOLD_AT";
+/// `POINT:MESSAGE` panics at the failpoint.
+const PANIC_VARIABLE: &str = "SWARM_TEST_PANIC_AT";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arms the failpoints named in the environment.
@@ -20,6 +22,9 @@ pub fn arm_failpoints() {
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
         }
+    });
+    arm_from_env(PANIC_VARIABLE, |message: String| {
+        move || panic!("{message}")
     });
     arm_from_env(HOLD_VARIABLE, |file: PathBuf| {
         move || {

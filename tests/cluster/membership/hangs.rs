@@ -1,5 +1,5 @@
 //! A leader that stalls but keeps sending raft heartbeats is replaced, and reports the stalled
-//! component.
+//! component. A manager whose background task panics exits.
 
 use crate::harness::members::{create_config, leader_of, status, wait_applied, wait_converged};
 use crate::harness::swarmd::Swarmd;
@@ -23,6 +23,24 @@ fn prepare_manager(flags: &[&str]) -> Swarmd {
     node.env
         .push(("SWARM_TEST_WEDGED_AFTER_MS".into(), threshold_ms));
     node
+}
+
+#[test]
+fn panic_in_a_background_task_ends_the_manager() {
+    let mut node = Swarmd::start(&[]);
+    node.stop();
+    for task in ["autolock", "space reclamation"] {
+        node.env.push((
+            "SWARM_TEST_PANIC_AT".into(),
+            format!("task::{task}:injected"),
+        ));
+        node.spawn();
+        node.wait_line("background task panicked");
+        node.wait_line("the manager ended unexpectedly");
+        assert!(!node.wait_exit().success());
+        node.env.pop();
+    }
+    node.start_and_wait_ready();
 }
 
 /// Returns the complete HTTP response of the health endpoint.
