@@ -162,6 +162,20 @@ impl Store {
         }
     }
 
+    /// Runs `f` like [`Store::update`], but discards its changes.
+    pub(crate) async fn dry_run<R: Send>(
+        &self,
+        f: impl FnOnce(&mut Tx) -> R + Send,
+    ) -> Result<R, StoreError> {
+        self.update(|tx| {
+            let start = tx.savepoint();
+            let value = f(tx);
+            tx.roll_back(&start);
+            Ok(value)
+        })
+        .await
+    }
+
     /// Runs a closure under the writer lock and proposes its changes.
     fn run<R, E: From<StoreError>>(
         &self,

@@ -27,6 +27,19 @@ const CACHE_FILL_ROWS_MAX: usize = 2_000;
 /// The approximate number of rows that a scan reads in the time of one lookup by ID.
 const SCAN_ROWS_PER_LOOKUP: u64 = 4;
 
+/// The reason why a scan ended early.
+pub(super) enum Halt {
+    /// The callback needs no more rows.
+    Break,
+    Failed(StoreError),
+}
+
+impl From<StoreError> for Halt {
+    fn from(error: StoreError) -> Halt {
+        Halt::Failed(error)
+    }
+}
+
 /// A callback for each object of a query. An error ends the query.
 type Visitor<'a, E> = &'a mut dyn FnMut(AnyObject) -> Result<(), E>;
 
@@ -408,9 +421,10 @@ impl Reader<'_> {
 
     /// Returns whether any ID in a table starts with `id_prefix`. Decodes no object.
     pub(crate) fn has_id_prefix(&self, table: Table, id_prefix: &str) -> Result<bool, StoreError> {
-        match self.merge_rows(table, id_prefix, |_, _| Err(None::<StoreError>)) {
+        match self.merge_rows(table, id_prefix, |_, _| Err(Halt::Break)) {
             Ok(()) => Ok(false),
-            Err(error) => error.map_or(Ok(true), Err),
+            Err(Halt::Break) => Ok(true),
+            Err(Halt::Failed(error)) => Err(error),
         }
     }
 

@@ -1,9 +1,10 @@
 //! Read-only transactions, also called views.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::overlay::Overlay;
-use super::read::{Reader, State};
+use super::read::{Halt, Reader, State};
 use super::summary::RunningOnDownNodes;
 use crate::api::task::is_down;
 use crate::api::types::{Node, Task, TaskState};
@@ -59,6 +60,22 @@ impl ReadTx {
         f: impl FnMut(Arc<T>) -> Result<(), E>,
     ) -> Result<(), E> {
         self.reader().try_each(&by, f)
+    }
+
+    /// Streams like [`ReadTx::each`] until `f` breaks.
+    pub(crate) fn each_until<T: StoreObject>(
+        &self,
+        by: By,
+        mut f: impl FnMut(Arc<T>) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let result = self.try_each(by, |object| match f(object) {
+            ControlFlow::Continue(()) => Ok(()),
+            ControlFlow::Break(()) => Err(Halt::Break),
+        });
+        match result {
+            Ok(()) | Err(Halt::Break) => Ok(()),
+            Err(Halt::Failed(error)) => Err(error),
+        }
     }
 
     /// Counts the tasks last reported running on a node that is down. The result is cached.
